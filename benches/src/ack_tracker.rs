@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::LoadClock;
-use crate::plan::Timings;
+use crate::plan::BenchTimings;
 
 /// The statistics of a publish load.
 #[derive(Debug)]
@@ -25,33 +25,35 @@ pub struct PublishStats {
     /// How late events were sent compared with their schedule, in a fixed-rate load.
     pub send_delay: Latencies,
     /// Time from the start of the load until the last event was sent.
-    pub last_send_time: Duration,
+    pub last_sent_at: Duration,
 }
 
 /// Receives the acks and failures of one load, and limits its unacknowledged events.
 #[derive(Debug)]
 pub struct AckTracker {
     clock: OnceLock<LoadClock>,
-    timings: Timings,
-    /// One permit per unacknowledged event. `None` if the client limits its in-flight events itself.
+    timings: BenchTimings,
+    /// Limits the events in flight: each unacknowledged event holds one permit. `None` if the client applies its own
+    /// limit.
     in_flight_permits: Option<Semaphore>,
-    inner: Mutex<Inner>,
+    inner: Mutex<AckTrackerState>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct AckTrackerState {
     stats: PublishStats,
     error: Option<BenchError>,
 }
 
 impl AckTracker {
     /// Creates a tracker that allows up to `max_in_flight` unacknowledged events.
-    pub fn new(timings: Timings, max_in_flight: Option<usize>) -> Self {
-        let inner = Mutex::new(Inner { stats: PublishStats::new(), error: None });
+    pub fn new(timings: BenchTimings, max_in_flight: Option<usize>) -> Self {
+        let inner = Mutex::new(AckTrackerState { stats: PublishStats::new(), error: None });
         Self { clock: OnceLock::new(), timings, in_flight_permits: max_in_flight.map(Semaphore::new), inner }
     }
 
-    /// Returns the load's clock. It starts on first use, after all clients have connected.
+    /// Returns the clock that times this load. The clock starts on the first call, which comes after all clients have
+    /// connected.
     pub fn clock(&self) -> LoadClock {
         *self.clock.get_or_init(LoadClock::start)
     }
@@ -99,17 +101,13 @@ impl AckTracker {
     ///
     /// # Errors
     /// Returns the first recorded failure.
-    pub fn finish(
-        &self,
-        send_delay: Latencies,
-        last_send_time: Duration,
-    ) -> Result<PublishStats, BenchError> {
+    pub fn finish(&self, send_delay: Latencies, last_sent_at: Duration) -> Result<PublishStats, BenchError> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.error.take() {
             return Err(error);
         }
         let stats = std::mem::replace(&mut inner.stats, PublishStats::new());
-        Ok(PublishStats { send_delay, last_send_time, ..stats })
+        Ok(PublishStats { send_delay, last_sent_at, ..stats })
     }
 }
 
@@ -121,16 +119,16 @@ impl PublishStats {
             ack_latency: Latencies::new(),
             last_ack_time: Duration::ZERO,
             send_delay: Latencies::new(),
-            last_send_time: Duration::ZERO,
+            last_sent_at: Duration::ZERO,
         }
     }
 
-    fn record_ack(&mut self, timings: &Timings, due: Duration, ack_time: Duration) {
+    fn record_ack(&mut self, timings: &BenchTimings, due: Duration, ack_time: Duration) {
         self.total_acked += 1;
         self.last_ack_time = self.last_ack_time.max(ack_time);
-        let measurement_end = timings.warm_up + timings.measured_period;
-        self.measured_acks += u64::from(ack_time >= timings.warm_up && ack_time < measurement_end);
-        if due >= timings.warm_up {
+        let measurement_end = timings.warm_up_period + timings.measured_period;
+        self.measured_acks += u64::from(ack_time >= timings.warm_up_period && ack_time < measurement_end);
+        if due >= timings.warm_up_period {
             self.ack_latency.record(ack_time.saturating_sub(due));
         }
     }
@@ -145,7 +143,8 @@ mod tests {
     }
 
     fn new_tracker(window: Option<usize>) -> AckTracker {
-        let timings = Timings { warm_up: ms(100), measured_period: ms(100), ..Timings::QUICK };
+        let timings =
+            BenchTimings { warm_up_period: ms(100), measured_period: ms(100), ..BenchTimings::QUICK };
         AckTracker::new(timings, window)
     }
 
@@ -159,7 +158,7 @@ mod tests {
         }
         let stats = tracker.finish(Latencies::new(), ms(190)).unwrap();
         assert_eq!((stats.total_acked, stats.measured_acks, stats.ack_latency.count()), (4, 2, 2));
-        assert_eq!((stats.last_ack_time, stats.last_send_time), (ms(230), ms(190)));
+        assert_eq!((stats.last_ack_time, stats.last_sent_at), (ms(230), ms(190)));
         let max_latency_micros = stats.ack_latency.quantiles().unwrap().max;
         assert!(
             max_latency_micros.abs_diff(40_000) <= 40,

@@ -11,7 +11,7 @@ use crate::error::BenchError;
 use crate::jetstream::{self, JetStream};
 use crate::kafka::{self, Kafka};
 use crate::meridian::{self, MeridianCluster, SdkPublisher, StreamingPublisher, UnaryPublisher};
-use crate::plan::{BatchMode, System, Topology};
+use crate::plan::{BatchMode, SystemUnderTest, Topology};
 use crate::site::Site;
 use crate::tools::Binaries;
 use crate::usage::NodeProcess;
@@ -49,26 +49,26 @@ impl Cluster {
     /// # Errors
     /// Fails if a server does not start, or if only Meridian supports the topology.
     pub async fn start(
-        system: System,
+        system: SystemUnderTest,
         topology: Topology,
         sites: &[Site],
         tools: &Binaries,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        if topology == Topology::ThreeNodes && !matches!(system, System::Meridian(_)) {
+        if topology == Topology::ThreeNodes && !matches!(system, SystemUnderTest::Meridian(_)) {
             return Err(BenchError::other("peers are measured with one node a region"));
         }
         Ok(match system {
-            System::Meridian(security) => Self::Meridian(
-                MeridianCluster::start(tools.meridian(), security, topology, sites, dir).await?,
+            SystemUnderTest::Meridian(security) => Self::Meridian(
+                MeridianCluster::start(tools.meridian_path(), security, topology, sites, dir).await?,
             ),
-            System::JetStream(sync) => {
-                let options = jetstream::Options { sync };
-                Self::JetStream(JetStream::start(tools.jetstream()?, options, sites, dir).await?)
+            SystemUnderTest::JetStream(sync_mode) => {
+                let options = jetstream::JetStreamOptions { sync_mode };
+                Self::JetStream(JetStream::start(tools.nats_server_path()?, options, sites, dir).await?)
             }
-            System::Kafka(flush, tuning) => {
-                let options = kafka::Options { flush, tuning };
-                let servers = Kafka::start(tools.kafka()?, options, sites, dir).await?;
+            SystemUnderTest::Kafka(flush_policy, tuning) => {
+                let options = kafka::Options { flush_policy, tuning };
+                let servers = Kafka::start(tools.kafka_jars()?, options, sites, dir).await?;
                 Self::Kafka(Box::new(servers))
             }
         })
@@ -78,7 +78,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if this is JetStream or Kafka.
-    pub fn meridian(&mut self) -> Result<&mut MeridianCluster, BenchError> {
+    pub fn as_meridian(&mut self) -> Result<&mut MeridianCluster, BenchError> {
         match self {
             Self::Meridian(cluster) => Ok(cluster),
             Self::JetStream(_) | Self::Kafka(_) => Err(BenchError::other("only Meridian is measured so")),
@@ -177,7 +177,7 @@ impl Cluster {
         batching: BatchMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Sender, BenchError> {
-        let unsupported = || Err(BenchError::other("only Meridian is measured in this shape"));
+        let fail_as_unsupported = || Err(BenchError::other("only Meridian is measured in this shape"));
         Ok(match self {
             Self::Meridian(cluster) => {
                 let first_region = &cluster.regions()[0];
@@ -198,18 +198,18 @@ impl Cluster {
             }
             Self::JetStream(servers) => {
                 let mode = match batching {
-                    BatchMode::Single => jetstream::Mode::Single,
-                    BatchMode::Batched => jetstream::Mode::Batched,
-                    BatchMode::UnaryCall | BatchMode::SizedBatches(_) => return unsupported(),
+                    BatchMode::Single => jetstream::AckMode::Single,
+                    BatchMode::Batched => jetstream::AckMode::Batched,
+                    BatchMode::UnaryCall | BatchMode::SizedBatches(_) => return fail_as_unsupported(),
                 };
                 Sender::JetStream(servers.connect_publisher(stream, mode, tracker).await?)
             }
             Self::Kafka(servers) => {
                 let mode = match batching {
-                    BatchMode::Single => kafka::Mode::Single,
-                    BatchMode::Batched => kafka::Mode::Batched,
-                    BatchMode::SizedBatches(bytes) => kafka::Mode::MaxBatchBytes(bytes),
-                    BatchMode::UnaryCall => return unsupported(),
+                    BatchMode::Single => kafka::BatchingMode::Single,
+                    BatchMode::Batched => kafka::BatchingMode::Batched,
+                    BatchMode::SizedBatches(bytes) => kafka::BatchingMode::MaxBatchBytes(bytes),
+                    BatchMode::UnaryCall => return fail_as_unsupported(),
                 };
                 Sender::Kafka(servers.connect_publisher(stream, mode, tracker).await?)
             }
@@ -235,9 +235,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the query fails or the mirror can no longer receive all events.
-    pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
         match self {
-            Self::Meridian(cluster) => cluster.mirrored_count(stream).await,
+            Self::Meridian(cluster) => cluster.mirrored_event_count(stream).await,
             Self::JetStream(servers) => servers.mirrored_count(stream).await,
             Self::Kafka(servers) => servers.stored_count(1, stream).await,
         }
@@ -248,11 +248,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the regions do not converge.
-    pub async fn verify(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
+    pub async fn verify_convergence(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
         match self {
             Self::Meridian(cluster) => cluster.verify(stream, expected_events).await,
-            Self::JetStream(servers) => servers.verify(stream, expected_events).await,
-            Self::Kafka(servers) => servers.verify(stream, expected_events).await,
+            Self::JetStream(servers) => servers.verify_event_count(stream, expected_events).await,
+            Self::Kafka(servers) => servers.verify_event_count(stream, expected_events).await,
         }
     }
 
@@ -322,17 +322,17 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::DEFAULT_TIMEOUT;
+    use crate::DEFAULT_STEP_TIMEOUT;
     use crate::latency::Latencies;
     use crate::pace::{EventGenerator, EventStamp};
-    use crate::plan::{Security, Timings};
+    use crate::plan::{BenchTimings, SecurityMode};
 
     const STREAM: &str = "orders";
     const EVENTS_PER_LOAD: u64 = 100;
 
     async fn publish(cluster: &Cluster, batching: BatchMode, event_indexes: Range<u64>) {
         let (events, count) = (EventGenerator::new(100), event_indexes.end - event_indexes.start);
-        let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
+        let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, None));
         let mut sender = cluster.connect_sender(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
         for index in event_indexes {
             let due_time = tracker.clock().now();
@@ -352,12 +352,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn verify_ignores_events_removed_by_retention() {
         let dir = tempfile::tempdir().unwrap();
-        let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("cluster"));
+        let binary = meridian_chaos_live::binary::find_or_build_meridian().unwrap();
+        let (sites, data_dir) =
+            (crate::site::loopback_sites(Topology::TwoRegions), dir.path().join("cluster"));
         let settings = "\n[storage]\nretention_check_every = \"100ms\"\n";
         let meridian = MeridianCluster::start_with(
             &binary,
-            Security::Off,
+            SecurityMode::Off,
             Topology::TwoRegions,
             &sites,
             data_dir,
@@ -370,26 +371,28 @@ mod tests {
         cluster.set_retention_bytes(4 << 10).unwrap();
         cluster.create_stream(STREAM).await.unwrap();
         publish(&cluster, BatchMode::Single, 0..EVENTS_PER_LOAD).await;
-        let meridian = cluster.meridian().unwrap();
+        let meridian = cluster.as_meridian().unwrap();
         let started = Instant::now();
-        while meridian.mirrored_count(STREAM).await.unwrap() < EVENTS_PER_LOAD
+        while meridian.mirrored_event_count(STREAM).await.unwrap() < EVENTS_PER_LOAD
             || meridian.stored_count(1, STREAM).await.unwrap() == EVENTS_PER_LOAD
         {
-            assert!(started.elapsed() < DEFAULT_TIMEOUT, "nothing goes");
+            assert!(started.elapsed() < DEFAULT_STEP_TIMEOUT, "nothing goes");
             sleep(Duration::from_millis(20)).await;
         }
-        cluster.verify(STREAM, EVENTS_PER_LOAD).await.unwrap();
+        cluster.verify_convergence(STREAM, EVENTS_PER_LOAD).await.unwrap();
         cluster.shutdown().await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn secure_cluster_accepts_all_senders_and_rejects_missing_key() {
         let dir = tempfile::tempdir().unwrap();
-        let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("cluster"));
-        let meridian = MeridianCluster::start(&binary, Security::On, Topology::TwoRegions, &sites, data_dir)
-            .await
-            .unwrap();
+        let binary = meridian_chaos_live::binary::find_or_build_meridian().unwrap();
+        let (sites, data_dir) =
+            (crate::site::loopback_sites(Topology::TwoRegions), dir.path().join("cluster"));
+        let meridian =
+            MeridianCluster::start(&binary, SecurityMode::On, Topology::TwoRegions, &sites, data_dir)
+                .await
+                .unwrap();
         let region = &meridian.regions()[0];
         let tls = TlsOptions::default().with_ca(&region.credentials.as_ref().unwrap().ca_path);
         let anonymous_client =
@@ -412,7 +415,7 @@ mod tests {
         for _ in 0..sent_count {
             reader.next().await.unwrap();
         }
-        cluster.verify(STREAM, sent_count).await.unwrap();
+        cluster.verify_convergence(STREAM, sent_count).await.unwrap();
         cluster.shutdown().await.unwrap();
     }
 }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::plan::VALUE_BYTES;
-use crate::record::Outcome;
+use crate::record::CaseOutcome;
 
-const FILE_NAME: &str = "file";
+const BASELINE_FILE_NAME: &str = "file";
 const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes per read and write when copying.
 const COPY_CHUNK_BYTES: usize = 4 << 20;
@@ -28,7 +28,7 @@ pub async fn measure_appends(
     dir: &Path,
     block_bytes: usize,
     duration: Duration,
-) -> Result<Outcome, BenchError> {
+) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
         write_file(path, APPEND_FILE_BYTES as u64, false)?;
         let file = OpenOptions::new().write(true).open(path)?;
@@ -41,7 +41,7 @@ pub async fn measure_appends(
         }
         let rate = blocks_written as f64 / started.elapsed().as_secs_f64();
         let events = blocks_written as u64;
-        Ok(Outcome { events, rate, bytes: rate * block_bytes as f64, ..Outcome::default() })
+        Ok(CaseOutcome { events, rate, bytes: rate * block_bytes as f64, ..CaseOutcome::default() })
     })
     .await
 }
@@ -51,40 +51,46 @@ pub async fn measure_appends(
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn measure_cold_read(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
+pub async fn measure_cold_read(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
         write_file(path, bytes, true)?;
-        let note = drop_page_cache();
+        let page_cache_note = drop_page_cache();
         let mut file = File::open(path)?;
         let (mut buffer, started) = (vec![0; CHUNK_BYTES], Instant::now());
         while file.read(&mut buffer)? > 0 {}
-        let seconds = started.elapsed().as_secs_f64();
-        let (bytes, read) = (bytes as f64 / seconds, Some(bytes));
-        Ok(Outcome { bytes, seconds: Some(seconds), read, note, ..Outcome::default() })
+        let elapsed_secs = started.elapsed().as_secs_f64();
+        let (bytes, read) = (bytes as f64 / elapsed_secs, Some(bytes));
+        Ok(CaseOutcome {
+            bytes,
+            seconds: Some(elapsed_secs),
+            read,
+            note: page_cache_note,
+            ..CaseOutcome::default()
+        })
     })
     .await
 }
 
-/// Writes a file of `bytes` bytes, drops the page cache and times copying it over a zero-filled file. One thread reads
-/// ahead while another writes and syncs.
+/// Measures how fast the disk copies a file of `bytes` bytes, starting with an empty page cache. The copy overwrites a
+/// zero-filled file. One thread reads ahead while another writes and syncs.
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
+pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
         let copy_path = path.with_extension("copy");
         write_file(path, bytes, true)?;
         write_file(&copy_path, bytes, false)?;
-        let note = drop_page_cache();
+        let page_cache_note = drop_page_cache();
         let started = Instant::now();
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Vec<u8>>(2);
         let mut source_file = File::open(path)?;
-        let reader = std::thread::spawn(move || -> std::io::Result<()> {
+        let reader_thread = std::thread::spawn(move || -> std::io::Result<()> {
             loop {
                 let mut chunk = vec![0; COPY_CHUNK_BYTES];
-                let len = source_file.read(&mut chunk)?;
-                chunk.truncate(len);
-                if len == 0 || sender.send(chunk).is_err() {
+                let bytes_read = source_file.read(&mut chunk)?;
+                chunk.truncate(bytes_read);
+                if bytes_read == 0 || sender.send(chunk).is_err() {
                     return Ok(());
                 }
             }
@@ -94,12 +100,18 @@ pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError>
             file.write_all(&chunk)?;
             file.sync_data()?;
         }
-        reader.join().unwrap_or_else(|_| Err(std::io::ErrorKind::Other.into()))?;
-        let seconds = started.elapsed().as_secs_f64();
+        reader_thread.join().unwrap_or_else(|_| Err(std::io::ErrorKind::Other.into()))?;
+        let elapsed_secs = started.elapsed().as_secs_f64();
         std::fs::remove_file(&copy_path)?;
         let events = bytes / VALUE_BYTES as u64;
-        let rate = events as f64 / seconds;
-        Ok(Outcome { events, rate, bytes: bytes as f64 / seconds, note, ..Outcome::default() })
+        let events_per_sec = events as f64 / elapsed_secs;
+        Ok(CaseOutcome {
+            events,
+            rate: events_per_sec,
+            bytes: bytes as f64 / elapsed_secs,
+            note: page_cache_note,
+            ..CaseOutcome::default()
+        })
     })
     .await
 }
@@ -127,12 +139,12 @@ async fn with_temp_file<T: Send + 'static>(
     let dir = dir.to_owned();
     let outcome = tokio::task::spawn_blocking(move || {
         std::fs::create_dir_all(&dir)?;
-        let path = dir.join(FILE_NAME);
+        let path = dir.join(BASELINE_FILE_NAME);
         let outcome = work(&path);
         std::fs::remove_file(&path)?;
         outcome
     });
-    outcome.await?.map_err(io("measure the disk"))
+    outcome.await?.map_err(wrap_io_error("measure the disk"))
 }
 
 fn write_file(path: &Path, bytes: u64, is_random: bool) -> std::io::Result<()> {
@@ -159,8 +171,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let append_outcome = measure_appends(dir.path(), 1 << 16, Duration::from_millis(20)).await.unwrap();
         assert!(append_outcome.bytes > 0.0 && append_outcome.events > 0);
-        let read = measure_cold_read(dir.path(), 8 << 20).await.unwrap();
-        assert_eq!(read.read, Some(8 << 20));
+        let read_outcome = measure_cold_read(dir.path(), 8 << 20).await.unwrap();
+        assert_eq!(read_outcome.read, Some(8 << 20));
         let copy_outcome = measure_copy(dir.path(), 8 << 20).await.unwrap();
         assert_eq!(copy_outcome.events, 8 << 10);
         warm_up(dir.path(), 1 << 20).await.unwrap();

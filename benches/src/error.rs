@@ -53,7 +53,7 @@ impl From<tonic::Status> for BenchError {
 }
 
 /// Returns a function that wraps an I/O error with the operation that failed.
-pub fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> BenchError {
+pub fn wrap_io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> BenchError {
     let action = action.into();
     move |source| BenchError::Io { action, source }
 }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::measure::BenchRunner;
-use crate::plan::{Bound, System, Timings};
+use crate::plan::{BenchTimings, SystemUnderTest, TargetBound};
 use crate::text::Table;
 use crate::tools::Binaries;
 
@@ -17,17 +17,18 @@ pub struct WorkloadScale(pub f64);
 
 impl WorkloadScale {
     /// Scales `gib` GiB and returns the result in bytes.
-    pub fn bytes(self, gib: f64) -> u64 {
+    pub fn scale_gib_to_bytes(self, gib: f64) -> u64 {
         (gib * GIB * self.0) as u64
     }
 
     /// Scales a count, to a minimum of one.
-    pub fn count(self, full_count: u64) -> u64 {
+    pub fn scale_count(self, full_count: u64) -> u64 {
         ((full_count as f64 * self.0) as u64).max(1)
     }
 
-    /// Scales a duration, to a minimum of one second because clocks and counters are too coarse below that.
-    pub fn duration(self, seconds: f64) -> Duration {
+    /// Multiplies `seconds` by the workload scale. The result is at least one second, because clocks and counters are
+    /// too coarse for shorter measurements.
+    pub fn scaled_duration(self, seconds: f64) -> Duration {
         Duration::from_secs_f64((seconds * self.0).max(1.0))
     }
 }
@@ -38,29 +39,32 @@ pub struct Figure {
     pub label: String,
     /// The measured value, formatted with its unit.
     pub measured_text: String,
-    /// The formatted baseline, such as the raw machine or the same node without the feature.
+    /// The formatted value that the measurement is compared with, such as the result for the bare hardware, or for the
+    /// same node without the feature.
     pub baseline_text: String,
     /// The number checked against `bound`, usually the ratio of the measurement to its baseline.
     pub checked_value: f64,
     /// The target that `checked_value` must meet, if there is one.
-    pub bound: Option<Bound>,
+    pub target_bound: Option<TargetBound>,
 }
 
 impl Figure {
     fn into_cells(self) -> Vec<String> {
-        let value = format!("{:.3}", self.checked_value);
-        let (value, bound) = match self.bound {
-            None => (value, String::new()),
+        let value_text = format!("{:.3}", self.checked_value);
+        let (value_text, bound) = match self.target_bound {
+            None => (value_text, String::new()),
             Some(bound) => {
-                let (Bound::AtLeast(limit) | Bound::AtMost(limit) | Bound::MaxAboveBaseline(limit)) = bound;
-                let bound_symbol = if matches!(bound, Bound::AtLeast(_)) { "≥" } else { "≤" };
+                let (TargetBound::AtLeast(limit)
+                | TargetBound::AtMost(limit)
+                | TargetBound::MaxAboveBaseline(limit)) = bound;
+                let bound_symbol = if matches!(bound, TargetBound::AtLeast(_)) { "≥" } else { "≤" };
                 (
-                    if bound.is_met(self.checked_value) { value } else { format!("**{value}**") },
+                    if bound.is_met(self.checked_value) { value_text } else { format!("**{value_text}**") },
                     format!("{bound_symbol} {limit}"),
                 )
             }
         };
-        vec![self.label, self.measured_text, self.baseline_text, value, bound]
+        vec![self.label, self.measured_text, self.baseline_text, value_text, bound]
     }
 }
 
@@ -69,8 +73,8 @@ pub struct FigureSet {
     /// Names of the selected benchmarks.
     pub selected_names: Vec<&'static str>,
     pub scale: WorkloadScale,
-    tools: Binaries,
-    timings: Timings,
+    binaries: Binaries,
+    timings: BenchTimings,
     dir: PathBuf,
     cluster_dir: PathBuf,
     table: Table,
@@ -86,7 +90,7 @@ impl FigureSet {
         scale: f64,
         only: &[String],
         known_names: &[&'static str],
-        systems: &[System],
+        systems: &[SystemUnderTest],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         if !(scale > 0.0 && scale <= 1.0) {
@@ -99,23 +103,24 @@ impl FigureSet {
         let is_selected = |name: &&'static str| only.is_empty() || only.iter().any(|only| only == *name);
         let selected_names = known_names.iter().copied().filter(is_selected).collect();
         let systems = systems.to_vec();
-        let tools = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
-        std::fs::create_dir_all(&dir).map_err(io(format!("create the directory {}", dir.display())))?;
-        let dir = dir.canonicalize().map_err(io("find the directory"))?;
+        let binaries = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
+        std::fs::create_dir_all(&dir)
+            .map_err(wrap_io_error(format!("create the directory {}", dir.display())))?;
+        let dir = dir.canonicalize().map_err(wrap_io_error("find the directory"))?;
         let scale = WorkloadScale(scale);
-        let timings = Timings {
-            warm_up: scale.duration(3.0),
-            measured_period: scale.duration(30.0),
-            limit_probe: scale.duration(2.0),
+        let timings = BenchTimings {
+            warm_up_period: scale.scaled_duration(3.0),
+            measured_period: scale.scaled_duration(30.0),
+            limit_probe_duration: scale.scaled_duration(2.0),
             repetitions: 1,
         };
         let (cluster_dir, table) =
             (dir.join("world"), Table::new(&["figure", "measured", "beside", "compared", "to be"]));
-        Ok(Self { selected_names, scale, tools, timings, dir, cluster_dir, table })
+        Ok(Self { selected_names, scale, binaries, timings, dir, cluster_dir, table })
     }
 
-    pub fn bench(&self) -> BenchRunner<'_> {
-        BenchRunner { tools: &self.tools, timings: self.timings, dir: &self.cluster_dir }
+    pub fn bench_runner(&self) -> BenchRunner<'_> {
+        BenchRunner { binaries: &self.binaries, timings: self.timings, dir: &self.cluster_dir }
     }
 
     /// Logs the figures and appends them to the table.
@@ -139,19 +144,22 @@ mod tests {
 
     #[test]
     fn scale_applies_to_bytes_and_counts() {
-        assert_eq!((WorkloadScale(0.5).bytes(1.0), WorkloadScale(0.001).count(100)), (1 << 29, 1));
+        assert_eq!(
+            (WorkloadScale(0.5).scale_gib_to_bytes(1.0), WorkloadScale(0.001).scale_count(100)),
+            (1 << 29, 1)
+        );
     }
 
     #[test]
-    fn missed_bound_is_bold() {
-        let figure = |checked_value| Figure {
+    fn figure_that_misses_its_target_is_bold() {
+        let figure_with_value = |checked_value| Figure {
             label: "w".into(),
             measured_text: "1".into(),
             baseline_text: "2".into(),
             checked_value,
-            bound: Some(Bound::AtMost(1.3)),
+            target_bound: Some(TargetBound::AtMost(1.3)),
         };
-        assert_eq!(figure(1.2).into_cells(), ["w", "1", "2", "1.200", "≤ 1.3"]);
-        assert_eq!(figure(1.4).into_cells()[3], "**1.400**");
+        assert_eq!(figure_with_value(1.2).into_cells(), ["w", "1", "2", "1.200", "≤ 1.3"]);
+        assert_eq!(figure_with_value(1.4).into_cells()[3], "**1.400**");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Longer latencies are clamped to one hour.
+/// The largest latency that is recorded: one hour. Longer latencies are clamped to this value.
 const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// A latency histogram with three significant digits, from one microsecond to one hour.
@@ -36,7 +36,7 @@ impl Latencies {
         self.0.len()
     }
 
-    /// Returns `None` if there are no samples.
+    /// Returns the quantiles of the recorded latencies, or `None` if there are no samples.
     pub fn quantiles(&self) -> Option<Quantiles> {
         let value_at = |quantile: f64| self.0.value_at_quantile(quantile);
         let curve = CURVE_PERCENTILES.iter().map(|percentile| (*percentile, value_at(percentile / 100.0)));

@@ -11,18 +11,19 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::latency::{Latencies, Quantiles};
 
 const PROBE_FILE_BYTES: usize = 256 << 20;
 const WRITE_SIZES: [usize; 3] = [4 << 10, 64 << 10, 1 << 20];
-const MEMCPY_BYTES: usize = 1 << 30;
+const MEMCPY_BUFFER_BYTES: usize = 1 << 30;
 const TCP_CHUNK_BYTES: usize = 64 << 10;
 
 /// The machine's raw performance at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MachineLimits {
-    /// Sequential write plus fdatasync over a zero-filled file, for each write size.
+    /// The performance of sequential writes to a zero-filled file, each followed by fdatasync. There is one entry per
+    /// write size.
     pub disk: [SyncRate; 3],
     /// Throughput of one loopback TCP connection, in bytes per second.
     pub tcp: f64,
@@ -47,18 +48,21 @@ impl MachineLimits {
     /// Measures each limit in turn for `duration`, using `dir` for the disk.
     pub fn measure(dir: &Path, duration: Duration) -> Result<Self, BenchError> {
         let disk = measure_disk(dir, duration)?;
-        let tcp = measure_tcp_rate(duration).map_err(io("measure the loopback"))?;
+        let tcp = measure_tcp_rate(duration).map_err(wrap_io_error("measure the loopback"))?;
         Ok(Self { disk, tcp, copy: measure_memcpy_rate(duration), crc: measure_crc_rate(duration) })
     }
 }
 
-/// Measures only [`MachineLimits::disk`], smallest writes first.
+/// Measures the disk's sync rate for each write size, smallest size first. This is the [`MachineLimits::disk`] part of
+/// the machine's limits.
 pub fn measure_disk(dir: &Path, duration: Duration) -> Result<[SyncRate; 3], BenchError> {
     let path = dir.join("limits");
-    let file = create_zeroed(&path).map_err(io("write the file for measuring the disk"))?;
-    let disk = |bytes| measure_sync_rate(&file, bytes, duration).map_err(io("measure the disk"));
-    let disk = [disk(WRITE_SIZES[0])?, disk(WRITE_SIZES[1])?, disk(WRITE_SIZES[2])?];
-    std::fs::remove_file(&path).map_err(io("remove the file for measuring the disk"))?;
+    let file = create_zeroed(&path).map_err(wrap_io_error("write the file for measuring the disk"))?;
+    let sync_rate_for =
+        |bytes| measure_sync_rate(&file, bytes, duration).map_err(wrap_io_error("measure the disk"));
+    let disk =
+        [sync_rate_for(WRITE_SIZES[0])?, sync_rate_for(WRITE_SIZES[1])?, sync_rate_for(WRITE_SIZES[2])?];
+    std::fs::remove_file(&path).map_err(wrap_io_error("remove the file for measuring the disk"))?;
     Ok(disk)
 }
 
@@ -90,14 +94,14 @@ fn measure_sync_rate(file: &File, bytes: usize, duration: Duration) -> std::io::
         }
     }
     let bytes_per_sec = latencies.count() as f64 * bytes as f64 / started.elapsed().as_secs_f64();
-    let no_samples = || std::io::Error::other("not one write was done in time");
-    Ok(SyncRate { bytes, took: latencies.quantiles().ok_or_else(no_samples)?, rate: bytes_per_sec })
+    let no_samples_error = || std::io::Error::other("not one write was done in time");
+    Ok(SyncRate { bytes, took: latencies.quantiles().ok_or_else(no_samples_error)?, rate: bytes_per_sec })
 }
 
 fn measure_tcp_rate(duration: Duration) -> std::io::Result<f64> {
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     let address = listener.local_addr()?;
-    let sender = std::thread::spawn(move || -> std::io::Result<()> {
+    let sender_thread = std::thread::spawn(move || -> std::io::Result<()> {
         let mut stream = TcpStream::connect(address)?;
         let data = vec![7; TCP_CHUNK_BYTES];
         let started = Instant::now();
@@ -118,19 +122,20 @@ fn measure_tcp_rate(duration: Duration) -> std::io::Result<f64> {
         }
     }
     let bytes_per_sec = total_bytes as f64 / started.elapsed().as_secs_f64();
-    sender.join().map_err(|_| std::io::Error::other("the sender ended"))??;
+    sender_thread.join().map_err(|_| std::io::Error::other("the sender ended"))??;
     Ok(bytes_per_sec)
 }
 
 fn measure_memcpy_rate(duration: Duration) -> f64 {
-    let source = vec![7_u8; MEMCPY_BYTES];
-    // Fill with ones: zeroed pages are allocated on first write, and the page faults would be measured.
-    let mut destination = vec![1_u8; MEMCPY_BYTES];
+    let source = vec![7_u8; MEMCPY_BUFFER_BYTES];
+    // Fill with ones, so that the pages are allocated now. Zeroed pages are allocated on first write, which would add
+    // page faults to the measurement.
+    let mut destination = vec![1_u8; MEMCPY_BUFFER_BYTES];
     let (started, mut total_bytes) = (Instant::now(), 0);
     loop {
         destination.copy_from_slice(std::hint::black_box(&source));
         std::hint::black_box(&mut destination);
-        total_bytes += MEMCPY_BYTES;
+        total_bytes += MEMCPY_BUFFER_BYTES;
         if started.elapsed() >= duration {
             return total_bytes as f64 / started.elapsed().as_secs_f64();
         }

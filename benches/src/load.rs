@@ -1,7 +1,8 @@
-//! Generates the same publish load for every system.
+//! Generates the same publish load for every system under test.
 //!
-//! An open loop sends at fixed due times and measures latency from the due time, so that a stall counts for every event
-//! it delays. A closed loop sends as fast as acks allow and measures latency from the send.
+//! An open-loop load sends events on a fixed schedule and measures latency from the scheduled time, so that a stall
+//! counts against every event that it delays. A closed-loop load sends as fast as acks allow and measures latency from
+//! the actual send.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +12,13 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Sender;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{EventGenerator, EventStamp, SendSchedule};
-use crate::plan::{PublishLoad, Timings};
+use crate::plan::{BenchTimings, PublishLoad};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.
@@ -30,7 +31,7 @@ const SENDER_NICE: i32 = -10;
 pub async fn publish(
     sender: Sender,
     load: PublishLoad,
-    timings: Timings,
+    timings: BenchTimings,
     tracker: Arc<AckTracker>,
 ) -> Result<PublishStats, BenchError> {
     let handle = Handle::current();
@@ -47,17 +48,17 @@ pub async fn publish(
         let _ = setpriority_process(None, 0);
         stats.map(|stats| (sender, stats))
     });
-    let (sender, SendStats { send_delay, last_send_time }) = stats.await??;
-    let mut finished = std::pin::pin!(sender.finish());
+    let (sender, SendStats { send_delay, last_sent_at }) = stats.await??;
+    let mut finish_future = std::pin::pin!(sender.finish());
     loop {
-        let acked_before = tracker.acked_count();
-        match timeout(DEFAULT_TIMEOUT, &mut finished).await {
-            Ok(finished) => {
-                finished?;
-                return tracker.finish(send_delay, last_send_time);
+        let acked_before_wait = tracker.acked_count();
+        match timeout(DEFAULT_STEP_TIMEOUT, &mut finish_future).await {
+            Ok(finish_future) => {
+                finish_future?;
+                return tracker.finish(send_delay, last_sent_at);
             }
             // Keep waiting as long as acks are still arriving.
-            Err(_) if tracker.acked_count() > acked_before => {}
+            Err(_) if tracker.acked_count() > acked_before_wait => {}
             Err(_) => return Err(BenchError::other("events were not acknowledged in time")),
         }
     }
@@ -66,24 +67,24 @@ pub async fn publish(
 /// Timing statistics collected by the sender.
 struct SendStats {
     send_delay: Latencies,
-    last_send_time: Duration,
+    last_sent_at: Duration,
 }
 
 async fn send_all(
     sender: &mut Sender,
     load: PublishLoad,
-    timings: Timings,
+    timings: BenchTimings,
     tracker: &AckTracker,
 ) -> Result<SendStats, BenchError> {
     let events = EventGenerator::new(load.value_bytes);
-    let pace = load.target_rate.map(SendSchedule::new);
+    let send_schedule = load.target_rate.map(SendSchedule::new);
     let clock = tracker.clock();
-    let load_end = timings.warm_up + timings.measured_period;
-    let mut stats = SendStats { send_delay: Latencies::new(), last_send_time: Duration::ZERO };
+    let load_end = timings.warm_up_period + timings.measured_period;
+    let mut stats = SendStats { send_delay: Latencies::new(), last_sent_at: Duration::ZERO };
     for index in 0.. {
-        let due_time = match pace {
-            Some(pace) => {
-                let due_time = pace.due_time(index);
+        let due_time = match send_schedule {
+            Some(send_schedule) => {
+                let due_time = send_schedule.due_time(index);
                 clock.sleep_until(due_time);
                 due_time
             }
@@ -92,14 +93,14 @@ async fn send_all(
                 clock.now()
             }
         };
-        let is_over = load.max_events.map_or(due_time >= load_end, |max_events| index >= max_events);
-        if is_over || tracker.has_failed() {
+        let is_load_finished = load.max_events.map_or(due_time >= load_end, |max_events| index >= max_events);
+        if is_load_finished || tracker.has_failed() {
             break;
         }
-        if pace.is_some() {
-            stats.last_send_time = clock.now();
-            if due_time >= timings.warm_up {
-                stats.send_delay.record(stats.last_send_time.saturating_sub(due_time));
+        if send_schedule.is_some() {
+            stats.last_sent_at = clock.now();
+            if due_time >= timings.warm_up_period {
+                stats.send_delay.record(stats.last_sent_at.saturating_sub(due_time));
             }
         }
         sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await?;

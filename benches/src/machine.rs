@@ -27,32 +27,37 @@ pub struct MachineInfo {
     pub date: String,
 }
 
-const UNKNOWN: &str = "not known";
+const UNKNOWN_VALUE_TEXT: &str = "not known";
 
 impl MachineInfo {
     /// Inspects the machine. Values that cannot be determined are reported as "not known".
     pub fn detect(dir: &Path) -> Self {
-        let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+        let read_file_or_empty = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf());
-        let load = read("/proc/loadavg");
+        let load = read_file_or_empty("/proc/loadavg");
         Self {
-            cpu: proc_field(&read("/proc/cpuinfo"), "model name").unwrap_or(UNKNOWN).to_owned(),
+            cpu: find_proc_field(&read_file_or_empty("/proc/cpuinfo"), "model name")
+                .unwrap_or(UNKNOWN_VALUE_TEXT)
+                .to_owned(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_kib: proc_field(&read("/proc/meminfo"), "MemTotal")
+            memory_kib: find_proc_field(&read_file_or_empty("/proc/meminfo"), "MemTotal")
                 .and_then(|text| text.split_whitespace().next()?.parse().ok())
                 .unwrap_or(0),
-            kernel: or_unknown(read("/proc/sys/kernel/osrelease").trim()),
-            file_system: or_unknown(file_system(&read("/proc/mounts"), &dir).unwrap_or_default()),
-            load: or_unknown(load.splitn(4, ' ').take(3).collect::<Vec<_>>().join(" ").trim()),
-            rustc: first_output_line("rustc", &["--version"]).unwrap_or_else(|| UNKNOWN.to_owned()),
+            kernel: text_or_unknown(read_file_or_empty("/proc/sys/kernel/osrelease").trim()),
+            file_system: text_or_unknown(
+                file_system(&read_file_or_empty("/proc/mounts"), &dir).unwrap_or_default(),
+            ),
+            load: text_or_unknown(load.splitn(4, ' ').take(3).collect::<Vec<_>>().join(" ").trim()),
+            rustc: first_output_line("rustc", &["--version"])
+                .unwrap_or_else(|| UNKNOWN_VALUE_TEXT.to_owned()),
             commit: describe_git_commit(),
             date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         }
     }
 }
 
-fn or_unknown(text: &str) -> String {
-    if text.is_empty() { UNKNOWN.to_owned() } else { text.to_owned() }
+fn text_or_unknown(text: &str) -> String {
+    if text.is_empty() { UNKNOWN_VALUE_TEXT.to_owned() } else { text.to_owned() }
 }
 
 /// Runs `program` and returns the first line of its output, or `None` if it fails.
@@ -64,13 +69,13 @@ fn first_output_line(program: &str, arguments: &[&str]) -> Option<String> {
 
 fn describe_git_commit() -> String {
     let Some(commit) = first_output_line("git", &["rev-parse", "--short=12", "HEAD"]) else {
-        return UNKNOWN.to_owned();
+        return UNKNOWN_VALUE_TEXT.to_owned();
     };
     // Ignore changes to the files that this program generates.
-    let generated = ["RESULTS.md", "pictures"];
-    let generated = generated.map(|name| format!(":(top,exclude)benches/{name}"));
+    let exclude_pathspecs = ["RESULTS.md", "pictures"];
+    let exclude_pathspecs = exclude_pathspecs.map(|name| format!(":(top,exclude)benches/{name}"));
     let mut status_args = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
-    status_args.extend(generated.iter().map(String::as_str));
+    status_args.extend(exclude_pathspecs.iter().map(String::as_str));
     match first_output_line("git", &status_args) {
         Some(first_change) if first_change.is_empty() => commit,
         Some(_) => format!("{commit}, with uncommitted changes"),
@@ -78,23 +83,23 @@ fn describe_git_commit() -> String {
     }
 }
 
-/// Returns the value of a `name : value` line.
-fn proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+/// Finds the line of the form `name : value` in the text of a `/proc` file, and returns the value.
+fn find_proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;
         (key.trim() == name).then(|| value.trim())
     })
 }
 
-/// Returns the file system type of `dir`: that of the longest matching mount point, or the last if several are equally
-/// long.
+/// Returns the file system type of the deepest mount point that contains `dir`. If several mounts share that mount
+/// point, the last one in `mounts` is used.
 fn file_system<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
         Some((Path::new(fields.next()?), fields.next()?))
     });
-    let ancestors = mounts.filter(|(mount_point, _)| dir.starts_with(mount_point));
-    ancestors.max_by_key(|(mount_point, _)| mount_point.components().count()).map(|(_, kind)| kind)
+    let enclosing_mounts = mounts.filter(|(mount_point, _)| dir.starts_with(mount_point));
+    enclosing_mounts.max_by_key(|(mount_point, _)| mount_point.components().count()).map(|(_, kind)| kind)
 }
 
 #[cfg(test)]
@@ -104,8 +109,8 @@ mod tests {
     #[test]
     fn parses_proc_files() {
         let cpuinfo = "processor\t: 0\nmodel name\t: A Processor @ 2.50GHz\nmodel\t: 7\n";
-        assert_eq!(proc_field(cpuinfo, "model name"), Some("A Processor @ 2.50GHz"));
-        assert_eq!(proc_field(cpuinfo, "MemTotal"), None);
+        assert_eq!(find_proc_field(cpuinfo, "model name"), Some("A Processor @ 2.50GHz"));
+        assert_eq!(find_proc_field(cpuinfo, "MemTotal"), None);
         let mounts = "rootfs / rootfs rw 0 0\n/dev/a / ext4 rw 0 0\n/dev/b /var/lib xfs rw 0 0\n/dev/c /var/lib2 btrfs rw 0 0\n";
         assert_eq!(file_system(mounts, Path::new("/var/lib/x")), Some("xfs"));
         assert_eq!(file_system(mounts, Path::new("/home")), Some("ext4"));

@@ -45,11 +45,11 @@ use std::time::Duration;
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::error::{BenchError, io};
-use crate::plan::{Benchmark, Timings};
+use crate::error::{BenchError, wrap_io_error};
+use crate::plan::{BenchTimings, Benchmark};
 
 /// Timeout for benchmark steps that normally take a few seconds, such as starting a server.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for blocking threads at exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -59,13 +59,13 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// minutes and writes benches/RESULTS.md. With --full, it takes hours and resumes after an interruption.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Runs every row, with longer measurements.
+    /// Runs every benchmark (row of the report), with longer measurements.
     #[arg(long)]
     full: bool,
-    /// Runs one short turn as a smoke test, without updating RESULTS.md.
+    /// Runs each case once, briefly, as a smoke test, without updating RESULTS.md.
     #[arg(long, conflicts_with = "full")]
     quick: bool,
-    /// Runs only this row. Can be repeated.
+    /// Runs only this benchmark (a row of the report). Can be repeated.
     #[arg(long, value_name = "ROW")]
     only: Vec<String>,
     /// Runs only the cases with this name. Can be repeated.
@@ -74,8 +74,8 @@ struct Args {
     /// Overrides the number of turns (repetitions of each case).
     #[arg(long, value_name = "N")]
     turns: Option<usize>,
-    /// The records file. Cases that it already has for this commit are skipped. Defaults to a new file, or with
-    /// --full to `$MERIDIAN_BUILD/bench.jsonl`.
+    /// The file that stores the benchmark results. Cases that the file already has for this commit are skipped.
+    /// Defaults to a new file, or to `$MERIDIAN_BUILD/bench.jsonl` with --full.
     #[arg(long, value_name = "FILE")]
     records: Option<PathBuf>,
     /// The path of the report. Records and charts are written next to it.
@@ -84,19 +84,19 @@ struct Args {
     /// An empty or new data directory on the disk to measure. Defaults to a new directory in ./data.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Runs the retention suite instead of the rows: turnover, settling, mirror, idle, start. Compares the cost
-    /// of retention with the raw disk.
-    /// PART below 1 scales the workload down by that factor.
+    /// Runs the retention suite instead of the standard benchmarks, to compare the cost of retention with the raw
+    /// disk's performance. Its cases are turnover, settling, mirror, idle and start.
+    /// A PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["full", "quick", "case", "turns", "records"])]
     retention: Option<f64>,
-    /// Runs the consumer group suite instead of the rows: commits, rebalance, takeover, idle, busy. Measures
-    /// overhead and failover times.
-    /// PART below 1 scales the workload down by that factor.
+    /// Runs the consumer group suite instead of the standard benchmarks. The suite measures overhead and failover
+    /// times, and consists of: commits, rebalance, takeover, idle, busy.
+    /// A PART below 1 runs that fraction of the workload.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["retention", "full", "quick", "case", "turns", "records"])]
     groups: Option<f64>,
-    /// Runs the work queue suite instead of the rows: meridian, jetstream, kafka. Compares the rates at which
-    /// workers receive and acknowledge events.
-    /// PART below 1 scales the workload down by that factor.
+    /// Runs the work queue suite (meridian, jetstream, kafka) instead of the main benchmarks. Compares the rates at
+    /// which workers receive and acknowledge events.
+    /// A PART below 1 runs only that fraction of the workload.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["groups", "retention", "full", "quick", "case", "turns", "records"])]
     queues: Option<f64>,
     /// Runs the Kafka listener suite instead of the rows: connections, librdkafka, latency, tools. Compares one
@@ -104,20 +104,20 @@ struct Args {
     /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     kafka: Option<f64>,
-    /// Runs the billing suite instead of the rows: metering, neighbour, region, decision, rating. Measures the
-    /// overhead of metering and quotas, and the accuracy of quotas.
-    /// PART below 1 scales the workload down by that factor.
+    /// Runs the billing suite instead of the standard benchmarks. The suite measures the overhead of metering and
+    /// quotas, and the accuracy of quotas. Its benchmarks are metering, neighbour, region, decision and rating. A PART
+    /// below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     billing: Option<f64>,
-    /// Lists the rows.
+    /// Lists the benchmarks and their cases.
     #[arg(long)]
     list: bool,
 }
 
 impl Args {
     fn selected_rows(&self) -> Result<Vec<Benchmark>, BenchError> {
-        let mut rows = rows::all_benchmarks();
-        let row_names: Vec<_> = rows.iter().map(|row| row.name).collect();
+        let mut benchmarks = rows::all_benchmarks();
+        let row_names: Vec<_> = benchmarks.iter().map(|row| row.name).collect();
         if let Some(unknown_row) = self.only.iter().find(|name| !row_names.contains(&name.as_str())) {
             let message = format!("there is no row {unknown_row}; there are {}", row_names.join(", "));
             return Err(BenchError::other(message));
@@ -126,46 +126,46 @@ impl Args {
             true => row.in_short_run || self.full,
             false => self.only.iter().any(|name| name == row.name),
         };
-        rows.retain(is_selected);
-        for row in &mut rows {
+        benchmarks.retain(is_selected);
+        for row in &mut benchmarks {
             row.retain(|case| self.case.is_empty() || self.case.contains(&case.name));
         }
-        rows.retain(|row| !row.cases.is_empty());
-        if rows.is_empty() {
+        benchmarks.retain(|row| !row.cases.is_empty());
+        if benchmarks.is_empty() {
             return Err(BenchError::other("no case has such a name; --list shows them"));
         }
-        Ok(rows)
+        Ok(benchmarks)
     }
 
-    fn timings(&self) -> Timings {
+    fn timings(&self) -> BenchTimings {
         let timings = match (self.full, self.quick) {
-            (true, _) => Timings::FULL,
-            (false, true) => Timings::QUICK,
-            (false, false) => Timings::SHORT,
+            (true, _) => BenchTimings::FULL,
+            (false, true) => BenchTimings::QUICK,
+            (false, false) => BenchTimings::SHORT,
         };
-        Timings { repetitions: self.turns.unwrap_or(timings.repetitions), ..timings }
+        BenchTimings { repetitions: self.turns.unwrap_or(timings.repetitions), ..timings }
     }
 
     /// Returns the path of the report, or `None` to print it to stdout.
     fn output_path(&self) -> Option<PathBuf> {
-        let is_complete = !self.quick && self.only.is_empty() && self.case.is_empty();
-        self.out.clone().or_else(|| is_complete.then(|| tools::crate_dir().join("RESULTS.md")))
+        let is_full_run = !self.quick && self.only.is_empty() && self.case.is_empty();
+        self.out.clone().or_else(|| is_full_run.then(|| tools::crate_dir().join("RESULTS.md")))
     }
 
     /// Returns the path of the records file, or `None` to use the data directory.
     fn records_path(&self) -> Option<PathBuf> {
-        let default_path =
+        let default_records_path =
             || std::env::var_os("MERIDIAN_BUILD").map(|build| PathBuf::from(build).join("bench.jsonl"));
-        self.records.clone().or_else(|| if self.full { default_path() } else { None })
+        self.records.clone().or_else(|| if self.full { default_records_path() } else { None })
     }
 }
 
 fn main() -> std::io::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let code = runtime.block_on(async_main());
+    let exit_code = runtime.block_on(async_main());
     // Limit the wait, because a publisher on a blocking thread would wait forever for servers that have stopped.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    Ok(code)
+    Ok(exit_code)
 }
 
 async fn async_main() -> ExitCode {
@@ -205,22 +205,24 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
             (None, None, None) => retention::measure(scale, &args.only, dir).await?,
         };
         match &args.out {
-            Some(path) => std::fs::write(path, report).map_err(io(format!("write {}", path.display())))?,
+            Some(path) => {
+                std::fs::write(path, report).map_err(wrap_io_error(format!("write {}", path.display())))?
+            }
             None => print!("{report}"),
         }
         return Ok(true);
     }
     let plan = run::RunPlan {
-        rows: args.selected_rows()?,
+        benchmarks: args.selected_rows()?,
         timings: args.timings(),
         dir,
         records_path: args.records_path(),
     };
     let run = plan.run().await?;
-    let report = run.report();
+    let report = run.render_report();
     match args.output_path() {
         Some(path) => {
-            std::fs::write(&path, report).map_err(io(format!("write {}", path.display())))?;
+            std::fs::write(&path, report).map_err(wrap_io_error(format!("write {}", path.display())))?;
             run.write_artifacts(&path)?;
             eprintln!("written to {}", path.display());
         }
@@ -234,12 +236,12 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
 
 /// Waits for Ctrl-C or SIGTERM.
 async fn shutdown_signal() -> BenchError {
-    let mut terminate = match signal(SignalKind::terminate()) {
-        Ok(terminate) => terminate,
-        Err(error) => return io("listen for SIGTERM")(error),
+    let mut sigterm = match signal(SignalKind::terminate()) {
+        Ok(sigterm) => sigterm,
+        Err(error) => return wrap_io_error("listen for SIGTERM")(error),
     };
     tokio::select! {
-        _ = terminate.recv() => {}
+        _ = sigterm.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
     BenchError::other("interrupted by a signal")
@@ -264,8 +266,8 @@ mod tests {
     #[test]
     fn parses_suite_flags_with_optional_scale() {
         assert_eq!(parse_args(&["--retention"]).retention, Some(1.0));
-        let scale = parse_args(&["--retention", "0.01", "--only", "settling"]);
-        assert_eq!((scale.retention, scale.only), (Some(0.01), vec!["settling".to_owned()]));
+        let scaled_args = parse_args(&["--retention", "0.01", "--only", "settling"]);
+        assert_eq!((scaled_args.retention, scaled_args.only), (Some(0.01), vec!["settling".to_owned()]));
         assert!(Args::try_parse_from(["x", "--retention", "--full"]).is_err());
         assert_eq!(parse_args(&["--groups", "0.1", "--only", "commits"]).groups, Some(0.1));
         assert!(Args::try_parse_from(["x", "--retention", "--groups"]).is_err());

@@ -8,28 +8,30 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::load;
 use crate::plan::{
-    BatchMode, Case, MAX_IN_FLIGHT_EVENTS, Preload, PublishLoad, Timings, Topology, VALUE_BYTES, Workload,
+    BatchMode, BenchTimings, Case, MAX_IN_FLIGHT_EVENTS, Preload, PublishLoad, Topology, VALUE_BYTES,
+    Workload,
 };
 use crate::read::{self, ReadStats};
-use crate::record::Outcome;
+use crate::record::CaseOutcome;
 use crate::site::Site;
 use crate::tools::Binaries;
-use crate::usage::{CpuSnapshot, Usage, reset_peak_rss};
+use crate::usage::{CpuSnapshot, ResourceUsage, reset_peak_rss};
 use crate::wan::Wan;
 use crate::warm::{self, WarmUp};
 
 /// A result is invalid if the sender's p99 delay exceeds this.
 const MAX_SEND_DELAY_P99_MICROS: u64 = 5_000;
 /// A result is invalid if the sender achieved less than this fraction of the target rate.
-const MIN_RATE_FRACTION: f64 = 0.99;
-/// If the hypervisor steals at least this many cores, the report blames it for a late sender.
-const STEAL_THRESHOLD_CORES: f64 = 0.05;
+const MIN_TARGET_RATE_FRACTION: f64 = 0.99;
+/// If the hypervisor takes at least this much CPU time (steal time, in cores), the report names the hypervisor as the
+/// cause when the load generator falls behind schedule.
+const STOLEN_CORES_THRESHOLD: f64 = 0.05;
 /// The stream that receives the measured load.
 const MEASURED_STREAM: &str = "measured";
 const WARM_UP_STREAM: &str = "warming";
@@ -44,8 +46,8 @@ const IDLE_CPU_FRACTION: f64 = 0.05;
 #[derive(Debug)]
 pub struct BenchRunner<'a> {
     /// Paths of the server binaries under test.
-    pub tools: &'a Binaries,
-    pub timings: Timings,
+    pub binaries: &'a Binaries,
+    pub timings: BenchTimings,
     /// Data directory, which must not exist yet.
     pub dir: &'a Path,
 }
@@ -55,14 +57,14 @@ impl BenchRunner<'_> {
     ///
     /// # Errors
     /// Fails if the case produced no usable result.
-    pub async fn measure(&self, case: &Case) -> Result<Outcome, BenchError> {
+    pub async fn measure(&self, case: &Case) -> Result<CaseOutcome, BenchError> {
         let outcome = match case.topology {
             Topology::Wan(link) => tokio::task::block_in_place(|| {
                 let wan = Wan::create(link)?;
                 wan.run(|| self.measure_at(case, &wan.sites))
             }),
             Topology::SingleNode | Topology::ThreeNodes | Topology::TwoRegions => {
-                self.measure_at(case, &crate::site::loopback(case.topology)).await
+                self.measure_at(case, &crate::site::loopback_sites(case.topology)).await
             }
         };
         // Remove any data that a failed case left behind.
@@ -70,7 +72,7 @@ impl BenchRunner<'_> {
         outcome
     }
 
-    async fn measure_at(&self, case: &Case, sites: &[Site]) -> Result<Outcome, BenchError> {
+    async fn measure_at(&self, case: &Case, sites: &[Site]) -> Result<CaseOutcome, BenchError> {
         match case.workload {
             Workload::Append(bytes) => {
                 crate::disk_baseline::measure_appends(self.dir, bytes, self.timings.measured_period).await
@@ -94,10 +96,10 @@ impl BenchRunner<'_> {
                 }
                 let outcome =
                     self.measure_publish(&cluster, case.topology, load, (MEASURED_STREAM, 0)).await?;
-                cluster.verify(MEASURED_STREAM, outcome.events).await?;
-                let way = cluster.io_mode();
+                cluster.verify_convergence(MEASURED_STREAM, outcome.events).await?;
+                let io_mode = cluster.io_mode();
                 cluster.shutdown().await?;
-                Ok(Outcome { warmed: Some(warm_up_time.as_secs_f64()), way, ..outcome })
+                Ok(CaseOutcome { warmed: Some(warm_up_time.as_secs_f64()), way: io_mode, ..outcome })
             }
         }
     }
@@ -107,10 +109,11 @@ impl BenchRunner<'_> {
     /// # Errors
     /// Fails if a server does not start.
     pub async fn start(&self, case: &Case, sites: &[Site]) -> Result<Cluster, BenchError> {
-        Cluster::start(case.system, case.topology, sites, self.tools, self.dir.to_path_buf()).await
+        Cluster::start(case.system, case.topology, sites, self.binaries, self.dir.to_path_buf()).await
     }
 
-    /// Runs the load at full speed on a separate stream until the rate stops rising. Returns how long that took.
+    /// Runs the load at full speed on a separate stream until the rate stops rising. Returns the duration of the
+    /// warm-up.
     async fn warm_up(
         &self,
         cluster: &Cluster,
@@ -157,7 +160,7 @@ impl BenchRunner<'_> {
             let sent_events = self.send_burst(cluster, topology, load, (stream, prior_events)).await?;
             prior_events += sent_events;
             let rate = sent_events as f64 / started.elapsed().as_secs_f64();
-            if warm_up.is_over(rate) {
+            if warm_up.record_and_check_finished(rate) {
                 return Ok((prior_events, rate));
             }
         }
@@ -174,8 +177,11 @@ impl BenchRunner<'_> {
         load: PublishLoad,
         (stream, prior_events): (&str, u64),
     ) -> Result<u64, BenchError> {
-        let timings =
-            Timings { warm_up: Duration::ZERO, measured_period: warm::LOAD_DURATION, ..self.timings };
+        let timings = BenchTimings {
+            warm_up_period: Duration::ZERO,
+            measured_period: warm::LOAD_DURATION,
+            ..self.timings
+        };
         let sent_events = self.send_load(cluster, stream, load, timings).await?.total_acked;
         if topology.has_mirror() {
             self.wait_until_mirrored(cluster, stream, prior_events + sent_events).await?;
@@ -195,7 +201,7 @@ impl BenchRunner<'_> {
             }
             Preload::Bytes(bytes) => {
                 cluster.create_stream(PRELOAD_STREAM).await?;
-                self.fill(cluster, PRELOAD_STREAM, bytes / VALUE_BYTES as u64).await?;
+                self.fill_stream(cluster, PRELOAD_STREAM, bytes / VALUE_BYTES as u64).await?;
             }
         }
         self.wait_until_idle(cluster).await
@@ -207,8 +213,8 @@ impl BenchRunner<'_> {
     /// Fails if a server has exited.
     pub async fn wait_until_idle(&self, cluster: &Cluster) -> Result<(), BenchError> {
         let started = Instant::now();
-        while started.elapsed() < DEFAULT_TIMEOUT {
-            let cpu_before = CpuSnapshot::take(&cluster.nodes())?;
+        while started.elapsed() < DEFAULT_STEP_TIMEOUT {
+            let cpu_before = CpuSnapshot::capture(&cluster.nodes())?;
             sleep(IDLE_SAMPLE_DURATION).await;
             if cpu_before.usage(&cluster.nodes())?.server_cpu_secs()
                 < IDLE_SAMPLE_DURATION.as_secs_f64() * IDLE_CPU_FRACTION
@@ -220,11 +226,13 @@ impl BenchRunner<'_> {
     }
 
     /// Publishes `events` events at full speed.
-    pub async fn fill(&self, cluster: &Cluster, stream: &str, events: u64) -> Result<(), BenchError> {
+    pub async fn fill_stream(&self, cluster: &Cluster, stream: &str, events: u64) -> Result<(), BenchError> {
         let load = match cluster {
             // JetStream rejects messages once about ten thousand are pending.
-            Cluster::JetStream(_) => PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)),
-            Cluster::Meridian(_) | Cluster::Kafka(_) => PublishLoad::max_rate(BatchMode::Batched, None),
+            Cluster::JetStream(_) => {
+                PublishLoad::at_full_speed(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS))
+            }
+            Cluster::Meridian(_) | Cluster::Kafka(_) => PublishLoad::at_full_speed(BatchMode::Batched, None),
         };
         let load = PublishLoad { max_events: Some(events), ..load };
         let publish_stats = self.send_load(cluster, stream, load, self.timings).await?;
@@ -243,7 +251,7 @@ impl BenchRunner<'_> {
         cluster: &Cluster,
         stream: &str,
         load: PublishLoad,
-        timings: Timings,
+        timings: BenchTimings,
     ) -> Result<PublishStats, BenchError> {
         let tracker = Arc::new(AckTracker::new(timings, load.max_in_flight));
         let sender = cluster.connect_sender(stream, load.batching, Arc::clone(&tracker)).await?;
@@ -261,68 +269,73 @@ impl BenchRunner<'_> {
         topology: Topology,
         load: PublishLoad,
         (stream, prior_events): (&str, u64),
-    ) -> Result<Outcome, BenchError> {
+    ) -> Result<CaseOutcome, BenchError> {
         let (clock_tx, clock_rx) = watch::channel(None);
         let (total_tx, total_rx) = watch::channel(None);
         let mut readers: Vec<JoinHandle<Result<ReadStats, BenchError>>> = Vec::new();
-        let runtime = read::runtime_for(load.reader_count > 1)?;
+        let runtime = read::reader_runtime(load.reader_count > 1)?;
         for _ in 0..load.reader_count {
             // Connect on the readers' runtime, because a connection is driven by the runtime that created it.
-            let connecting = cluster.connect_reader(topology.regions().len() - 1, stream);
-            let reader = tokio::task::block_in_place(|| runtime.block_on(connecting))?;
-            let reading =
-                read::read_all_events(reader, self.timings.warm_up, clock_rx.clone(), total_rx.clone());
-            readers.push(runtime.spawn(reading));
+            let connect_future = cluster.connect_reader(topology.regions().len() - 1, stream);
+            let reader = tokio::task::block_in_place(|| runtime.block_on(connect_future))?;
+            let read_future = read::read_all_events(
+                reader,
+                self.timings.warm_up_period,
+                clock_rx.clone(),
+                total_rx.clone(),
+            );
+            readers.push(runtime.spawn(read_future));
         }
         let nodes = cluster.nodes();
         let tracker = Arc::new(AckTracker::new(self.timings, load.max_in_flight));
         let sender = cluster.connect_sender(stream, load.batching, Arc::clone(&tracker)).await?;
-        let cpu_before = CpuSnapshot::take(&nodes)?;
+        let cpu_before = CpuSnapshot::capture(&nodes)?;
         let _ = clock_tx.send(Some(tracker.clock()));
         let publish_stats = load::publish(sender, load, self.timings, Arc::clone(&tracker)).await?;
         let _ = total_tx.send(Some(publish_stats.total_acked));
-        let mut read: Option<ReadStats> = None;
+        let mut merged_read_stats: Option<ReadStats> = None;
         for reader in readers {
-            let stats = timeout(DEFAULT_TIMEOUT, reader).await;
+            let stats = timeout(DEFAULT_STEP_TIMEOUT, reader).await;
             let stats =
                 stats.map_err(|_| BenchError::other("the stream was not read to its end in time"))???;
-            read = Some(match read {
+            merged_read_stats = Some(match merged_read_stats {
                 Some(merged) => ReadStats::merge(merged, &stats),
                 None => stats,
             });
         }
-        let mirrored = if topology.has_mirror() {
+        let mirrored_events_per_sec = if topology.has_mirror() {
             self.wait_until_mirrored(cluster, stream, prior_events + publish_stats.total_acked).await?;
             Some(publish_stats.total_acked as f64 / tracker.clock().now().as_secs_f64())
         } else {
             None
         };
         let usage = cpu_before.usage(&nodes)?;
-        let outcome = build_outcome(&self.timings, topology, load, &publish_stats, read.as_ref(), usage);
-        Ok(Outcome { mirrored, ..outcome })
+        let outcome =
+            build_outcome(&self.timings, topology, load, &publish_stats, merged_read_stats.as_ref(), usage);
+        Ok(CaseOutcome { mirrored: mirrored_events_per_sec, ..outcome })
     }
 
     /// Builds a backlog while mirroring is paused, then measures how fast the second region catches up.
-    async fn measure_catch_up(&self, cluster: &Cluster, events: u64) -> Result<Outcome, BenchError> {
+    async fn measure_catch_up(&self, cluster: &Cluster, events: u64) -> Result<CaseOutcome, BenchError> {
         cluster.create_stream(MEASURED_STREAM).await?;
         cluster.pause_mirroring()?;
-        self.fill(cluster, MEASURED_STREAM, events).await?;
+        self.fill_stream(cluster, MEASURED_STREAM, events).await?;
         let nodes = cluster.nodes();
-        let cpu_before = CpuSnapshot::take(&nodes)?;
+        let cpu_before = CpuSnapshot::capture(&nodes)?;
         let started = Instant::now();
-        let prior_events = cluster.resume_mirroring(MEASURED_STREAM).await?;
+        let already_mirrored_events = cluster.resume_mirroring(MEASURED_STREAM).await?;
         self.wait_until_mirrored(cluster, MEASURED_STREAM, events).await?;
-        let seconds = started.elapsed().as_secs_f64();
+        let elapsed_secs = started.elapsed().as_secs_f64();
         let usage = cpu_before.usage(&nodes)?;
-        cluster.verify(MEASURED_STREAM, events).await?;
-        let rate = (events - prior_events) as f64 / seconds;
-        Ok(Outcome {
+        cluster.verify_convergence(MEASURED_STREAM, events).await?;
+        let events_per_sec = (events - already_mirrored_events) as f64 / elapsed_secs;
+        Ok(CaseOutcome {
             events,
-            rate,
-            bytes: rate * VALUE_BYTES as f64,
-            seconds: Some(seconds),
+            rate: events_per_sec,
+            bytes: events_per_sec * VALUE_BYTES as f64,
+            seconds: Some(elapsed_secs),
             usage,
-            ..Outcome::default()
+            ..CaseOutcome::default()
         })
     }
 
@@ -334,14 +347,15 @@ impl BenchRunner<'_> {
     ) -> Result<(), BenchError> {
         let (mut last_count, mut last_progress) = (0, Instant::now());
         loop {
-            let count = cluster.mirrored_count(stream).await?;
-            if count >= events {
+            let mirrored_count = cluster.mirrored_event_count(stream).await?;
+            if mirrored_count >= events {
                 return Ok(());
             }
-            if count > last_count {
-                (last_count, last_progress) = (count, Instant::now());
-            } else if last_progress.elapsed() > DEFAULT_TIMEOUT {
-                let message = format!("the second region holds {count} events of {events}, and gets no more");
+            if mirrored_count > last_count {
+                (last_count, last_progress) = (mirrored_count, Instant::now());
+            } else if last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
+                let message =
+                    format!("the second region holds {mirrored_count} events of {events}, and gets no more");
                 return Err(BenchError::other(message));
             }
             sleep(POLL_INTERVAL).await;
@@ -351,50 +365,60 @@ impl BenchRunner<'_> {
 
 /// Combines the publish, read and usage statistics of a load.
 pub fn build_outcome(
-    timings: &Timings,
+    timings: &BenchTimings,
     topology: Topology,
     load: PublishLoad,
     publish_stats: &PublishStats,
-    read: Option<&ReadStats>,
-    usage: Usage,
-) -> Outcome {
-    let held = load.target_rate.map(|rate| {
-        let ideal_secs = publish_stats.total_acked.saturating_sub(1) as f64 / rate as f64;
-        (ideal_secs / publish_stats.last_send_time.as_secs_f64().max(ideal_secs)).min(1.0)
+    read_stats: Option<&ReadStats>,
+    usage: ResourceUsage,
+) -> CaseOutcome {
+    let achieved_rate_fraction = load.target_rate.map(|acks_per_sec| {
+        let ideal_send_secs = publish_stats.total_acked.saturating_sub(1) as f64 / acks_per_sec as f64;
+        (ideal_send_secs / publish_stats.last_sent_at.as_secs_f64().max(ideal_send_secs)).min(1.0)
     });
-    let rate = publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64();
-    let lag = read.and_then(|read| read.lag.quantiles());
-    let late = publish_stats.send_delay.quantiles();
+    let acks_per_sec = publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64();
+    let lag = read_stats.and_then(|read_stats| read_stats.delivery_latencies.quantiles());
+    let send_delay = publish_stats.send_delay.quantiles();
     let one_way_micros = u64::try_from(topology.one_way_delay().as_micros()).unwrap_or(u64::MAX);
-    Outcome {
+    CaseOutcome {
         events: publish_stats.total_acked,
-        rate,
-        bytes: rate * load.value_bytes as f64,
+        rate: acks_per_sec,
+        bytes: acks_per_sec * load.value_bytes as f64,
         ack: publish_stats.ack_latency.quantiles(),
         above_one_way: lag.as_ref().map(|lag| lag.p50.saturating_sub(one_way_micros)),
         lag,
-        drained: read.map(|read| read.last_arrival.saturating_sub(publish_stats.last_ack_time).as_secs_f64()),
-        invalid: invalid_reason(held, late.as_ref().map(|late| late.p99), usage.stolen),
-        late,
-        held,
+        drained: read_stats.map(|read_stats| {
+            read_stats.last_arrival.saturating_sub(publish_stats.last_ack_time).as_secs_f64()
+        }),
+        invalid: invalid_reason(
+            achieved_rate_fraction,
+            send_delay.as_ref().map(|send_delay| send_delay.p99),
+            usage.stolen,
+        ),
+        late: send_delay,
+        held: achieved_rate_fraction,
         usage,
-        ..Outcome::default()
+        ..CaseOutcome::default()
     }
 }
 
 /// Returns the reason why the offered load differed from the intended one, if it did.
-fn invalid_reason(rate_fraction: Option<f64>, late_p99: Option<u64>, stolen_cores: f64) -> Option<String> {
-    let rate_fraction = rate_fraction?;
-    if rate_fraction < MIN_RATE_FRACTION {
-        return Some(format!("sent at {:.0} % of the rate", rate_fraction * 100.0));
+fn invalid_reason(
+    achieved_rate_fraction: Option<f64>,
+    late_p99: Option<u64>,
+    stolen_cores: f64,
+) -> Option<String> {
+    let achieved_rate_fraction = achieved_rate_fraction?;
+    if achieved_rate_fraction < MIN_TARGET_RATE_FRACTION {
+        return Some(format!("sent at {:.0} % of the rate", achieved_rate_fraction * 100.0));
     }
     let late = late_p99.filter(|late| *late > MAX_SEND_DELAY_P99_MICROS)?;
-    let steal_note = if stolen_cores < STEAL_THRESHOLD_CORES {
+    let cpu_steal_note = if stolen_cores < STOLEN_CORES_THRESHOLD {
         String::new()
     } else {
         format!("; the host took away {stolen_cores:.2} cores")
     };
-    Some(format!("sender late by {:.0} ms at p99{steal_note}", late as f64 / 1000.0))
+    Some(format!("sender late by {:.0} ms at p99{cpu_steal_note}", late as f64 / 1000.0))
 }
 
 #[cfg(test)]
@@ -406,33 +430,33 @@ mod tests {
     fn late_sender_invalidates_result() {
         assert_eq!(invalid_reason(Some(1.0), Some(100), 0.5), None);
         assert_eq!(invalid_reason(Some(0.9), Some(100), 0.0).as_deref(), Some("sent at 90 % of the rate"));
-        let late = |stolen_cores| invalid_reason(Some(1.0), Some(7_000), stolen_cores).unwrap();
-        assert_eq!(late(0.01), "sender late by 7 ms at p99");
-        assert_eq!(late(0.2), "sender late by 7 ms at p99; the host took away 0.20 cores");
+        let late_sender_reason = |stolen_cores| invalid_reason(Some(1.0), Some(7_000), stolen_cores).unwrap();
+        assert_eq!(late_sender_reason(0.01), "sender late by 7 ms at p99");
+        assert_eq!(late_sender_reason(0.2), "sender late by 7 ms at p99; the host took away 0.20 cores");
         assert_eq!(invalid_reason(None, Some(7_000), 0.0), None);
     }
 
     #[test]
     fn rate_is_sustained_if_last_event_is_on_time() {
-        let outcome_at = |last_sent| {
+        let make_outcome = |last_sent| {
             let publish_stats = PublishStats {
                 total_acked: 1201,
                 measured_acks: 1000,
                 ack_latency: Latencies::new(),
                 last_ack_time: Duration::ZERO,
                 send_delay: Latencies::new(),
-                last_send_time: Duration::from_secs(last_sent),
+                last_sent_at: Duration::from_secs(last_sent),
             };
-            let (load, usage) = (PublishLoad::paced(100), Usage::default());
-            build_outcome(&Timings::FULL, Topology::TwoRegions, load, &publish_stats, None, usage)
+            let (load, usage) = (PublishLoad::paced(100), ResourceUsage::default());
+            build_outcome(&BenchTimings::FULL, Topology::TwoRegions, load, &publish_stats, None, usage)
         };
         assert!(
-            (outcome_at(12).held.unwrap() - 1.0).abs() < 1e-9
-                && (outcome_at(24).held.unwrap() - 0.5).abs() < 1e-9
+            (make_outcome(12).held.unwrap() - 1.0).abs() < 1e-9
+                && (make_outcome(24).held.unwrap() - 0.5).abs() < 1e-9
         );
-        assert!(outcome_at(12).invalid.is_none() && outcome_at(24).invalid.is_some());
+        assert!(make_outcome(12).invalid.is_none() && make_outcome(24).invalid.is_some());
         assert!(
-            (outcome_at(12).rate - 100.0).abs() < 1e-9 && (outcome_at(12).bytes - 102_400.0).abs() < 1e-9
+            (make_outcome(12).rate - 100.0).abs() < 1e-9 && (make_outcome(12).bytes - 102_400.0).abs() < 1e-9
         );
     }
 }

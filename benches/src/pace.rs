@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 /// Number of distinct keys, enough to use every partition. Events with the same key stay in order.
 const KEY_COUNT: u64 = 1000;
 /// Size of the pool of incompressible bytes from which values are sliced.
-const POOL_BYTES: usize = 1 << 20;
+const VALUE_POOL_BYTES: usize = 1 << 20;
 
 /// Computes when each event is due to be sent, at a fixed rate.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,6 @@ pub struct SendSchedule {
 }
 
 impl SendSchedule {
-    /// `rate` is in events per second.
     pub const fn new(events_per_sec: u64) -> Self {
         Self { events_per_sec }
     }
@@ -69,7 +68,7 @@ pub struct EventStamp {
 
 impl EventStamp {
     /// Encoded size of a stamp.
-    pub const BYTES: usize = 16;
+    pub const ENCODED_BYTES: usize = 16;
 
     /// Reads the stamp from a value, or returns `None` if the value is too short.
     pub fn parse(value: &[u8]) -> Option<Self> {
@@ -91,13 +90,14 @@ pub struct EventGenerator {
 }
 
 impl EventGenerator {
-    /// Creates a deterministic generator of values of `size` bytes, and at least [`EventStamp::BYTES`].
+    /// Creates a deterministic generator of values that are `value_bytes` long, or [`EventStamp::ENCODED_BYTES`] if that is
+    /// larger.
     pub fn new(value_bytes: usize) -> Self {
-        let value_bytes = value_bytes.max(EventStamp::BYTES);
-        let mut pool = vec![0; POOL_BYTES + value_bytes];
-        StdRng::seed_from_u64(1).fill_bytes(&mut pool);
+        let value_bytes = value_bytes.max(EventStamp::ENCODED_BYTES);
+        let mut random_pool = vec![0; VALUE_POOL_BYTES + value_bytes];
+        StdRng::seed_from_u64(1).fill_bytes(&mut random_pool);
         let keys = (0..KEY_COUNT).map(|key| format!("key-{key:03}").into()).collect();
-        Self { random_pool: pool.into(), keys, value_bytes }
+        Self { random_pool: random_pool.into(), keys, value_bytes }
     }
 
     /// Returns a value that starts with `stamp`.
@@ -105,9 +105,9 @@ impl EventGenerator {
         let mut value = Vec::with_capacity(self.value_bytes);
         value.extend_from_slice(&stamp.index.to_le_bytes());
         value.extend_from_slice(&(stamp.due_time.as_nanos() as u64).to_le_bytes());
-        let filler_len = self.value_bytes - EventStamp::BYTES;
+        let filler_len = self.value_bytes - EventStamp::ENCODED_BYTES;
         // A prime stride gives each event a different, unaligned slice of the pool.
-        let byte_offset = (stamp.index.wrapping_mul(7919) % POOL_BYTES as u64) as usize;
+        let byte_offset = (stamp.index.wrapping_mul(7919) % VALUE_POOL_BYTES as u64) as usize;
         value.extend_from_slice(&self.random_pool[byte_offset..byte_offset + filler_len]);
         value.into()
     }
@@ -124,22 +124,25 @@ mod tests {
 
     #[test]
     fn due_times_do_not_drift() {
-        let pace = SendSchedule::new(3);
-        assert_eq!(pace.due_time(0), Duration::ZERO);
-        assert_eq!(pace.due_time(3_000_000_000), Duration::from_secs(1_000_000_000));
-        assert!(pace.due_time(29) < Duration::from_secs(10) && pace.due_time(30) >= Duration::from_secs(10));
+        let schedule = SendSchedule::new(3);
+        assert_eq!(schedule.due_time(0), Duration::ZERO);
+        assert_eq!(schedule.due_time(3_000_000_000), Duration::from_secs(1_000_000_000));
+        assert!(
+            schedule.due_time(29) < Duration::from_secs(10)
+                && schedule.due_time(30) >= Duration::from_secs(10)
+        );
     }
 
     #[test]
-    fn value_carries_its_stamp() {
+    fn event_value_encodes_index_and_due_time() {
         let events = EventGenerator::new(1024);
         let stamp = EventStamp { index: 77, due_time: Duration::from_micros(1_234_567) };
         let value = events.value(stamp);
         assert_eq!(value.len(), 1024);
         assert_eq!(EventStamp::parse(&value), Some(stamp));
-        assert_eq!(EventStamp::parse(&value[..EventStamp::BYTES - 1]), None);
-        assert_eq!(EventGenerator::new(0).value(stamp).len(), EventStamp::BYTES);
+        assert_eq!(EventStamp::parse(&value[..EventStamp::ENCODED_BYTES - 1]), None);
+        assert_eq!(EventGenerator::new(0).value(stamp).len(), EventStamp::ENCODED_BYTES);
         let other_value = events.value(EventStamp { index: 78, ..stamp });
-        assert_ne!(value[EventStamp::BYTES..], other_value[EventStamp::BYTES..]);
+        assert_ne!(value[EventStamp::ENCODED_BYTES..], other_value[EventStamp::ENCODED_BYTES..]);
     }
 }

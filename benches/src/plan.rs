@@ -5,27 +5,27 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Partitions per stream, in systems that have them. This is the default of `meridian stream create`.
-pub const PARTITIONS: u32 = 4;
+pub const PARTITIONS_PER_STREAM: u32 = 4;
 /// Default size of an event's value.
 pub const VALUE_BYTES: usize = 1024;
-/// Maximum unacknowledged events when each is sent on its own. NATS clients allow 4,000 by default, but JetStream was
-/// fastest with 1,024 on this kind of machine.
+/// Maximum number of unacknowledged events when events are sent without batching. NATS clients allow 4,000 by default,
+/// but JetStream was fastest with 1,024 on the benchmark hardware.
 pub const MAX_IN_FLIGHT_EVENTS: usize = 1024;
 
 /// A system under test and its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum System {
+pub enum SystemUnderTest {
     /// Meridian, which always syncs an event before acknowledging it.
-    Meridian(Security),
+    Meridian(SecurityMode),
     /// NATS JetStream.
-    JetStream(Sync),
+    JetStream(JetStreamSyncMode),
     /// Apache Kafka with MirrorMaker 2.
-    Kafka(Flush, Tuning),
+    Kafka(FlushPolicy, Tuning),
 }
 
 /// Whether Meridian uses TLS and authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Security {
+pub enum SecurityMode {
     /// Plaintext without authentication, the default on loopback.
     Off,
     /// TLS for client and peer connections, and an API key on each call, as in `meridian dev --secure`.
@@ -34,8 +34,8 @@ pub enum Security {
 
 /// When JetStream syncs its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Sync {
-    /// Every two minutes (the default), so an acknowledged message may exist only in memory.
+pub enum JetStreamSyncMode {
+    /// Syncs every two minutes (JetStream's default), so an acknowledged message may exist only in memory.
     Lazy,
     /// On every write (`sync_interval: always`).
     Always,
@@ -43,8 +43,8 @@ pub enum Sync {
 
 /// When Kafka syncs its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Flush {
-    /// Left to the operating system, which is the default.
+pub enum FlushPolicy {
+    /// Kafka's default: the operating system decides when to flush the log.
     Default,
     /// `log.flush.interval.messages=1`.
     EachMessage,
@@ -59,18 +59,18 @@ pub enum Tuning {
     Throughput,
 }
 
-impl System {
+impl SystemUnderTest {
     /// Returns the name used in tables and records.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Meridian(Security::Off) => "meridian",
-            Self::Meridian(Security::On) => "meridian-secure",
-            Self::JetStream(Sync::Lazy) => "jetstream-lazy",
-            Self::JetStream(Sync::Always) => "jetstream-always",
-            Self::Kafka(Flush::Default, Tuning::Latency) => "kafka-latency",
-            Self::Kafka(Flush::Default, Tuning::Throughput) => "kafka-throughput",
-            Self::Kafka(Flush::EachMessage, Tuning::Latency) => "kafka-latency-flush",
-            Self::Kafka(Flush::EachMessage, Tuning::Throughput) => "kafka-throughput-flush",
+            Self::Meridian(SecurityMode::Off) => "meridian",
+            Self::Meridian(SecurityMode::On) => "meridian-secure",
+            Self::JetStream(JetStreamSyncMode::Lazy) => "jetstream-lazy",
+            Self::JetStream(JetStreamSyncMode::Always) => "jetstream-always",
+            Self::Kafka(FlushPolicy::Default, Tuning::Latency) => "kafka-latency",
+            Self::Kafka(FlushPolicy::Default, Tuning::Throughput) => "kafka-throughput",
+            Self::Kafka(FlushPolicy::EachMessage, Tuning::Latency) => "kafka-latency-flush",
+            Self::Kafka(FlushPolicy::EachMessage, Tuning::Throughput) => "kafka-throughput-flush",
         }
     }
 }
@@ -144,7 +144,7 @@ pub enum Workload {
     Publish(PublishLoad),
     /// Mirrors a backlog of this many events.
     CatchUp(u64),
-    /// Restarts after SIGKILL on a volume of this many bytes.
+    /// Measures recovery: restarts a killed (SIGKILL) node whose volume has this many bytes.
     Recover(u64),
     /// Reads a file of this many bytes sequentially. This is the baseline for recovery.
     ReadFile(u64),
@@ -177,13 +177,13 @@ pub enum Preload {
     Nothing,
     /// This many idle streams.
     Streams(u64),
-    /// This many bytes in another stream.
+    /// This many bytes of events, published to a stream other than the measured one.
     Bytes(u64),
 }
 
 impl PublishLoad {
     /// Returns a full-speed load without readers.
-    pub const fn max_rate(batching: BatchMode, max_in_flight: Option<usize>) -> Self {
+    pub const fn at_full_speed(batching: BatchMode, max_in_flight: Option<usize>) -> Self {
         Self {
             batching,
             value_bytes: VALUE_BYTES,
@@ -197,7 +197,7 @@ impl PublishLoad {
 
     /// Returns a fixed-rate load of single events with one reader.
     pub const fn paced(rate: u64) -> Self {
-        Self { target_rate: Some(rate), reader_count: 1, ..Self::max_rate(BatchMode::Single, None) }
+        Self { target_rate: Some(rate), reader_count: 1, ..Self::at_full_speed(BatchMode::Single, None) }
     }
 }
 
@@ -206,7 +206,7 @@ impl PublishLoad {
 pub struct Case {
     /// Name that is unique within the benchmark.
     pub name: String,
-    pub system: System,
+    pub system: SystemUnderTest,
     pub topology: Topology,
     pub workload: Workload,
 }
@@ -226,13 +226,13 @@ pub struct Benchmark {
 }
 
 impl Benchmark {
-    /// Keeps only the selected cases, and drops the targets that refer to a removed case.
+    /// Keeps only the selected cases, and drops the performance targets that refer to a removed case.
     pub fn retain(&mut self, is_selected: impl Fn(&Case) -> bool) {
         self.cases.retain(is_selected);
-        let names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
+        let case_names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
         self.targets.retain(|target| {
-            names.contains(&target.subject_case)
-                && target.baseline_case.is_none_or(|theirs| names.contains(&theirs))
+            case_names.contains(&target.evaluated_case)
+                && target.baseline_case.is_none_or(|theirs| case_names.contains(&theirs))
         });
     }
 }
@@ -242,10 +242,10 @@ impl Benchmark {
 pub struct Target {
     pub metric: Metric,
     /// Name of the case that is evaluated.
-    pub subject_case: &'static str,
+    pub evaluated_case: &'static str,
     /// Name of the baseline case, or `None` if the bound is absolute.
     pub baseline_case: Option<&'static str>,
-    pub bound: Bound,
+    pub bound: TargetBound,
 }
 
 /// The quantity that a target compares.
@@ -255,7 +255,7 @@ pub enum Metric {
     EventRate,
     /// Bytes per second.
     ByteRate,
-    /// Events per second of server CPU time.
+    /// Events processed per second of CPU time that the server used.
     RatePerCpu,
     /// Server CPU time per event.
     CpuPerEvent,
@@ -277,17 +277,18 @@ pub enum Metric {
     DiskBytesRead,
 }
 
-/// A limit on a ratio, value or difference.
+/// The limit that a benchmark target sets on a measured value, or on its ratio to or difference from a baseline.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Bound {
+pub enum TargetBound {
     AtLeast(f64),
     AtMost(f64),
-    /// At most this much above the baseline, in the metric's unit.
+    /// The measured value may exceed the baseline by at most this amount, in the metric's unit.
     MaxAboveBaseline(f64),
 }
 
-impl Bound {
-    /// Returns the ratio or difference that this bound applies to, or `None` if the divisor is not positive.
+impl TargetBound {
+    /// Returns the value to check against this bound: `measured - baseline` for `MaxAboveBaseline`, otherwise `measured
+    /// / baseline`. Returns `None` for a ratio if `baseline` is not positive.
     pub fn compare(self, measured: f64, baseline: f64) -> Option<f64> {
         match self {
             Self::MaxAboveBaseline(_) => Some(measured - baseline),
@@ -305,37 +306,37 @@ impl Bound {
 
 /// The durations and repetitions of a run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Timings {
+pub struct BenchTimings {
     /// Unmeasured time at the start of each load.
-    pub warm_up: Duration,
+    pub warm_up_period: Duration,
     /// Measured time of each load.
     pub measured_period: Duration,
     /// Time spent on each raw machine measurement (disk, TCP, memory copy, CRC).
-    pub limit_probe: Duration,
+    pub limit_probe_duration: Duration,
     /// Number of times that each case is run.
     pub repetitions: usize,
 }
 
-impl Timings {
+impl BenchTimings {
     /// Timings of `make bench-full`.
     pub const FULL: Self = Self {
-        warm_up: Duration::from_secs(3),
+        warm_up_period: Duration::from_secs(3),
         measured_period: Duration::from_secs(10),
-        limit_probe: Duration::from_secs(2),
+        limit_probe_duration: Duration::from_secs(2),
         repetitions: 5,
     };
-    /// Timings of `make bench`.
+    /// The timings that `make bench` uses.
     pub const SHORT: Self = Self {
-        warm_up: Duration::from_secs(1),
+        warm_up_period: Duration::from_secs(1),
         measured_period: Duration::from_secs(4),
-        limit_probe: Duration::from_secs(1),
+        limit_probe_duration: Duration::from_secs(1),
         repetitions: 3,
     };
     /// Timings of `--quick`, for a smoke test.
     pub const QUICK: Self = Self {
-        warm_up: Duration::from_millis(500),
+        warm_up_period: Duration::from_millis(500),
         measured_period: Duration::from_secs(2),
-        limit_probe: Duration::from_millis(400),
+        limit_probe_duration: Duration::from_millis(400),
         repetitions: 1,
     };
 }

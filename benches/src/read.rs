@@ -7,20 +7,20 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::cluster::Reader;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{EventStamp, LoadClock};
 
-/// Upper bound on event indexes, above what any benchmark publishes.
-const MAX_EVENTS: u64 = 1 << 28;
+/// The limit on the index of an event that a reader receives. No benchmark publishes this many events.
+const EVENT_INDEX_LIMIT: u64 = 1 << 28;
 
 /// Timing statistics of a reader.
 #[derive(Debug)]
 pub struct ReadStats {
-    /// Time from an event's due time until it was read, excluding the warm-up.
-    pub lag: Latencies,
+    /// Time from when an event was scheduled to be published until it was read. Events of the warm-up are excluded.
+    pub delivery_latencies: Latencies,
     /// Time from the start of the load until the first event arrived.
     pub first_arrival: Duration,
     /// Time from the start of the load until the last event arrived.
@@ -31,7 +31,7 @@ impl ReadStats {
     /// Adds the statistics of another reader.
     #[must_use]
     pub fn merge(mut self, other: &Self) -> Self {
-        self.lag.merge(&other.lag);
+        self.delivery_latencies.merge(&other.delivery_latencies);
         self.first_arrival = self.first_arrival.min(other.first_arrival);
         self.last_arrival = self.last_arrival.max(other.last_arrival);
         self
@@ -46,8 +46,8 @@ struct ReceivedSet {
 }
 
 impl ReceivedSet {
-    fn add(&mut self, index: u64) -> Result<(), BenchError> {
-        if index >= MAX_EVENTS {
+    fn record_received(&mut self, index: u64) -> Result<(), BenchError> {
+        if index >= EVENT_INDEX_LIMIT {
             return Err(BenchError::other(format!("event {index} was read, and never published")));
         }
         let slot = index as usize;
@@ -70,12 +70,13 @@ impl ReceivedSet {
     }
 }
 
-/// Returns the runtime for readers. Multiple readers get a separate one, like separate applications. Otherwise the
-/// publisher's acks would queue behind them and count as server latency.
+/// Returns the runtime on which to run the readers. If there are many readers, they share a runtime separate from the
+/// publisher's. Otherwise the publisher's acknowledgements would queue behind the readers' work, and that delay would
+/// count as server latency.
 ///
 /// # Errors
 /// Fails if the runtime cannot be created.
-pub fn runtime_for(has_many_readers: bool) -> Result<Handle, BenchError> {
+pub fn reader_runtime(has_many_readers: bool) -> Result<Handle, BenchError> {
     static READER_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(Runtime::new);
     if !has_many_readers {
         return Ok(Handle::current());
@@ -96,48 +97,53 @@ pub async fn read_all_events(
     mut clock: watch::Receiver<Option<LoadClock>>,
     mut total: watch::Receiver<Option<u64>>,
 ) -> Result<ReadStats, BenchError> {
-    let closed_error = |_| BenchError::other("the row ended before its reader");
-    let clock = clock.wait_for(Option::is_some).await.map_err(closed_error)?.unwrap_or_else(LoadClock::start);
-    let mut received = ReceivedSet::default();
-    let mut stats =
-        ReadStats { lag: Latencies::new(), first_arrival: Duration::MAX, last_arrival: Duration::ZERO };
+    let to_closed_error = |_| BenchError::other("the row ended before its reader");
+    let clock =
+        clock.wait_for(Option::is_some).await.map_err(to_closed_error)?.unwrap_or_else(LoadClock::start);
+    let mut received_events = ReceivedSet::default();
+    let mut stats = ReadStats {
+        delivery_latencies: Latencies::new(),
+        first_arrival: Duration::MAX,
+        last_arrival: Duration::ZERO,
+    };
     loop {
         let expected_events = *total.borrow_and_update();
         if let Some(expected_events) = expected_events
-            && received.is_complete(expected_events)?
+            && received_events.is_complete(expected_events)?
         {
             return Ok(stats);
         }
         tokio::select! {
-            // Prefer available events to checking `total`.
+            // If both branches are ready, read the next event before handling a change of `total`.
             biased;
-            result = timeout(DEFAULT_TIMEOUT, reader.next()) => match result {
-                Ok(value) => record_event(&value?, warm_up, clock, &mut received, &mut stats)?,
+            result = timeout(DEFAULT_STEP_TIMEOUT, reader.next()) => match result {
+                Ok(value) => record_event(&value?, warm_up, clock, &mut received_events, &mut stats)?,
                 Err(_) => {
-                    let message = format!("{} events of {expected_events:?} were read, then none", received.event_count);
+                    let message = format!("{} events of {expected_events:?} were read, then none", received_events.event_count);
                     return Err(BenchError::other(message));
                 }
             },
-            changed = total.changed(), if expected_events.is_none() => changed.map_err(closed_error)?,
+            changed = total.changed(), if expected_events.is_none() => changed.map_err(to_closed_error)?,
         }
     }
 }
 
 fn record_event(
     value: &[u8],
-    warm_up: Duration,
+    warm_up_duration: Duration,
     clock: LoadClock,
     received: &mut ReceivedSet,
     stats: &mut ReadStats,
 ) -> Result<(), BenchError> {
     let now = clock.now();
-    let stamp = EventStamp::parse(value);
-    let stamp = stamp.ok_or_else(|| BenchError::other("an event was read that is none of ours"))?;
-    received.add(stamp.index)?;
+    let event_stamp = EventStamp::parse(value);
+    let event_stamp =
+        event_stamp.ok_or_else(|| BenchError::other("an event was read that is none of ours"))?;
+    received.record_received(event_stamp.index)?;
     stats.first_arrival = stats.first_arrival.min(now);
     stats.last_arrival = now;
-    if stamp.due_time >= warm_up {
-        stats.lag.record(now.saturating_sub(stamp.due_time));
+    if event_stamp.due_time >= warm_up_duration {
+        stats.delivery_latencies.record(now.saturating_sub(event_stamp.due_time));
     }
     Ok(())
 }
@@ -148,13 +154,13 @@ mod tests {
 
     #[test]
     fn rejects_duplicate_and_unpublished_events() {
-        let mut received = ReceivedSet::default();
-        received.add(1).unwrap();
-        assert!(!received.is_complete(2).unwrap());
-        received.add(0).unwrap();
-        assert!(received.is_complete(2).unwrap());
-        assert!(received.is_complete(1).is_err());
-        assert!(received.add(1).is_err());
-        assert!(received.add(MAX_EVENTS).is_err());
+        let mut received_events = ReceivedSet::default();
+        received_events.record_received(1).unwrap();
+        assert!(!received_events.is_complete(2).unwrap());
+        received_events.record_received(0).unwrap();
+        assert!(received_events.is_complete(2).unwrap());
+        assert!(received_events.is_complete(1).is_err());
+        assert!(received_events.record_received(1).is_err());
+        assert!(received_events.record_received(EVENT_INDEX_LIMIT).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! Stores results as one JSON line per case and turn, so that an interrupted run can resume and runs can be compared.
+//! Stores results as one JSON line per repetition of each case, so that an interrupted run can resume and runs can be
+//! compared.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -6,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::latency::Quantiles;
-use crate::usage::Usage;
+use crate::usage::ResourceUsage;
 
 /// The result of one repetition of one benchmark case.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,21 +27,22 @@ pub struct CaseRecord {
     /// Length of the measured period, in seconds.
     pub counted: f64,
     /// The outcome, or the error message if the case failed.
-    pub result: Result<Outcome, String>,
+    pub result: Result<CaseOutcome, String>,
 }
 
 /// The measurements of one case.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct CaseOutcome {
     /// Total events, including the warm-up. Each region was verified to have this many.
     pub events: u64,
     /// Events acknowledged per second during the measured period.
     pub rate: f64,
-    /// Events per second over the whole load, until the second region had all of them.
+    /// Events per second, timed from the start of the load until the second region had all events.
     pub mirrored: Option<f64>,
-    /// Value bytes per second.
+    /// Throughput in bytes of event values per second.
     pub bytes: f64,
-    /// Time from an event's due time (its send time in a closed loop) to its ack.
+    /// Time from an event's scheduled send time to its ack. If the load has no fixed rate, the actual send time is
+    /// used.
     pub ack: Option<Quantiles>,
     /// Time from an event's due time until a reader in the last region received it.
     pub lag: Option<Quantiles>,
@@ -63,14 +65,14 @@ pub struct Outcome {
     #[serde(default)]
     pub way: Option<String>,
     /// CPU and memory used.
-    pub usage: Usage,
+    pub usage: ResourceUsage,
     /// Reason why the offered load differed from the intended one, if it did.
     pub invalid: Option<String>,
     /// A caveat to show in the report.
     pub note: Option<String>,
 }
 
-impl Outcome {
+impl CaseOutcome {
     /// Returns the sustained events per second: the lower of the ack rate and the mirror rate.
     pub fn sustained_rate(&self) -> f64 {
         self.mirrored.map_or(self.rate, |mirrored| self.rate.min(mirrored))
@@ -92,8 +94,10 @@ impl RecordFile {
     pub fn open(path: &Path) -> Result<Self, BenchError> {
         let mut parsed_records = Vec::new();
         if let Ok(file) = File::open(path) {
-            let lines: Vec<String> =
-                BufReader::new(file).lines().collect::<Result<_, _>>().map_err(io("read the records"))?;
+            let lines: Vec<String> = BufReader::new(file)
+                .lines()
+                .collect::<Result<_, _>>()
+                .map_err(wrap_io_error("read the records"))?;
             for (index, line) in lines.iter().enumerate() {
                 match serde_json::from_str(line) {
                     Ok(record) => parsed_records.push(record),
@@ -105,17 +109,25 @@ impl RecordFile {
                 }
             }
         }
-        let records = Self { path: path.to_owned(), records: parsed_records };
-        records.write_all()?;
-        Ok(records)
+        let record_file = Self { path: path.to_owned(), records: parsed_records };
+        record_file.write_all()?;
+        Ok(record_file)
     }
 
-    pub fn all(&self) -> &[CaseRecord] {
+    pub fn records(&self) -> &[CaseRecord] {
         &self.records
     }
 
-    /// Returns whether this turn of a case has a record, successful or not, for the same commit and duration.
-    pub fn contains(&self, commit: &str, row: &str, case: &str, turn: usize, measured_secs: f64) -> bool {
+    /// Returns whether repetition `turn` of a benchmark case already has a record, successful or not, for the same
+    /// commit and measurement duration.
+    pub fn has_record_for(
+        &self,
+        commit: &str,
+        row: &str,
+        case: &str,
+        turn: usize,
+        measured_secs: f64,
+    ) -> bool {
         self.records.iter().any(|record| {
             (record.commit.as_str(), record.row.as_str(), record.case.as_str(), record.turn, record.counted)
                 == (commit, row, case, turn, measured_secs)
@@ -127,20 +139,22 @@ impl RecordFile {
     /// # Errors
     /// Fails if it cannot be written.
     pub fn add(&mut self, record: CaseRecord) -> Result<(), BenchError> {
-        let mut file =
-            OpenOptions::new().append(true).open(&self.path).map_err(io("open the file of records"))?;
-        writeln!(file, "{}", to_json_line(&record)?).map_err(io("write a record"))?;
+        let mut file = OpenOptions::new()
+            .append(true)
+            .open(&self.path)
+            .map_err(wrap_io_error("open the file of records"))?;
+        writeln!(file, "{}", to_json_line(&record)?).map_err(wrap_io_error("write a record"))?;
         self.records.push(record);
         Ok(())
     }
 
     fn write_all(&self) -> Result<(), BenchError> {
         if let Some(dir) = self.path.parent() {
-            std::fs::create_dir_all(dir).map_err(io("create the records directory"))?;
+            std::fs::create_dir_all(dir).map_err(wrap_io_error("create the records directory"))?;
         }
         let lines: Vec<String> = self.records.iter().map(to_json_line).collect::<Result<_, _>>()?;
         let text: String = lines.into_iter().map(|line| line + "\n").collect();
-        std::fs::write(&self.path, text).map_err(io(format!("write {}", self.path.display())))
+        std::fs::write(&self.path, text).map_err(wrap_io_error(format!("write {}", self.path.display())))
     }
 }
 
@@ -152,10 +166,11 @@ fn to_json_line(record: &CaseRecord) -> Result<String, BenchError> {
 mod tests {
     use super::*;
 
-    fn record(turn: usize) -> CaseRecord {
-        let text = |text: &str| text.to_owned();
-        let (commit, when, row, case) = (text("c"), text("now"), text("r"), text("meridian"));
-        CaseRecord { commit, when, row, case, turn, counted: 1.0, result: Ok(Outcome::default()) }
+    fn record_for_turn(turn: usize) -> CaseRecord {
+        let to_string = |text: &str| text.to_owned();
+        let (commit, when, row, case) =
+            (to_string("c"), to_string("now"), to_string("r"), to_string("meridian"));
+        CaseRecord { commit, when, row, case, turn, counted: 1.0, result: Ok(CaseOutcome::default()) }
     }
 
     #[test]
@@ -163,21 +178,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/records.jsonl");
         let mut records = RecordFile::open(&path).unwrap();
-        records.add(record(1)).unwrap();
-        records.add(CaseRecord { result: Err("refused".to_owned()), ..record(2) }).unwrap();
+        records.add(record_for_turn(1)).unwrap();
+        records.add(CaseRecord { result: Err("refused".to_owned()), ..record_for_turn(2) }).unwrap();
         let mut text = std::fs::read_to_string(&path).unwrap();
         text += "{\"commit\":\"c\",";
         std::fs::write(&path, text).unwrap();
         let mut reopened = RecordFile::open(&path).unwrap();
-        assert_eq!(reopened.all(), records.all());
+        assert_eq!(reopened.records(), records.records());
         assert!(
-            reopened.contains("c", "r", "meridian", 2, 1.0)
-                && !reopened.contains("c", "r", "meridian", 3, 1.0)
+            reopened.has_record_for("c", "r", "meridian", 2, 1.0)
+                && !reopened.has_record_for("c", "r", "meridian", 3, 1.0)
         );
-        assert!(!reopened.contains("d", "r", "meridian", 1, 1.0), "of other code");
-        assert!(!reopened.contains("c", "r", "meridian", 1, 2.0), "for another time");
-        reopened.add(record(3)).unwrap();
-        assert_eq!(RecordFile::open(&path).unwrap().all().len(), 3);
+        assert!(!reopened.has_record_for("d", "r", "meridian", 1, 1.0), "of other code");
+        assert!(!reopened.has_record_for("c", "r", "meridian", 1, 2.0), "for another time");
+        reopened.add(record_for_turn(3)).unwrap();
+        assert_eq!(RecordFile::open(&path).unwrap().records().len(), 3);
         std::fs::write(&path, "x\ny\n").unwrap();
         assert!(RecordFile::open(&path).is_err());
     }

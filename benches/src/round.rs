@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::pace::EventStamp;
 
@@ -17,12 +17,13 @@ pub const MAX_BATCH_EVENTS: usize = 100;
 /// Time that a worker waits for events before checking whether the round is over.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Delivery and ack progress for a set of events, whose stamps are numbered from 0.
+/// Tracks which events of one work queue benchmark round have been delivered and acknowledged. The events are numbered
+/// from 0.
 #[derive(Debug)]
 pub struct QueueRound {
-    started: Instant,
-    /// One flag per event index.
-    is_delivered: Vec<AtomicBool>,
+    started_at: Instant,
+    /// Whether each event has been delivered, indexed by event number.
+    delivered_flags: Vec<AtomicBool>,
     ack_progress: Mutex<AckProgress>,
 }
 
@@ -35,12 +36,12 @@ struct AckProgress {
 impl QueueRound {
     /// Starts a round of `events` events.
     pub fn new(events: u64) -> Self {
-        let started = Instant::now();
-        let is_delivered = (0..events).map(|_| AtomicBool::new(false)).collect();
+        let started_at = Instant::now();
+        let delivered_flags = (0..events).map(|_| AtomicBool::new(false)).collect();
         Self {
-            started,
-            is_delivered,
-            ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started }),
+            started_at,
+            delivered_flags,
+            ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started_at }),
         }
     }
 
@@ -50,19 +51,19 @@ impl QueueRound {
     /// Fails if the event is a duplicate or not part of this round.
     pub fn record_delivery(&self, value: &[u8]) -> Result<(), BenchError> {
         let event_index = EventStamp::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
-        let flag = event_index.and_then(|event_index| self.is_delivered.get(event_index));
-        if flag.is_some_and(|flag| !flag.swap(true, Ordering::Relaxed)) {
+        let delivered_flag = event_index.and_then(|event_index| self.delivered_flags.get(event_index));
+        if delivered_flag.is_some_and(|delivered_flag| !delivered_flag.swap(true, Ordering::Relaxed)) {
             return Ok(());
         }
-        let events = self.is_delivered.len();
+        let events = self.delivered_flags.len();
         Err(BenchError::other(format!("event {event_index:?} of {events} came twice, or is none of them")))
     }
 
     /// Records that the server confirmed `events` more acks.
     pub fn record_acks(&self, events: usize) {
-        let mut acknowledged = self.ack_progress.lock();
-        acknowledged.acked_events += events;
-        acknowledged.last_ack_at = Instant::now();
+        let mut ack_progress = self.ack_progress.lock();
+        ack_progress.acked_events += events;
+        ack_progress.last_ack_at = Instant::now();
     }
 
     /// Returns whether any event is still unacknowledged.
@@ -71,17 +72,17 @@ impl QueueRound {
     /// Fails if no ack has arrived within the timeout.
     pub fn is_running(&self) -> Result<bool, BenchError> {
         let AckProgress { acked_events, last_ack_at } = *self.ack_progress.lock();
-        let total = self.is_delivered.len();
-        if acked_events < total && last_ack_at.elapsed() > DEFAULT_TIMEOUT {
-            let message = format!("{acked_events} events of {total} were acknowledged, and no more");
+        let total_events = self.delivered_flags.len();
+        if acked_events < total_events && last_ack_at.elapsed() > DEFAULT_STEP_TIMEOUT {
+            let message = format!("{acked_events} events of {total_events} were acknowledged, and no more");
             return Err(BenchError::other(message));
         }
-        Ok(acked_events < total)
+        Ok(acked_events < total_events)
     }
 
     /// Returns the time from the start to the last ack.
     pub fn elapsed(&self) -> Duration {
-        self.ack_progress.lock().last_ack_at - self.started
+        self.ack_progress.lock().last_ack_at - self.started_at
     }
 }
 
@@ -93,14 +94,14 @@ mod tests {
     #[test]
     fn rejects_duplicates_and_ends_after_last_ack() {
         let (round, events) = (QueueRound::new(2), EventGenerator::new(0));
-        let value = |index| events.value(EventStamp { index, due_time: Duration::ZERO });
+        let make_value = |index| events.value(EventStamp { index, due_time: Duration::ZERO });
         for index in 0..2 {
             assert!(round.is_running().unwrap());
-            round.record_delivery(&value(index)).unwrap();
+            round.record_delivery(&make_value(index)).unwrap();
             round.record_acks(1);
         }
         assert!(!round.is_running().unwrap());
-        for invalid in [value(1), value(2), "".into()] {
+        for invalid in [make_value(1), make_value(2), "".into()] {
             assert!(round.record_delivery(&invalid).is_err(), "{invalid:?}");
         }
     }

@@ -1,4 +1,5 @@
-//! Runs the selected rows, alternating their cases and saving each result as soon as it is measured.
+//! Runs the selected benchmarks. The cases of each benchmark take turns, and each result is saved as soon as it is
+//! measured.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -6,24 +7,25 @@ use std::time::Instant;
 use serde_json::json;
 
 use crate::disk_baseline;
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::limits::MachineLimits;
 use crate::machine::MachineInfo;
 use crate::measure::BenchRunner;
-use crate::plan::{Benchmark, Case, System, Timings};
-use crate::record::{CaseRecord, Outcome, RecordFile};
+use crate::plan::{BenchTimings, Benchmark, Case, SystemUnderTest};
+use crate::record::{CaseOutcome, CaseRecord, RecordFile};
 use crate::results::{self, Report};
 use crate::text;
 use crate::tools::Binaries;
 
-/// Bytes written and deleted before measuring, because a virtual machine's untouched memory is slow.
+/// Bytes to write and delete before measuring, as a warm-up. In a virtual machine, the first access to each memory page
+/// is slow.
 pub const WARM_UP_BYTES: u64 = 3 << 30;
 
 /// The configuration of a benchmark run.
 #[derive(Debug)]
 pub struct RunPlan {
-    pub rows: Vec<Benchmark>,
-    pub timings: Timings,
+    pub benchmarks: Vec<Benchmark>,
+    pub timings: BenchTimings,
     /// Data directory, which must be new or empty.
     pub dir: PathBuf,
     /// Records file to resume from, or `None` to start afresh.
@@ -33,12 +35,12 @@ pub struct RunPlan {
 /// The results of a completed run.
 #[derive(Debug)]
 pub struct RunResults {
-    rows: Vec<Benchmark>,
-    timings: Timings,
+    benchmarks: Vec<Benchmark>,
+    timings: BenchTimings,
     machine: MachineInfo,
-    bench_profile: crate::server::Profile,
-    server_profile: Option<crate::server::Profile>,
-    limits: [MachineLimits; 2],
+    bench_profile: crate::server::BuildProfile,
+    server_profile: Option<crate::server::BuildProfile>,
+    limits_before_and_after: [MachineLimits; 2],
     records: Vec<CaseRecord>,
     run_secs: f64,
 }
@@ -50,70 +52,81 @@ impl RunPlan {
     /// Fails on set-up or I/O errors. The failure of a case is stored in its record instead.
     pub async fn run(self) -> Result<RunResults, BenchError> {
         let started = Instant::now();
-        let Self { rows, timings, dir, records_path: records } = self;
-        let systems: Vec<System> = rows.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
-        let tools = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
-        std::fs::create_dir_all(&dir).map_err(io(format!("create the directory {}", dir.display())))?;
-        if std::fs::read_dir(&dir).map_err(io("read the directory"))?.next().is_some() {
+        let Self { benchmarks, timings, dir, records_path: records } = self;
+        let systems: Vec<SystemUnderTest> =
+            benchmarks.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
+        let binaries = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
+        std::fs::create_dir_all(&dir)
+            .map_err(wrap_io_error(format!("create the directory {}", dir.display())))?;
+        if std::fs::read_dir(&dir).map_err(wrap_io_error("read the directory"))?.next().is_some() {
             return Err(BenchError::other(format!("{} is not empty: name a new directory", dir.display())));
         }
         // Servers need absolute paths, because their working directory may differ.
-        let dir = dir.canonicalize().map_err(io("find the directory"))?;
+        let dir = dir.canonicalize().map_err(wrap_io_error("find the directory"))?;
         let machine = MachineInfo::detect(&dir);
         let records_path = records.unwrap_or_else(|| dir.join("records.jsonl"));
         let mut records = RecordFile::open(&records_path)?;
         eprintln!("warming up, and measuring what the machine can do");
         disk_baseline::warm_up(&dir.join("warm"), WARM_UP_BYTES).await?;
-        let limits_before = measure_limits(&dir, timings).await?;
-        for row in &rows {
+        let limits_before = measure_machine_limits(&dir, timings).await?;
+        for row in &benchmarks {
             eprintln!("{}: {}", row.name, row.title);
             for turn in 1..=timings.repetitions {
                 for case in &row.cases {
                     let measured_secs = timings.measured_period.as_secs_f64();
-                    if records.contains(&machine.commit, row.name, &case.name, turn, measured_secs) {
+                    if records.has_record_for(&machine.commit, row.name, &case.name, turn, measured_secs) {
                         continue;
                     }
-                    let bench = BenchRunner { tools: &tools, timings, dir: &dir.join("case") };
+                    let bench = BenchRunner { binaries: &binaries, timings, dir: &dir.join("case") };
                     let result = Box::pin(bench.measure(case)).await.map_err(|error| error.to_string());
                     eprintln!("  {turn} {}: {}", case.name, progress_line(&result));
                     records.add(build_record(&machine, row, case, turn, timings, result))?;
                 }
             }
         }
-        let limits = [limits_before, measure_limits(&dir, timings).await?];
-        let is_current = |record: &&CaseRecord| {
+        let limits_before_and_after = [limits_before, measure_machine_limits(&dir, timings).await?];
+        let is_from_same_setup = |record: &&CaseRecord| {
             record.commit == machine.commit
                 && record.counted == timings.measured_period.as_secs_f64()
-                && rows.iter().any(|row| row.name == record.row)
+                && benchmarks.iter().any(|row| row.name == record.row)
         };
-        let records = records.all().iter().filter(is_current).cloned().collect();
+        let records = records.records().iter().filter(is_from_same_setup).cloned().collect();
         if records_path.starts_with(&dir) {
-            std::fs::remove_file(&records_path).map_err(io("remove the records"))?;
+            std::fs::remove_file(&records_path).map_err(wrap_io_error("remove the records"))?;
         }
-        // The directories are empty, and so can be removed, unless something failed.
+        // Remove the data directories. If something failed, they are not empty and remain.
         for subdir in [dir.join("warm"), dir] {
             let _ = std::fs::remove_dir(subdir);
         }
-        let (bench_profile, server_profile) = (crate::server::PROFILE, tools.profile());
+        let (bench_profile, server_profile) = (crate::server::PROFILE, binaries.profile());
         let run_secs = started.elapsed().as_secs_f64();
-        Ok(RunResults { rows, timings, machine, bench_profile, server_profile, limits, records, run_secs })
+        Ok(RunResults {
+            benchmarks,
+            timings,
+            machine,
+            bench_profile,
+            server_profile,
+            limits_before_and_after,
+            records,
+            run_secs,
+        })
     }
 }
 
 impl RunResults {
     /// Renders the Markdown report.
-    pub fn report(&self) -> String {
+    pub fn render_report(&self) -> String {
         self.as_report().render()
     }
 
     fn as_report(&self) -> Report<'_> {
         Report {
-            rows: &self.rows,
+            benchmarks: &self.benchmarks,
             timings: self.timings,
             machine: &self.machine,
             bench_profile: self.bench_profile,
             server_profile: self.server_profile,
-            limits: &self.limits,
+            limits: &self.limits_before_and_after,
             records: &self.records,
             run_secs: self.run_secs,
         }
@@ -124,42 +137,42 @@ impl RunResults {
     /// # Errors
     /// Fails if a file cannot be written.
     pub fn write_artifacts(&self, report_path: &Path) -> Result<(), BenchError> {
-        let results_json = json!({ "machine": self.machine, "limits": self.limits, "records": self.records });
+        let results_json = json!({ "machine": self.machine, "limits": self.limits_before_and_after, "records": self.records });
         let text = serde_json::to_string_pretty(&results_json)
             .map_err(|error| BenchError::other(format!("the records have no text: {error}")))?;
         let path = report_path.with_extension("json");
-        std::fs::write(&path, text + "\n").map_err(io(format!("write {}", path.display())))?;
+        std::fs::write(&path, text + "\n").map_err(wrap_io_error(format!("write {}", path.display())))?;
         let subdir = report_path.with_file_name(results::CHART_DIR);
-        std::fs::create_dir_all(&subdir).map_err(io("create the charts directory"))?;
+        std::fs::create_dir_all(&subdir).map_err(wrap_io_error("create the charts directory"))?;
         for chart in self.as_report().charts()? {
             let path = subdir.join(chart.name);
-            std::fs::write(&path, chart.svg).map_err(io(format!("write {}", path.display())))?;
+            std::fs::write(&path, chart.svg).map_err(wrap_io_error(format!("write {}", path.display())))?;
         }
         Ok(())
     }
 
     /// Returns a message for each failed case.
     pub fn failures(&self) -> Vec<String> {
-        let failure_message = |record: &CaseRecord| {
+        let format_failure = |record: &CaseRecord| {
             let error = record.result.as_ref().err()?;
             Some(format!("{} {} turn {}: {error}", record.row, record.case, record.turn))
         };
-        self.records.iter().filter_map(failure_message).collect()
+        self.records.iter().filter_map(format_failure).collect()
     }
 }
 
 fn build_record(
-    machine: &MachineInfo,
-    row: &Benchmark,
+    machine_info: &MachineInfo,
+    benchmark: &Benchmark,
     case: &Case,
     turn: usize,
-    timings: Timings,
-    result: Result<Outcome, String>,
+    timings: BenchTimings,
+    result: Result<CaseOutcome, String>,
 ) -> CaseRecord {
     CaseRecord {
-        commit: machine.commit.clone(),
+        commit: machine_info.commit.clone(),
         when: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
-        row: row.name.to_owned(),
+        row: benchmark.name.to_owned(),
         case: case.name.clone(),
         turn,
         counted: timings.measured_period.as_secs_f64(),
@@ -167,13 +180,13 @@ fn build_record(
     }
 }
 
-async fn measure_limits(dir: &Path, timings: Timings) -> Result<MachineLimits, BenchError> {
+async fn measure_machine_limits(dir: &Path, timings: BenchTimings) -> Result<MachineLimits, BenchError> {
     let dir = dir.to_path_buf();
-    tokio::task::spawn_blocking(move || MachineLimits::measure(&dir, timings.limit_probe)).await?
+    tokio::task::spawn_blocking(move || MachineLimits::measure(&dir, timings.limit_probe_duration)).await?
 }
 
 /// Formats a case's result as one line of progress output.
-fn progress_line(result: &Result<Outcome, String>) -> String {
+fn progress_line(result: &Result<CaseOutcome, String>) -> String {
     let outcome = match result {
         Ok(outcome) => outcome,
         Err(error) => return format!("FAILED: {error}"),

@@ -3,21 +3,22 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 
 /// The profile that this program was built with.
-pub const PROFILE: Profile = if cfg!(debug_assertions) { Profile::Dev } else { Profile::Release };
+pub const PROFILE: BuildProfile =
+    if cfg!(debug_assertions) { BuildProfile::Dev } else { BuildProfile::Release };
 
 /// A cargo profile of this workspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Profile {
+pub enum BuildProfile {
     Dev,
     Release,
 }
 
-impl Profile {
+impl BuildProfile {
     /// Returns the cargo flag that selects this profile.
-    pub const fn flag(self) -> Option<&'static str> {
+    pub const fn cargo_flag(self) -> Option<&'static str> {
         match self {
             Self::Dev => None,
             Self::Release => Some("--release"),
@@ -30,27 +31,31 @@ impl Profile {
 pub struct ServerBinary {
     pub path: PathBuf,
     /// The build profile, or `None` if the binary came from `MERIDIAN_BIN`.
-    pub profile: Option<Profile>,
+    pub profile: Option<BuildProfile>,
 }
 
 impl ServerBinary {
     /// Returns the binary that `MERIDIAN_BIN` names, or builds one.
     pub fn find() -> Result<Self, BenchError> {
         if let Some(path) = std::env::var_os("MERIDIAN_BIN") {
-            let path = PathBuf::from(path)
-                .canonicalize()
-                .map_err(io("find the file that MERIDIAN_BIN names; name a `meridian`, or unset it"))?;
+            let path = PathBuf::from(path).canonicalize().map_err(wrap_io_error(
+                "find the file that MERIDIAN_BIN names; name a `meridian`, or unset it",
+            ))?;
             return Ok(Self { path, profile: None });
         }
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let mut build = Command::new(cargo);
-        build.args(["build", "--locked", "-p", "meridian-cli", "--bin", "meridian"]).args(PROFILE.flag());
-        let status = build.status().map_err(io("run cargo; name a binary by MERIDIAN_BIN instead"))?;
+        let mut build_command = Command::new(cargo);
+        build_command
+            .args(["build", "--locked", "-p", "meridian-cli", "--bin", "meridian"])
+            .args(PROFILE.cargo_flag());
+        let status = build_command
+            .status()
+            .map_err(wrap_io_error("run cargo; name a binary by MERIDIAN_BIN instead"))?;
         if !status.success() {
             return Err(BenchError::other("cargo could not build `meridian`: see above"));
         }
         // Cargo puts both executables in the same directory.
-        let current_exe = std::env::current_exe().map_err(io("find this program's own file"))?;
+        let current_exe = std::env::current_exe().map_err(wrap_io_error("find this program's own file"))?;
         let path = current_exe.with_file_name("meridian");
         if !path.is_file() {
             return Err(BenchError::other(

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::plan::Topology;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -27,13 +27,13 @@ pub struct Site {
     pub namespace: Option<String>,
 }
 
-/// The first port assigned to servers in a separate namespace.
+/// The first port assigned to servers that run in their own network namespace.
 const FIRST_PORT: u16 = 7400;
 static NEXT_PORT: AtomicU16 = AtomicU16::new(FIRST_PORT);
 
 impl Site {
-    /// Returns a site on loopback, where regions share an address and differ in ports.
-    pub const fn loopback(region: &'static str) -> Self {
+    /// Returns a site on the loopback address. All such sites share that address, so each region uses different ports.
+    pub const fn loopback_sites(region: &'static str) -> Self {
         Self { region, address: IpAddr::V4(Ipv4Addr::LOCALHOST), namespace: None }
     }
 
@@ -41,8 +41,9 @@ impl Site {
     ///
     /// # Errors
     /// Fails if the log cannot be created.
-    pub fn command(&self, program: impl AsRef<OsStr>, log: &Path) -> Result<Command, BenchError> {
-        let log = std::fs::File::create(log).map_err(io(format!("make the log {}", log.display())))?;
+    pub fn command(&self, program: impl AsRef<OsStr>, log_file: &Path) -> Result<Command, BenchError> {
+        let log_file = std::fs::File::create(log_file)
+            .map_err(wrap_io_error(format!("make the log {}", log_file.display())))?;
         let mut command = match &self.namespace {
             None => Command::new(program),
             Some(namespace) => {
@@ -54,8 +55,8 @@ impl Site {
         };
         command
             .stdin(Stdio::null())
-            .stdout(log.try_clone().map_err(io("share the log"))?)
-            .stderr(log)
+            .stdout(log_file.try_clone().map_err(wrap_io_error("share the log"))?)
+            .stderr(log_file)
             .kill_on_drop(true);
         Ok(command)
     }
@@ -66,17 +67,18 @@ impl Site {
     /// Fails if binding fails.
     pub fn free_port(&self) -> Result<u16, BenchError> {
         if self.namespace.is_some() {
-            // No other process uses ports in the namespace.
+            // A counter is enough to find a free port, because no other process uses ports in this network namespace.
             return Ok(NEXT_PORT.fetch_add(1, Ordering::Relaxed));
         }
-        let listener = std::net::TcpListener::bind((self.address, 0)).map_err(io("find a free port"))?;
-        Ok(listener.local_addr().map_err(io("find a free port"))?.port())
+        let listener =
+            std::net::TcpListener::bind((self.address, 0)).map_err(wrap_io_error("find a free port"))?;
+        Ok(listener.local_addr().map_err(wrap_io_error("find a free port"))?.port())
     }
 }
 
-/// Returns a loopback site for each region of `topology`.
-pub fn loopback(topology: Topology) -> Vec<Site> {
-    topology.regions().iter().map(|region| Site::loopback(region)).collect()
+/// Returns one `Site` for each region of `topology`, all on this machine's loopback interface.
+pub fn loopback_sites(topology: Topology) -> Vec<Site> {
+    topology.regions().iter().map(|region| Site::loopback_sites(region)).collect()
 }
 
 /// Waits until `address` accepts connections.
@@ -86,14 +88,14 @@ pub fn loopback(topology: Topology) -> Vec<Site> {
 pub async fn wait_until_listening(
     address: (IpAddr, u16),
     server: &mut Child,
-    log: &Path,
+    log_path: &Path,
     timeout: Duration,
 ) -> Result<(), BenchError> {
     let started = Instant::now();
     while TcpStream::connect(address).await.is_err() {
-        let exit_status = server.try_wait().map_err(io("ask after a server"))?;
+        let exit_status = server.try_wait().map_err(wrap_io_error("ask after a server"))?;
         if exit_status.is_some() || started.elapsed() > timeout {
-            let output = std::fs::read_to_string(log).unwrap_or_default();
+            let output = std::fs::read_to_string(log_path).unwrap_or_default();
             return Err(BenchError::other(format!("a server did not come up; output:\n{output}")));
         }
         sleep(POLL_INTERVAL).await;

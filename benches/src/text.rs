@@ -47,9 +47,9 @@ impl Table {
     pub fn new(headers: &[&str]) -> Self {
         let mut table = Self { text: String::new(), column_count: headers.len() };
         table.add_row(headers.iter().map(|header| (*header).to_owned()).collect());
-        let rules = (0..headers.len()).map(|index| if index == 0 { " --- |" } else { " ---: |" });
+        let separator_cells = (0..headers.len()).map(|index| if index == 0 { " --- |" } else { " ---: |" });
         table.text.push('|');
-        table.text.extend(rules);
+        table.text.extend(separator_cells);
         table.text.push('\n');
         table
     }

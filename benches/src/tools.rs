@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::error::{BenchError, io};
-use crate::plan::System;
-use crate::server::{Profile, ServerBinary};
+use crate::error::{BenchError, wrap_io_error};
+use crate::plan::SystemUnderTest;
+use crate::server::{BuildProfile, ServerBinary};
 
 /// Paths of the binaries under test.
 #[derive(Clone, Debug)]
@@ -20,25 +20,28 @@ impl Binaries {
     ///
     /// # Errors
     /// Fails if a build or fetch fails.
-    pub fn fetch(systems: &[System]) -> Result<Self, BenchError> {
-        let fetch_if_needed = |predicate: fn(&System) -> bool, name: &str| {
-            let fetch = || run_fetch_script(&crate_dir().join("peers").join(name).join("fetch.sh"));
-            systems.iter().any(predicate).then(fetch).transpose()
+    pub fn fetch(systems: &[SystemUnderTest]) -> Result<Self, BenchError> {
+        let fetch_if_needed = |predicate: fn(&SystemUnderTest) -> bool, name: &str| {
+            let run_fetch = || run_fetch_script(&crate_dir().join("peers").join(name).join("fetch.sh"));
+            systems.iter().any(predicate).then(run_fetch).transpose()
         };
         Ok(Self {
-            nats_server: fetch_if_needed(|system| matches!(system, System::JetStream(_)), "jetstream")?,
-            kafka_jars: fetch_if_needed(|system| matches!(system, System::Kafka(..)), "kafka")?,
+            nats_server: fetch_if_needed(
+                |system| matches!(system, SystemUnderTest::JetStream(_)),
+                "jetstream",
+            )?,
+            kafka_jars: fetch_if_needed(|system| matches!(system, SystemUnderTest::Kafka(..)), "kafka")?,
             server: ServerBinary::find()?,
         })
     }
 
     /// Returns the path of the `meridian` binary.
-    pub fn meridian(&self) -> &Path {
+    pub fn meridian_path(&self) -> &Path {
         &self.server.path
     }
 
-    /// Returns the profile of the `meridian` binary, if it was built here.
-    pub fn profile(&self) -> Option<Profile> {
+    /// Returns the Cargo profile of the `meridian` binary, or `None` if the benchmark did not build the binary itself.
+    pub fn profile(&self) -> Option<BuildProfile> {
         self.server.profile
     }
 
@@ -46,7 +49,7 @@ impl Binaries {
     ///
     /// # Errors
     /// Fails if it was not fetched.
-    pub fn jetstream(&self) -> Result<&Path, BenchError> {
+    pub fn nats_server_path(&self) -> Result<&Path, BenchError> {
         self.nats_server.as_deref().ok_or_else(|| BenchError::other("JetStream was not fetched"))
     }
 
@@ -54,7 +57,7 @@ impl Binaries {
     ///
     /// # Errors
     /// Fails if they were not fetched.
-    pub fn kafka(&self) -> Result<&Path, BenchError> {
+    pub fn kafka_jars(&self) -> Result<&Path, BenchError> {
         self.kafka_jars.as_deref().ok_or_else(|| BenchError::other("Kafka was not fetched"))
     }
 }
@@ -71,7 +74,7 @@ fn run_fetch_script(script: &Path) -> Result<PathBuf, BenchError> {
     let output = Command::new(script)
         .stderr(Stdio::inherit())
         .output()
-        .map_err(io(format!("run {}", script.display())))?;
+        .map_err(wrap_io_error(format!("run {}", script.display())))?;
     let stdout = String::from_utf8_lossy(&output.stdout);
     match stdout.lines().last() {
         Some(path) if output.status.success() => Ok(path.trim().into()),

@@ -4,15 +4,14 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 
-/// Linux reports CPU time in hundredths of a second, regardless of the kernel's tick rate.
-const TICKS_PER_SECOND: f64 = 100.0;
+/// The unit of Linux's CPU time counters, which is a hundredth of a second regardless of the kernel's tick rate.
+const CPU_TICKS_PER_SECOND: f64 = 100.0;
 
 /// A server process whose resource usage is measured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeProcess {
-    /// The node's name.
     pub name: String,
     pub pid: u32,
 }
@@ -22,14 +21,14 @@ pub struct NodeProcess {
 pub struct CpuSnapshot {
     taken_at: Instant,
     machine_ticks: MachineTicks,
-    own_ticks: u64,
+    bench_process_ticks: u64,
     node_ticks: Vec<(String, u64)>,
 }
 
 /// Resource usage between two snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Usage {
-    /// CPU seconds of each node, user and system.
+pub struct ResourceUsage {
+    /// Each node's name and CPU time in seconds, user plus system.
     pub nodes: Vec<(String, f64)>,
     /// Peak resident memory of each node since [`reset_peak_rss`], in bytes.
     pub peak_rss: Vec<u64>,
@@ -37,41 +36,41 @@ pub struct Usage {
     pub own: f64,
     /// Average cores used by all other processes, including kernel threads.
     pub others: f64,
-    /// Average cores stolen by the hypervisor.
+    /// CPU time that the hypervisor withheld from this machine (steal time), as an average number of cores.
     pub stolen: f64,
     /// Time between the two snapshots.
     pub took: Duration,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Returns the total CPU seconds of all nodes.
     pub fn server_cpu_secs(&self) -> f64 {
         self.nodes.iter().map(|(_, seconds)| seconds).sum()
     }
 
     /// Returns the highest peak memory of any node, in bytes.
-    pub fn max_peak_rss(&self) -> u64 {
+    pub fn max_peak_rss_bytes(&self) -> u64 {
         self.peak_rss.iter().copied().max().unwrap_or(0)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MachineTicks {
-    busy: u64,
+    busy_ticks: u64,
     stolen: u64,
 }
 
 impl CpuSnapshot {
     /// Reads the current counters.
-    pub fn take(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
-        let ticks = |pid: &str| process_ticks(&read_proc_file(&format!("/proc/{pid}/stat"))?);
+    pub fn capture(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
+        let read_cpu_ticks = |pid: &str| process_ticks(&read_proc_file(&format!("/proc/{pid}/stat"))?);
         Ok(Self {
             taken_at: Instant::now(),
-            machine_ticks: machine_ticks(&read_proc_file("/proc/stat")?)?,
-            own_ticks: ticks("self")?,
+            machine_ticks: parse_machine_ticks(&read_proc_file("/proc/stat")?)?,
+            bench_process_ticks: read_cpu_ticks("self")?,
             node_ticks: nodes
                 .iter()
-                .map(|node| Ok((node.name.clone(), ticks(&node.pid.to_string())?)))
+                .map(|node| Ok((node.name.clone(), read_cpu_ticks(&node.pid.to_string())?)))
                 .collect::<Result<_, BenchError>>()?,
         })
     }
@@ -80,38 +79,40 @@ impl CpuSnapshot {
     ///
     /// # Errors
     /// Fails if /proc cannot be read.
-    pub fn before_start(node_ticks: &[NodeProcess]) -> Result<Self, BenchError> {
-        let now = Self::take(node_ticks)?;
-        let node_ticks = now.node_ticks.iter().map(|(name, _)| (name.clone(), 0)).collect();
-        Ok(Self { node_ticks, ..now })
+    pub fn with_zero_node_ticks(zeroed_node_ticks: &[NodeProcess]) -> Result<Self, BenchError> {
+        let now = Self::capture(zeroed_node_ticks)?;
+        let zeroed_node_ticks = now.node_ticks.iter().map(|(name, _)| (name.clone(), 0)).collect();
+        Ok(Self { node_ticks: zeroed_node_ticks, ..now })
     }
 
     /// Returns the usage since this snapshot.
-    pub fn usage(&self, nodes: &[NodeProcess]) -> Result<Usage, BenchError> {
-        let now = Self::take(nodes)?;
-        let peak = |node: &NodeProcess| peak_rss(&read_proc_file(&format!("/proc/{}/status", node.pid))?);
-        let peak_rss = nodes.iter().map(peak).collect::<Result<_, _>>()?;
-        Ok(Usage { peak_rss, ..self.usage_until(&now) })
+    pub fn usage(&self, nodes: &[NodeProcess]) -> Result<ResourceUsage, BenchError> {
+        let now = Self::capture(nodes)?;
+        let read_peak_rss =
+            |node: &NodeProcess| peak_rss(&read_proc_file(&format!("/proc/{}/status", node.pid))?);
+        let peak_rss = nodes.iter().map(read_peak_rss).collect::<Result<_, _>>()?;
+        Ok(ResourceUsage { peak_rss, ..self.usage_until(&now) })
     }
 
-    fn usage_until(&self, now: &Self) -> Usage {
+    fn usage_until(&self, now: &Self) -> ResourceUsage {
         let elapsed = now.taken_at.duration_since(self.taken_at).as_secs_f64().max(0.001);
-        let seconds = |before: u64, after: u64| after.saturating_sub(before) as f64 / TICKS_PER_SECOND;
+        let seconds_between =
+            |before: u64, after: u64| after.saturating_sub(before) as f64 / CPU_TICKS_PER_SECOND;
         let nodes: Vec<(String, f64)> = self
             .node_ticks
             .iter()
             .zip(&now.node_ticks)
-            .map(|((name, before), (_, after))| (name.clone(), seconds(*before, *after)))
+            .map(|((name, before), (_, after))| (name.clone(), seconds_between(*before, *after)))
             .collect();
-        let own = seconds(self.own_ticks, now.own_ticks);
+        let own = seconds_between(self.bench_process_ticks, now.bench_process_ticks);
         let attributed_secs = own + nodes.iter().map(|(_, seconds)| seconds).sum::<f64>();
-        let busy_cpu = seconds(self.machine_ticks.busy, now.machine_ticks.busy);
-        Usage {
+        let busy_cpu_secs = seconds_between(self.machine_ticks.busy_ticks, now.machine_ticks.busy_ticks);
+        ResourceUsage {
             nodes,
             peak_rss: Vec::new(),
             own,
-            others: ((busy_cpu - attributed_secs) / elapsed).max(0.0),
-            stolen: seconds(self.machine_ticks.stolen, now.machine_ticks.stolen) / elapsed,
+            others: ((busy_cpu_secs - attributed_secs) / elapsed).max(0.0),
+            stolen: seconds_between(self.machine_ticks.stolen, now.machine_ticks.stolen) / elapsed,
             took: now.taken_at.duration_since(self.taken_at),
         }
     }
@@ -124,7 +125,7 @@ impl CpuSnapshot {
 pub fn reset_peak_rss(nodes: &[NodeProcess]) -> Result<(), BenchError> {
     nodes.iter().try_for_each(|node| {
         let path = format!("/proc/{}/clear_refs", node.pid);
-        std::fs::write(&path, "5").map_err(io(format!("write {path}")))
+        std::fs::write(&path, "5").map_err(wrap_io_error(format!("write {path}")))
     })
 }
 
@@ -141,7 +142,7 @@ pub fn resident_bytes(pid: u32) -> Result<u64, BenchError> {
 /// # Errors
 /// Fails if /proc cannot be read.
 pub fn disk_bytes_read(pid: u32) -> Result<u64, BenchError> {
-    disk_bytes(pid, "read_bytes: ")
+    read_io_counter(pid, "read_bytes: ")
 }
 
 /// Returns the bytes that a process has written to disk.
@@ -149,36 +150,36 @@ pub fn disk_bytes_read(pid: u32) -> Result<u64, BenchError> {
 /// # Errors
 /// Fails if /proc cannot be read.
 pub fn disk_bytes_written(pid: u32) -> Result<u64, BenchError> {
-    disk_bytes(pid, "write_bytes: ")
+    read_io_counter(pid, "write_bytes: ")
 }
 
-fn disk_bytes(pid: u32, name: &str) -> Result<u64, BenchError> {
+fn read_io_counter(pid: u32, name: &str) -> Result<u64, BenchError> {
     let text = read_proc_file(&format!("/proc/{pid}/io"))?;
     let bytes = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     bytes.ok_or_else(|| BenchError::other(format!("/proc/PID/io has no {name}")))
 }
 
 fn read_proc_file(path: &str) -> Result<String, BenchError> {
-    std::fs::read_to_string(path).map_err(io(format!("read {path}; did a node end?")))
+    std::fs::read_to_string(path).map_err(wrap_io_error(format!("read {path}; did a node end?")))
 }
 
 /// Parses user plus system ticks from /proc/PID/stat. The process name in parentheses may contain any character.
 fn process_ticks(stat: &str) -> Result<u64, BenchError> {
     let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect::<Vec<_>>());
     // `utime` and `stime` are fields 14 and 15 of the line, so indexes 11 and 12 after the process name.
-    let field = |index: usize| fields.as_ref()?.get(index)?.parse::<u64>().ok();
-    let ticks = field(11).zip(field(12)).map(|(user, system)| user + system);
-    ticks.ok_or_else(|| BenchError::other(format!("/proc/PID/stat has no times in it: {stat}")))
+    let parse_field = |index: usize| fields.as_ref()?.get(index)?.parse::<u64>().ok();
+    let cpu_ticks = parse_field(11).zip(parse_field(12)).map(|(user, system)| user + system);
+    cpu_ticks.ok_or_else(|| BenchError::other(format!("/proc/PID/stat has no times in it: {stat}")))
 }
 
-fn machine_ticks(stat: &str) -> Result<MachineTicks, BenchError> {
+fn parse_machine_ticks(stat: &str) -> Result<MachineTicks, BenchError> {
     let line = stat.lines().find_map(|line| line.strip_prefix("cpu "));
     let fields: Vec<u64> =
         line.into_iter().flat_map(str::split_whitespace).filter_map(|field| field.parse().ok()).collect();
     // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is included in user.
     match fields[..] {
         [user, nice, system, _, _, irq, softirq, stolen, ..] => {
-            Ok(MachineTicks { busy: user + nice + system + irq + softirq, stolen })
+            Ok(MachineTicks { busy_ticks: user + nice + system + irq + softirq, stolen })
         }
         _ => Err(BenchError::other("/proc/stat has no line of all CPUs")),
     }
@@ -190,8 +191,11 @@ fn peak_rss(status: &str) -> Result<u64, BenchError> {
 
 fn parse_memory_bytes(status: &str, name: &str) -> Result<u64, BenchError> {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let kib = line.and_then(|line| line.trim().strip_suffix("kB")).and_then(|kib| kib.trim().parse().ok());
-    kib.map(|kib: u64| kib * 1024)
+    let size_kib = line
+        .and_then(|line| line.trim().strip_suffix("kB"))
+        .and_then(|size_kib| size_kib.trim().parse().ok());
+    size_kib
+        .map(|size_kib: u64| size_kib * 1024)
         .ok_or_else(|| BenchError::other(format!("/proc/PID/status has no {name}; did a node end?")))
 }
 
@@ -206,23 +210,24 @@ mod tests {
         let stat = "17 (a ) b) S 1 17 17 0 -1 4194304 8 0 0 0 250 31 7 7 20 0 9 0 5 6 7";
         assert_eq!(process_ticks(stat).unwrap(), 281);
         assert!(process_ticks("17 (x) S 1").is_err());
-        let machine = machine_ticks("cpu  10 2 30 400 5 6 7 8 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n").unwrap();
-        assert_eq!(machine, MachineTicks { busy: 55, stolen: 8 });
-        assert!(machine_ticks("intr 1").is_err());
+        let parsed_ticks =
+            parse_machine_ticks("cpu  10 2 30 400 5 6 7 8 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n").unwrap();
+        assert_eq!(parsed_ticks, MachineTicks { busy_ticks: 55, stolen: 8 });
+        assert!(parse_machine_ticks("intr 1").is_err());
         assert_eq!(peak_rss("VmPeak:\t 9 kB\nVmHWM:\t    1024 kB\n").unwrap(), 1 << 20);
         assert!(peak_rss("VmPeak:\t 9 kB\n").is_err());
     }
 
     #[test]
     fn attributes_remaining_cpu_to_others() {
-        let at = Instant::now();
-        let snapshot = |seconds, busy_cpu, stolen, own_ticks, node| CpuSnapshot {
-            taken_at: at + Duration::from_secs(seconds),
-            machine_ticks: MachineTicks { busy: busy_cpu, stolen },
-            own_ticks,
+        let started_at = Instant::now();
+        let build_snapshot = |seconds, busy_cpu, stolen, bench_process_ticks, node| CpuSnapshot {
+            taken_at: started_at + Duration::from_secs(seconds),
+            machine_ticks: MachineTicks { busy_ticks: busy_cpu, stolen },
+            bench_process_ticks,
             node_ticks: vec![("us-1".to_owned(), node)],
         };
-        let usage = snapshot(0, 1000, 0, 50, 70).usage_until(&snapshot(10, 2500, 100, 250, 1070));
+        let usage = build_snapshot(0, 1000, 0, 50, 70).usage_until(&build_snapshot(10, 2500, 100, 250, 1070));
         assert_eq!(usage.nodes, [("us-1".to_owned(), 10.0)]);
         assert_eq!((usage.own, usage.others, usage.stolen), (2.0, 0.3, 0.1));
     }
@@ -230,7 +235,7 @@ mod tests {
     #[test]
     fn reads_usage_of_own_process() {
         let own = [NodeProcess { name: "own".to_owned(), pid: std::process::id() }];
-        let usage = CpuSnapshot::take(&own).unwrap().usage(&own).unwrap();
+        let usage = CpuSnapshot::capture(&own).unwrap().usage(&own).unwrap();
         assert!(usage.peak_rss[0] > 0 && usage.nodes.len() == 1);
         assert!(resident_bytes(std::process::id()).unwrap() > 1 << 20);
         assert!(disk_bytes_read(std::process::id()).unwrap() < 1 << 40);

@@ -15,7 +15,7 @@ use crate::site::Site;
 
 const RELAY_SEED: u64 = 7;
 const NODES_PER_REGION: [u8; 2] = [1, 1];
-const MILLION: f64 = 1_000_000.0;
+const PARTS_PER_MILLION: f64 = 1_000_000.0;
 
 /// The simulated network, which is removed on drop.
 #[derive(Debug)]
@@ -34,26 +34,27 @@ impl Wan {
     /// # Errors
     /// Fails if namespaces or TUN devices are unavailable.
     pub fn create(link: WanLink) -> Result<Self, BenchError> {
-        let lock = HostLock::acquire().map_err(to_error)?;
-        let namespaces = Namespaces::create(&lock, &NODES_PER_REGION).map_err(to_error)?;
+        let lock = HostLock::acquire().map_err(wan_unavailable_error)?;
+        let namespaces = Namespaces::create(&lock, &NODES_PER_REGION).map_err(wan_unavailable_error)?;
         let profile = LinkProfile {
-            loss_fraction: f64::from(link.loss_ppm) / MILLION,
-            // The queue must exceed the link delay, so that the configured loss is the only loss.
+            loss_fraction: f64::from(link.loss_ppm) / PARTS_PER_MILLION,
+            // Allow packets to queue for longer than the link delay, so that the queue drops none and only the
+            // configured packet loss occurs.
             max_queue_delay: Duration::from_secs(2),
             ..LinkProfile::with_delay(link.round_trip() / 2)
         };
-        let relay = Relay::start(&namespaces, RELAY_SEED, |_, _| profile).map_err(to_error)?;
+        let relay = Relay::start(&namespaces, RELAY_SEED, |_, _| profile).map_err(wan_unavailable_error)?;
         let regions = Topology::Wan(link).regions();
-        let site = |(number, region): (u8, &&'static str)| Site {
+        let make_site = |(number, region): (u8, &&'static str)| Site {
             region,
             address: IpAddr::V4(net::NetHost::node_address(number, 1)),
             namespace: Some(net::NetHost::Node(number, 1).namespace()),
         };
-        let sites = (1..).zip(regions).map(site).collect();
+        let sites = (1..).zip(regions).map(make_site).collect();
         Ok(Self { sites, _relay: relay, _namespaces: namespaces, _lock: lock })
     }
 
-    /// Runs `work` to completion in the clients' namespace.
+    /// Runs `work` to completion in the clients' network namespace.
     ///
     /// # Errors
     /// Fails if a thread cannot enter the namespace or `work` fails.
@@ -63,18 +64,19 @@ impl Wan {
     ) -> Result<T, BenchError> {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
-                enter_namespace(net::NetHost::Clients).map_err(to_error)?;
+                enter_namespace(net::NetHost::Clients).map_err(wan_unavailable_error)?;
                 let runtime = tokio::runtime::Builder::new_multi_thread()
                     .enable_all()
                     .on_thread_start(|| {
                         if let Err(error) = enter_namespace(net::NetHost::Clients) {
-                            // Abort, because this thread's sockets would otherwise use the host's network.
+                            // Abort, because outside the network namespace this thread's sockets would use the host's
+                            // network and bypass the simulated WAN.
                             eprintln!("a client's thread cannot enter its namespace: {error}");
                             std::process::abort();
                         }
                     })
                     .build()
-                    .map_err(crate::error::io("start a runtime"))?;
+                    .map_err(crate::error::wrap_io_error("start a runtime"))?;
                 runtime.block_on(work())
             });
             thread.join().unwrap_or_else(|_| Err(BenchError::other("a thread within a namespace panicked")))
@@ -82,6 +84,6 @@ impl Wan {
     }
 }
 
-fn to_error(error: ChaosError) -> BenchError {
+fn wan_unavailable_error(error: ChaosError) -> BenchError {
     BenchError::other(format!("no WAN can be simulated here: {error}"))
 }

@@ -8,9 +8,9 @@ use std::sync::OnceLock;
 ///
 /// # Panics
 /// The build fails.
-pub fn meridian() -> &'static Path {
-    static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| std::env::var_os("MERIDIAN_BIN").map_or_else(build_binary, PathBuf::from))
+pub fn meridian_binary_path() -> &'static Path {
+    static BINARY_PATH: OnceLock<PathBuf> = OnceLock::new();
+    BINARY_PATH.get_or_init(|| std::env::var_os("MERIDIAN_BIN").map_or_else(build_binary, PathBuf::from))
 }
 
 /// Builds the binary in this test's profile, because Cargo builds a binary automatically only for its own package's
@@ -25,8 +25,8 @@ fn build_binary() -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
         .args(["build", "--quiet", "--locked", "--bin", "meridian", "--profile", profile])
-        // `meridian-workspace-hack` selects the same dependency features as a workspace build, so that nothing is
-        // rebuilt.
+        // Building `meridian-workspace-hack` too selects the same dependency features as a workspace build, so that no
+        // dependency is rebuilt.
         .args(["-p", "meridian-cli", "-p", "meridian-workspace-hack"])
         .status();
     assert!(

@@ -13,7 +13,8 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use crate::{
-    CommandOutput, RunningCommand, VerifyReport, free_ports, get, meridian, print_line, signals, wait_until,
+    CommandOutput, RunningCommand, VerifyReport, free_ports, get, meridian_binary_path, print_line, signals,
+    wait_until,
 };
 
 /// Time allowed for a cluster or node to become ready.
@@ -148,7 +149,7 @@ impl TestCluster {
     ///
     /// # Panics
     /// The cluster does not start.
-    pub fn open(unpack: impl FnOnce(&Path)) -> Self {
+    pub fn start_from_data(unpack: impl FnOnce(&Path)) -> Self {
         let dir = new_temp_dir();
         unpack(dir.path());
         // Delete the previous run's `cluster.json`, because its reappearance signals that this run is ready.
@@ -163,7 +164,7 @@ impl TestCluster {
         default_environment: Vec<(&'static str, PathBuf)>,
     ) -> Self {
         let lock = CLUSTER_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let binary = meridian();
+        let binary = meridian_binary_path();
         let log = File::create(dir.path().join("dev.log")).expect("dev.log can be created");
         let mut dev_process = Command::new(binary)
             .envs(default_environment.clone())
@@ -251,23 +252,23 @@ impl TestCluster {
     pub fn reassign_ports(&mut self, name: &str) {
         let addresses: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let [client, peer, admin] = addresses.try_into().expect("three ports were allocated");
-        let url = |address: &str| format!("http://{address}");
+        let to_http_url = |address: &str| format!("http://{address}");
         self.edit_config(name, |table| {
             let node_section = table["node"].as_table_mut().expect("a section");
-            node_section.insert("advertise_peer".to_owned(), url(&peer).into());
-            node_section.insert("advertise_client".to_owned(), url(&client).into());
+            node_section.insert("advertise_peer".to_owned(), to_http_url(&peer).into());
+            node_section.insert("advertise_client".to_owned(), to_http_url(&client).into());
             let listen = table["listen"].as_table_mut().expect("a section");
             for (listener, address) in [("client", &client), ("peer", &peer), ("admin", &admin)] {
                 listen.insert(listener.to_owned(), address.clone().into());
             }
         });
         let node = self.node_mut(name);
-        (node.endpoint, node.admin_url) = (url(&client), url(&admin));
+        (node.endpoint, node.admin_url) = (to_http_url(&client), to_http_url(&admin));
     }
 
     /// Runs `meridian COMMAND --config` with a node's configuration.
     pub fn run_with_config(&self, command: &[&str], node: &str) -> CommandOutput {
-        let mut process = Command::new(meridian());
+        let mut process = Command::new(meridian_binary_path());
         process.args(command).arg("--config").arg(self.config_path(node));
         RunningCommand::start(process).finish(COMMAND_TIMEOUT)
     }
@@ -353,13 +354,13 @@ impl TestCluster {
 
     /// Sends SIGKILL and waits until the process is gone.
     pub fn kill9(&mut self, name: &str) {
-        self.signal(name, Signal::SIGKILL);
+        self.send_signal(name, Signal::SIGKILL);
         self.wait_exit(name);
     }
 
     /// Sends SIGTERM and waits until the process has drained and exited.
     pub fn terminate(&mut self, name: &str) {
-        self.signal(name, Signal::SIGTERM);
+        self.send_signal(name, Signal::SIGTERM);
         self.wait_exit(name);
     }
 
@@ -368,8 +369,9 @@ impl TestCluster {
     /// # Panics
     /// The node is down, or does not stop in time.
     pub fn pause(&self, name: &str) {
-        self.signal(name, Signal::SIGSTOP);
-        // Wait for the stop, because a thread that is in a write finishes the write first.
+        self.send_signal(name, Signal::SIGSTOP);
+        // Wait until all threads have stopped, because a thread that is inside a write system call completes the write
+        // before it stops.
         let pid = self.pid(name);
         wait_until(&format!("{name} stands still"), EXIT_TIMEOUT, || {
             if signals::is_stopped(pid) { Ok(()) } else { Err(format!("a thread of {pid} is still running")) }
@@ -378,23 +380,23 @@ impl TestCluster {
 
     /// Sends SIGCONT.
     pub fn resume(&self, name: &str) {
-        self.signal(name, Signal::SIGCONT);
+        self.send_signal(name, Signal::SIGCONT);
     }
 
-    fn signal(&self, name: &str, signal: Signal) {
+    fn send_signal(&self, name: &str, signal: Signal) {
         if let Some(pid) = self.node(name).pid {
-            signals::send_to_node(pid, &self.config_path(name), signal);
+            signals::send_signal_to_node(pid, &self.config_path(name), signal);
         }
     }
 
     /// Returns whether a node started by this test has exited on its own.
     pub fn has_exited(&mut self, node: &str) -> bool {
         let node = self.node_mut(node);
-        let exited = node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))));
-        if exited {
+        let has_exited = node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))));
+        if has_exited {
             (node.pid, node.child) = (None, None);
         }
-        exited
+        has_exited
     }
 
     /// Waits until a node's process has exited.
@@ -407,7 +409,7 @@ impl TestCluster {
         wait_until(&format!("the end of {name}'s process"), EXIT_TIMEOUT, || {
             let exited = match &mut node.child {
                 Some(child) => matches!(child.try_wait(), Ok(Some(_))),
-                None => !signals::exists(pid),
+                None => !signals::process_exists(pid),
             };
             if exited { Ok(()) } else { Err(format!("process {pid} is there")) }
         });
@@ -425,7 +427,7 @@ impl TestCluster {
         assert!(node.pid.is_none(), "{name} runs already");
         let log = OpenOptions::new().create(true).append(true).open(node.dir.join("log"));
         let log = log.expect("the node's log can be opened");
-        let child = Command::new(meridian())
+        let child = Command::new(meridian_binary_path())
             .envs(environment)
             .arg("serve")
             .arg("--config")
@@ -501,20 +503,20 @@ impl TestCluster {
         name: &str,
         change: impl FnOnce(&mut toml::Table),
     ) -> PathBuf {
-        let variant_path = self.node(node).dir.join(name);
-        edit_config(&self.config_path(node), &variant_path, change);
-        variant_path
+        let edited_config_path = self.node(node).dir.join(name);
+        edit_config(&self.config_path(node), &edited_config_path, change);
+        edited_config_path
     }
 
     /// Builds `meridian ARGUMENTS --cluster …` without starting it.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(meridian());
+        let mut command = Command::new(meridian_binary_path());
         command.args(arguments).arg("--cluster").arg(self.path("cluster.json"));
         command
     }
 
     /// Runs a client command against this cluster and waits for it.
-    pub fn cli(&self, arguments: &[&str]) -> CommandOutput {
+    pub fn run_cli(&self, arguments: &[&str]) -> CommandOutput {
         RunningCommand::start(self.command(arguments)).finish(COMMAND_TIMEOUT)
     }
 
@@ -528,7 +530,7 @@ impl TestCluster {
     /// # Panics
     /// The node keeps running or exits successfully.
     pub fn expect_startup_failure(&self, config: &Path) -> String {
-        let mut command = Command::new(meridian());
+        let mut command = Command::new(meridian_binary_path());
         command.arg("serve").arg("--config").arg(config);
         let output = RunningCommand::start(command).finish(Duration::from_secs(30));
         assert!(
@@ -541,10 +543,12 @@ impl TestCluster {
 
     /// Creates a stream and waits until every region knows it.
     pub fn create_stream(&self, stream: &str, partitions: u32) {
-        let _ = self.cli(&["stream", "create", stream, "--partitions", &partitions.to_string()]).ok();
+        let _ = self
+            .run_cli(&["stream", "create", stream, "--partitions", &partitions.to_string()])
+            .assert_success();
         for region in &self.region_names {
             wait_until(&format!("{region} knows {stream}"), READY_TIMEOUT, || {
-                let output = self.cli(&["stream", "get", stream, "--region", region]);
+                let output = self.run_cli(&["stream", "get", stream, "--region", region]);
                 if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
             });
         }
@@ -560,18 +564,18 @@ impl TestCluster {
         let name = file.to_str().expect("the temporary path is UTF-8");
         let mut arguments = vec!["publish", stream, "--region", region, "--file", name, "--json"];
         arguments.extend(options);
-        let summary: serde_json::Value = self.cli(&arguments).ok().json();
+        let summary: serde_json::Value = self.run_cli(&arguments).assert_success().json();
         assert_eq!(summary["events"], lines.len(), "{summary}");
     }
 
     /// Runs `meridian verify` once and returns its exit code and report.
     pub fn verify(&self, stream: &str) -> (Option<i32>, VerifyReport) {
-        self.verify_with(stream, &[])
+        self.verify_with_options(stream, &[])
     }
 
     /// Like [`TestCluster::verify`], with additional options.
-    pub fn verify_with(&self, stream: &str, options: &[&str]) -> (Option<i32>, VerifyReport) {
-        let output = self.cli(&[&["verify", stream, "--json"][..], options].concat());
+    pub fn verify_with_options(&self, stream: &str, options: &[&str]) -> (Option<i32>, VerifyReport) {
+        let output = self.run_cli(&[&["verify", stream, "--json"][..], options].concat());
         let report: VerifyReport = output.json();
         assert_eq!(
             output.exit_code == Some(0),
@@ -605,8 +609,9 @@ fn new_temp_dir() -> TempDir {
 /// Assigns free ports to the nodes of a stopped cluster, in `dev.json` and every `node.toml`.
 fn reassign_all_ports(cluster_dir: &Path) {
     let file = cluster_dir.join("dev.json");
-    let text = std::fs::read_to_string(&file).expect("dev.json is readable");
-    let mut dev_config: serde_json::Value = serde_json::from_str(&text).expect("dev.json is valid JSON");
+    let config_text = std::fs::read_to_string(&file).expect("dev.json is readable");
+    let mut dev_config: serde_json::Value =
+        serde_json::from_str(&config_text).expect("dev.json is valid JSON");
     let nodes = dev_config["nodes"].as_array_mut().expect("dev.json lists nodes");
     let mut new_ports = free_ports(3 * nodes.len()).into_iter();
     let (mut names, mut port_replacements) = (Vec::new(), Vec::new());
@@ -614,7 +619,8 @@ fn reassign_all_ports(cluster_dir: &Path) {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
         for listener in ["client_port", "peer_port", "admin_port"] {
             let port = new_ports.next().expect("three ports per node");
-            // Mark new ports with `@`, because a new port may equal another node's old port.
+            // Temporarily prefix each new port with `@`, so that it is not replaced a second time if it equals another
+            // node's old port.
             port_replacements.push((format!(":{}\"", node[listener]), format!(":@{port}\"")));
             node[listener] = port.into();
         }
@@ -622,11 +628,11 @@ fn reassign_all_ports(cluster_dir: &Path) {
     std::fs::write(&file, dev_config.to_string()).expect("dev.json is writable");
     for name in names {
         let file = cluster_dir.join(name).join("node.toml");
-        let text = std::fs::read_to_string(&file).expect("node.toml is readable");
-        let text = port_replacements
+        let config_text = std::fs::read_to_string(&file).expect("node.toml is readable");
+        let config_text = port_replacements
             .iter()
-            .fold(text, |text, (old_port, new_port)| text.replace(old_port, new_port));
-        std::fs::write(&file, text.replace(":@", ":")).expect("node.toml is writable");
+            .fold(config_text, |config_text, (old_port, new_port)| config_text.replace(old_port, new_port));
+        std::fs::write(&file, config_text.replace(":@", ":")).expect("node.toml is writable");
     }
 }
 
@@ -647,13 +653,13 @@ impl Drop for TestCluster {
             }
         }
         for node in self.node_names() {
-            self.signal(&node, Signal::SIGKILL);
+            self.send_signal(&node, Signal::SIGKILL);
             if let Some(mut child) = self.node_mut(&node).child.take() {
                 let _ = child.kill();
                 let _ = child.wait();
             }
         }
-        signals::send(self.dev_process.id(), Signal::SIGTERM);
+        signals::send_signal(self.dev_process.id(), Signal::SIGTERM);
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(self.dev_process.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));

@@ -24,7 +24,7 @@ impl CommandOutput {
     /// # Panics
     /// The exit code is not 0.
     #[must_use]
-    pub fn ok(self) -> Self {
+    pub fn assert_success(self) -> Self {
         assert_eq!(self.exit_code, Some(0), "{} failed:\n{}", self.command_line, self.stderr);
         self
     }
@@ -118,7 +118,7 @@ impl RunningCommand {
                 Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
                 wait_result => {
                     let _ = self.child.kill();
-                    let stderr = self.stderr.take().map(join_text).unwrap_or_default();
+                    let stderr = self.stderr.take().map(join_reader_as_text).unwrap_or_default();
                     panic!(
                         "{} did not exit within {timeout:?} ({wait_result:?}):\n{stderr}",
                         self.command_line
@@ -129,8 +129,8 @@ impl RunningCommand {
         CommandOutput {
             command_line: self.command_line.clone(),
             exit_code: status.code(),
-            stdout: self.stdout.take().map(join_bytes).unwrap_or_default(),
-            stderr: self.stderr.take().map(join_text).unwrap_or_default(),
+            stdout: self.stdout.take().map(join_output_reader).unwrap_or_default(),
+            stderr: self.stderr.take().map(join_reader_as_text).unwrap_or_default(),
         }
     }
 }
@@ -154,12 +154,12 @@ fn spawn_reader(mut source: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     })
 }
 
-fn join_bytes(reader: JoinHandle<Vec<u8>>) -> Vec<u8> {
+fn join_output_reader(reader: JoinHandle<Vec<u8>>) -> Vec<u8> {
     reader.join().unwrap_or_default()
 }
 
-fn join_text(reader: JoinHandle<Vec<u8>>) -> String {
-    String::from_utf8_lossy(&join_bytes(reader)).into_owned()
+fn join_reader_as_text(reader: JoinHandle<Vec<u8>>) -> String {
+    String::from_utf8_lossy(&join_output_reader(reader)).into_owned()
 }
 
 fn format_command_line(command: &Command) -> String {

@@ -36,14 +36,21 @@ pub fn consume(
     timeout: Duration,
     on_event: impl FnMut(EventRow),
 ) {
-    consume_with(cluster, region, stream, &["--from", "start", "--until-caught-up"], timeout, on_event);
+    consume_with_options(
+        cluster,
+        region,
+        stream,
+        &["--from", "start", "--until-caught-up"],
+        timeout,
+        on_event,
+    );
 }
 
 /// Like [`consume`], but with the given command-line options.
 ///
 /// # Panics
-/// See [`consume`].
-pub fn consume_with(
+/// In the same cases as [`consume`].
+pub fn consume_with_options(
     cluster: &TestCluster,
     region: &str,
     stream: &str,
@@ -58,5 +65,5 @@ pub fn consume_with(
         let line = line.expect("the child's stdout is readable");
         on_event(serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")));
     }
-    let _ = consumer.finish(timeout).ok();
+    let _ = consumer.finish(timeout).assert_success();
 }

@@ -17,7 +17,7 @@ pub fn get(base_url: &str, path: &str) -> io::Result<(u16, String)> {
 /// Sends `POST path` without a body, with a longer timeout than [`get`].
 ///
 /// # Errors
-/// See [`get`].
+/// The connection fails, or the response is not HTTP.
 pub fn post(base_url: &str, path: &str) -> io::Result<(u16, String)> {
     send_request("POST", base_url, path, 3 * RESPONSE_TIMEOUT)
 }

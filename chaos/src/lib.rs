@@ -18,14 +18,14 @@ mod signals;
 mod verify_report;
 mod wait;
 
-pub use binary::meridian;
+pub use binary::meridian_binary_path;
 pub use cluster::{ClusterSetup, TestCluster};
 pub use command::{CommandOutput, RunningCommand};
-pub use consumed::{EventRow, consume, consume_with};
+pub use consumed::{EventRow, consume, consume_with_options};
 pub use http::{get, post};
 pub use load::{AckedEvent, LoadGenerator, assert_stored_exactly, longest_ack_gap, numbered_events};
 pub use ports::free_ports;
-pub use seed::{Seed, print_line, skip};
+pub use seed::{Seed, print_line, report_skipped_test};
 pub use shards::{NodeRow, ShardRow};
 pub use verify_report::{LaneRegionReport, LaneReport, RegionReport, VerifyReport};
 pub use wait::wait_until;

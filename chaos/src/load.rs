@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 
 use crate::{TestCluster, consume};
 
-/// Time for which a publisher or call waits without a response. Generous, so that tests detect data loss rather than a
-/// slow machine.
+/// How long a publisher or call waits for a response. The value is generous, so that tests fail because of data loss
+/// and not because of a slow machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -132,7 +132,7 @@ impl LoadGenerator {
     ///
     /// # Panics
     /// An event was not acknowledged.
-    pub fn finish_all(self, runtime: &Runtime) -> Vec<AckedEvent> {
+    pub fn wait_until_all_acked(self, runtime: &Runtime) -> Vec<AckedEvent> {
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
 }

@@ -2,10 +2,10 @@
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
-/// Start of the test port range. It is below the ephemeral range, so that no outgoing connection takes a port while its
-/// node is down.
+/// The first port of the range that tests use. The range is below the ephemeral ports, so that an outgoing connection
+/// cannot take the port of a stopped node.
 const FIRST_PORT: u16 = 16_000;
-const PORT_COUNT: u16 = 14_000;
+const PORT_RANGE_LEN: u16 = 14_000;
 
 /// Returns free TCP ports, reserved until this process exits.
 ///
@@ -13,8 +13,8 @@ const PORT_COUNT: u16 = 14_000;
 /// Too few ports are free.
 #[must_use]
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let random_start = rand::random_range(0..PORT_COUNT);
-    let candidates = (0..PORT_COUNT).map(|step| FIRST_PORT + (random_start + step) % PORT_COUNT);
+    let random_start = rand::random_range(0..PORT_RANGE_LEN);
+    let candidates = (0..PORT_RANGE_LEN).map(|step| FIRST_PORT + (random_start + step) % PORT_RANGE_LEN);
     let ports: Vec<u16> = candidates.filter(|port| reserve_port(*port)).take(count).collect();
     assert_eq!(ports.len(), count, "too few free ports");
     ports
@@ -23,6 +23,7 @@ pub fn free_ports(count: usize) -> Vec<u16> {
 /// Reserves a free TCP port by binding the UDP port of the same number, which acts as a lock between test processes.
 fn reserve_port(port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
-    let lock = UdpSocket::bind(address).and_then(|lock| TcpListener::bind(address).map(|_| lock));
-    lock.map(std::mem::forget).is_ok()
+    let udp_port_lock =
+        UdpSocket::bind(address).and_then(|udp_port_lock| TcpListener::bind(address).map(|_| udp_port_lock));
+    udp_port_lock.map(std::mem::forget).is_ok()
 }

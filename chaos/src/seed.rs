@@ -14,7 +14,7 @@ pub fn print_line(line: &str) {
 ///
 /// # Panics
 /// In CI, where no test may be skipped.
-pub fn skip(test_name: &str, reason: &str) {
+pub fn report_skipped_test(test_name: &str, reason: &str) {
     let in_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     assert!(!in_ci, "{test_name} cannot run, and in CI nothing is skipped: {reason}");
     print_line(&format!("SKIPPED: {test_name}: {reason}"));

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::{RunningCommand, TestCluster, meridian, wait_until};
+use crate::{RunningCommand, TestCluster, meridian_binary_path, wait_until};
 
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SHARD_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A shard as listed by a node of the region that hosts it.
@@ -35,7 +35,7 @@ pub struct ShardRow {
 
 impl ShardRow {
     /// Returns whether `node` is a member or the learner.
-    pub fn involves(&self, node: u32) -> bool {
+    pub fn involves_node(&self, node: u32) -> bool {
         self.members.contains(&node) || self.learner == Some(node)
     }
 
@@ -64,24 +64,24 @@ pub struct NodeRow {
 impl TestCluster {
     /// Lists a region's own shards and its mirrors of other regions' shards.
     pub fn shards(&self, region: &str) -> Vec<ShardRow> {
-        self.run_list("shard", region)
+        self.run_list_command("shard", region)
     }
 
     /// Lists a region's nodes.
     pub fn list_nodes(&self, region: &str) -> Vec<NodeRow> {
-        let mut rows: Vec<NodeRow> = self.run_list("node", region);
+        let mut rows: Vec<NodeRow> = self.run_list_command("node", region);
         rows.retain(|row| row.region == region);
         rows
     }
 
     /// Runs `meridian RESOURCE list` against running nodes only, so that a listing does not depend on client failover.
-    fn run_list<T: DeserializeOwned>(&self, resource: &str, region: &str) -> T {
+    fn run_list_command<T: DeserializeOwned>(&self, resource: &str, region: &str) -> T {
         let nodes = self.nodes_of(region);
         let running_nodes = nodes.iter().filter(|node| self.is_running(node));
         let endpoints: Vec<&str> = running_nodes.map(|node| self.endpoint(node)).collect();
-        let mut command = Command::new(meridian());
+        let mut command = Command::new(meridian_binary_path());
         command.args([resource, "list", "--json", "--endpoint", &endpoints.join(",")]);
-        RunningCommand::start(command).finish(SETTLE_TIMEOUT).ok().json()
+        RunningCommand::start(command).finish(SHARD_SETTLE_TIMEOUT).assert_success().json()
     }
 
     /// Waits until every shard of a region has a live leader and no membership change, and returns the shards.
@@ -89,7 +89,7 @@ impl TestCluster {
     /// # Panics
     /// The shards do not settle in time.
     pub fn wait_settled_shards(&self, region: &str) -> Vec<ShardRow> {
-        wait_until(&format!("the shards of {region} are settled"), SETTLE_TIMEOUT, || {
+        wait_until(&format!("the shards of {region} are settled"), SHARD_SETTLE_TIMEOUT, || {
             let rows = self.shards(region);
             let nodes = self.list_nodes(region);
             let is_live = |id: u32| nodes.iter().any(|node| node.node == id && node.live == Some(true));
@@ -108,7 +108,9 @@ impl TestCluster {
     /// # Panics
     /// The change does not complete in time.
     pub fn set_replication(&self, region: &str, replicas: usize) {
-        let _ = self.cli(&["region", "set-replication", &replicas.to_string(), "--region", region]).ok();
+        let _ = self
+            .run_cli(&["region", "set-replication", &replicas.to_string(), "--region", region])
+            .assert_success();
         wait_until(&format!("the shards of {region} have {replicas} replicas"), REPLICATION_TIMEOUT, || {
             let rows = self.wait_settled_shards(region);
             match rows.iter().find(|row| row.members.len() != replicas) {

@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 
 /// Returns whether a process exists, even as a zombie. A killed process is a zombie while its threads still hold its
 /// files, so it counts as gone only once its parent has reaped it.
-pub(crate) fn exists(pid: u32) -> bool {
+pub(crate) fn process_exists(pid: u32) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 
@@ -24,21 +24,21 @@ pub(crate) fn is_stopped(pid: u32) -> bool {
 }
 
 /// Returns whether `pid` is the node with this configuration file. The PID alone may have been reused.
-fn is_node(pid: u32, config: &Path) -> bool {
+fn is_node_process(pid: u32, config: &Path) -> bool {
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let config = config.as_os_str().as_encoded_bytes();
     cmdline.split(|byte| *byte == 0).any(|argument| argument == config)
 }
 
 /// Sends a signal to the node with this configuration file, if it is still running.
-pub(crate) fn send_to_node(pid: u32, config: &Path, signal: Signal) {
-    if is_node(pid, config) {
-        send(pid, signal);
+pub(crate) fn send_signal_to_node(pid: u32, config: &Path, signal: Signal) {
+    if is_node_process(pid, config) {
+        send_signal(pid, signal);
     }
 }
 
 /// Sends a signal to a process that the test started.
-pub(crate) fn send(pid: u32, signal: Signal) {
+pub(crate) fn send_signal(pid: u32, signal: Signal) {
     if let Ok(pid) = i32::try_from(pid) {
         // Ignore errors, because the process may have just exited.
         let _ = kill(Pid::from_raw(pid), signal);

@@ -15,7 +15,7 @@ pub struct VerifyReport {
     pub lanes: Vec<LaneReport>,
 }
 
-/// The response status of one region.
+/// Whether one region responded to `meridian verify`, and the error if it did not.
 #[derive(Clone, Debug, Deserialize)]
 pub struct RegionReport {
     pub region: String,

@@ -58,7 +58,7 @@ LONG_TEST_PREFIXES = (
     "raft_stopped::",
     "restored::restore_command_starts_next_incarnation",
     "retention::",
-    "short::power_loss_while_files_are_settled",
+    "short::survives_power_loss_during_compaction",
     "checkers_catch_mutants",
 )
 LONG_TESTS = f"(({CHAOS_TESTS} | {SIMULATION_TESTS}) & test(/^({'|'.join(LONG_TEST_PREFIXES)})/))"

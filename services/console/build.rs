@@ -30,14 +30,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut table_code = "&[\n".to_owned();
     for (index, file) in files.iter().enumerate() {
         let bytes = fs::read(file)?;
-        let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
-        gzip.write_all(&bytes)?;
-        let gzip = gzip.finish()?;
+        let mut gzip_bytes = GzEncoder::new(Vec::new(), Compression::best());
+        gzip_bytes.write_all(&bytes)?;
+        let gzip_bytes = gzip_bytes.finish()?;
         fs::write(out_dir.join(format!("{index}")), &bytes)?;
         let generate_include =
             |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
-        let gzip_code = if gzip.len() < bytes.len() {
-            fs::write(out_dir.join(format!("{index}.gz")), &gzip)?;
+        let gzip_expression = if gzip_bytes.len() < bytes.len() {
+            fs::write(out_dir.join(format!("{index}.gz")), &gzip_bytes)?;
             format!("Some({})", generate_include(format!("{index}.gz")))
         } else {
             "None".to_owned()
@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let uncompressed_code = generate_include(index.to_string());
         writeln!(
             table_code,
-            "EmbeddedAsset {{ path: {path:?}, hash: {hash:?}, uncompressed: {uncompressed_code}, gzip: {gzip_code} }},"
+            "EmbeddedAsset {{ path: {path:?}, hash: {hash:?}, uncompressed: {uncompressed_code}, gzipped_content: {gzip_expression} }},"
         )?;
     }
     fs::write(out_dir.join("files.rs"), table_code + "]")?;

@@ -9,7 +9,7 @@ use meridian_quota::{RateCounter, RateShare, RefillClock};
 
 use super::{Figure, WorkloadScale, median};
 
-const DECISIONS_PER_THREAD: u64 = 2_000_000;
+const QUOTA_CHECKS_PER_THREAD: u64 = 2_000_000;
 const REPETITIONS: usize = 5;
 /// A limit high enough that no request is throttled.
 const RATE_LIMIT_PER_SEC: u64 = 1 << 40;
@@ -17,28 +17,28 @@ const RATE_LIMIT_PER_SEC: u64 = 1 << 40;
 pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
     let (started, refill_clock) = (
         Instant::now(),
-        RefillClock::new(RateShare::compute(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO),
+        RefillClock::new(RateShare::from_debts(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO),
     );
-    let decide = |counter: &RateCounter, refill_clock: &RefillClock, now| {
-        if black_box(refill_clock.throttle(counter.snapshot(), now)).is_none() {
+    let check_and_consume_quota = |counter: &RateCounter, refill_clock: &RefillClock, now| {
+        if black_box(refill_clock.check_rate(counter.snapshot(), now)).is_none() {
             counter.consume(refill_clock, now, 1024);
         }
     };
     let (counter, shared_clock) = (RateCounter::default(), ArcSwap::from_pointee(refill_clock));
     let locked_limiter = Mutex::new((RateCounter::default(), refill_clock));
-    let decide_lock_free = || decide(&counter, &shared_clock.load(), started.elapsed());
+    let decide_lock_free = || check_and_consume_quota(&counter, &shared_clock.load(), started.elapsed());
     let decide_under_lock = || {
         let now = started.elapsed();
         if let Ok(locked_limiter) = locked_limiter.lock() {
-            decide(&locked_limiter.0, &locked_limiter.1, now);
+            check_and_consume_quota(&locked_limiter.0, &locked_limiter.1, now);
         }
     };
     let build_figure = |(threads, label)| {
-        let decisions = scale.count(DECISIONS_PER_THREAD);
+        let decision_count = scale.scale_count(QUOTA_CHECKS_PER_THREAD);
         let measure_pair = |_| {
             (
-                nanos_per_decision(threads, decisions, &decide_lock_free),
-                nanos_per_decision(threads, decisions, &decide_under_lock),
+                nanos_per_decision(threads, decision_count, &decide_lock_free),
+                nanos_per_decision(threads, decision_count, &decide_under_lock),
             )
         };
         let sample_pairs: Vec<(f64, f64)> = (0..REPETITIONS).map(measure_pair).collect();
@@ -49,13 +49,14 @@ pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
             measured_text: format!("{lock_free_nanos:.0} ns"),
             baseline_text: format!("{mutex_nanos:.0} ns"),
             checked_value: lock_free_nanos / mutex_nanos,
-            bound: None,
+            target_bound: None,
         }
     };
     [(1, "one thread"), (2, "two threads at once")].map(build_figure).into()
 }
 
-/// Returns the mean time of one decision on one thread, in nanoseconds.
+/// Calls `decide` `decisions` times on each of `threads` concurrent threads, and returns the mean duration of one call
+/// in nanoseconds.
 fn nanos_per_decision(threads: usize, decisions: u64, decide: &(impl Fn() + Sync)) -> f64 {
     let started = Instant::now();
     std::thread::scope(|scope| {

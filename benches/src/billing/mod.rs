@@ -14,12 +14,12 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet, WorkloadScale};
 use crate::measure::BenchRunner;
-use crate::plan::{Security, System, Timings, Topology};
+use crate::plan::{BenchTimings, SecurityMode, SystemUnderTest, Topology};
 use crate::site;
 
 const BENCHMARK_NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
 
-/// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
+/// Runs the benchmarks in `selected_names` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
@@ -27,7 +27,7 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
     let mut figures = FigureSet::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
-        let (bench, scale) = (figures.bench(), figures.scale);
+        let (bench, scale) = (figures.bench_runner(), figures.scale);
         let new_figures = match name {
             "metering" => Box::pin(metering::measure(&bench, scale)).await?,
             "neighbour" => Box::pin(neighbour::measure(&bench, scale)).await?,
@@ -46,8 +46,8 @@ async fn start_cluster(
     topology: Topology,
     name: &str,
 ) -> Result<Cluster, BenchError> {
-    let (system, dir) = (System::Meridian(Security::Off), bench.dir.with_extension(name));
-    Cluster::start(system, topology, &site::loopback(topology), bench.tools, dir).await
+    let (system, dir) = (SystemUnderTest::Meridian(SecurityMode::Off), bench.dir.with_extension(name));
+    Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, dir).await
 }
 
 /// Returns the timings of one turn (repetition) of a benchmark. `scale` shortens the measured period but not the
@@ -57,17 +57,17 @@ fn turn_timings(
     scale: WorkloadScale,
     warm_up_secs: f64,
     measured_secs: f64,
-) -> Timings {
-    Timings {
-        warm_up: std::time::Duration::from_secs_f64(warm_up_secs),
-        measured_period: scale.duration(measured_secs),
+) -> BenchTimings {
+    BenchTimings {
+        warm_up_period: std::time::Duration::from_secs_f64(warm_up_secs),
+        measured_period: scale.scaled_duration(measured_secs),
         ..bench.timings
     }
 }
 
 /// Returns the order in which to run two compared variants in repetition `turn`. It alternates so that drift affects
 /// both equally.
-fn run_order(turn: u64) -> [usize; 2] {
+fn alternating_run_order(turn: u64) -> [usize; 2] {
     if turn.is_multiple_of(2) { [0, 1] } else { [1, 0] }
 }
 

@@ -13,16 +13,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Figure, WorkloadScale, median, run_order, start_cluster, turn_timings};
+use super::{Figure, WorkloadScale, alternating_run_order, median, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::measure::BenchRunner;
 use crate::meridian::{Region, connect};
-use crate::plan::{Bound, PublishLoad, Topology};
+use crate::plan::{PublishLoad, TargetBound, Topology};
 use crate::text::{format_mib, format_ms};
 
 const PACED_STREAM: &str = "paced";
-const EVENTS_PER_SEC: u64 = 2_000;
+const PACED_EVENTS_PER_SEC: u64 = 2_000;
 const REPETITIONS: u64 = 8;
 const NOISY_TENANT: &str = "noisy";
 /// Ingress and egress quota, in bytes per second.
@@ -30,54 +30,57 @@ const QUOTA_BYTES_PER_SEC: u64 = 1 << 20;
 const BATCH_BYTES: usize = 32 * 1024;
 /// Number of the noisy tenant's publishers, each of which sends at the full quota. Half use streaming calls and half
 /// unary calls.
-const NOISY_PUBLISHERS: usize = 10;
-const STALLED_READERS: usize = 64;
+const NOISY_PUBLISHER_COUNT: usize = 10;
+const STALLED_READER_COUNT: usize = 64;
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode, "shared").await?;
     cluster.create_stream(PACED_STREAM).await?;
-    create_noisy_tenant(&cluster.meridian()?.regions()[0]).await?;
+    create_noisy_tenant(&cluster.as_meridian()?.regions()[0]).await?;
     let (load, timings) = (
-        PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) },
+        PublishLoad { reader_count: 0, ..PublishLoad::paced(PACED_EVENTS_PER_SEC) },
         turn_timings(bench, scale, 1.0, 3.5),
     );
     bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
-    let (mut p99_pairs, stored_bytes, mut noise_duration) =
+    let (mut p99_pairs, stored_bytes_per_sec, mut noise_duration) =
         (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
-    for turn in 0..scale.count(REPETITIONS) {
-        let mut pair = [0.0; 2];
-        for variant in run_order(turn) {
-            let region = &cluster.meridian()?.regions()[0];
-            let mut noisy_clients =
-                if variant == 0 { spawn_noisy_clients(region, &stored_bytes).await? } else { JoinSet::new() };
+    for turn in 0..scale.scale_count(REPETITIONS) {
+        let mut p99_pair = [0.0; 2];
+        for variant in alternating_run_order(turn) {
+            let region = &cluster.as_meridian()?.regions()[0];
+            let mut noisy_clients = if variant == 0 {
+                spawn_noisy_clients(region, &stored_bytes_per_sec).await?
+            } else {
+                JoinSet::new()
+            };
             let publish_stats = bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
             if let Some(result) = noisy_clients.try_join_next() {
                 result??;
             }
             noisy_clients.shutdown().await;
             noise_duration +=
-                if variant == 0 { timings.warm_up + timings.measured_period } else { Duration::ZERO };
-            pair[variant] = p99(&publish_stats.ack_latency)?;
+                if variant == 0 { timings.warm_up_period + timings.measured_period } else { Duration::ZERO };
+            p99_pair[variant] = p99_latency(&publish_stats.ack_latency)?;
         }
-        p99_pairs.push(pair);
+        p99_pairs.push(p99_pair);
     }
     cluster.shutdown().await?;
-    let median_of = |value: fn(&[f64; 2]) -> f64| median(p99_pairs.iter().map(value));
-    let stored_bytes = stored_bytes.load(Relaxed) as f64 / noise_duration.as_secs_f64();
+    let median_over_pairs = |value: fn(&[f64; 2]) -> f64| median(p99_pairs.iter().map(value));
+    let stored_bytes_per_sec = stored_bytes_per_sec.load(Relaxed) as f64 / noise_duration.as_secs_f64();
     Ok(vec![Figure {
         label: format!(
-            "p99 of an acknowledgement beside a tenant at ten times its quota, with {STALLED_READERS} readers that take nothing, which stored {} MiB a second, \
+            "p99 of an acknowledgement beside a tenant at ten times its quota, with {STALLED_READER_COUNT} readers that take nothing, which stored {} MiB a second, \
              bursts included; beside that alone",
-            format_mib(stored_bytes)
+            format_mib(stored_bytes_per_sec)
         ),
-        measured_text: format!("{} ms", format_ms(median_of(|pair| pair[0]) as u64)),
-        baseline_text: format!("{} ms", format_ms(median_of(|pair| pair[1]) as u64)),
-        checked_value: median_of(|pair| pair[0] / pair[1]),
-        bound: Some(Bound::AtMost(1.2)),
+        measured_text: format!("{} ms", format_ms(median_over_pairs(|p99_pair| p99_pair[0]) as u64)),
+        baseline_text: format!("{} ms", format_ms(median_over_pairs(|p99_pair| p99_pair[1]) as u64)),
+        checked_value: median_over_pairs(|p99_pair| p99_pair[0] / p99_pair[1]),
+        target_bound: Some(TargetBound::AtMost(1.2)),
     }])
 }
 
-fn p99(latencies: &Latencies) -> Result<f64, BenchError> {
+fn p99_latency(latencies: &Latencies) -> Result<f64, BenchError> {
     let quantiles = latencies.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))?;
     Ok(quantiles.p99.max(1) as f64)
 }
@@ -101,8 +104,8 @@ async fn create_noisy_tenant(region: &Region) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Returns a timer that ticks at the rate at which one batch per tick exactly uses up the quota.
-fn quota_interval() -> Interval {
+/// Returns a timer whose period is such that sending one batch per tick uses exactly the quota.
+fn quota_rate_ticker() -> Interval {
     let mut ticker = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA_BYTES_PER_SEC as f64));
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticker
@@ -127,10 +130,10 @@ async fn spawn_noisy_clients(
     let unary_request =
         v1::PublishRequest { stream: noisy_stream(), events, ..v1::PublishRequest::default() };
     let mut noisy_clients = JoinSet::new();
-    for _ in 0..NOISY_PUBLISHERS / 2 {
+    for _ in 0..NOISY_PUBLISHER_COUNT / 2 {
         let (mut client, batch, acked_bytes) = (connect(region).await?, batch.clone(), stored_bytes.clone());
         noisy_clients.spawn(async move {
-            let ((batch_tx, receiver), mut ticker) = (mpsc::channel(1), quota_interval());
+            let ((batch_tx, receiver), mut ticker) = (mpsc::channel(1), quota_rate_ticker());
             let mut responses = client.publish_batches(ReceiverStream::new(receiver)).await?.into_inner();
             loop {
                 tokio::select! {
@@ -148,7 +151,7 @@ async fn spawn_noisy_clients(
         let (mut client, unary_request, acked_bytes) =
             (connect(region).await?, unary_request.clone(), stored_bytes.clone());
         noisy_clients.spawn(async move {
-            let mut ticker = quota_interval();
+            let mut ticker = quota_rate_ticker();
             loop {
                 ticker.tick().await;
                 match client.publish(unary_request.clone()).await {
@@ -159,7 +162,7 @@ async fn spawn_noisy_clients(
             }
         });
     }
-    for _ in 0..STALLED_READERS {
+    for _ in 0..STALLED_READER_COUNT {
         let start = v1::SubscribeStart { stream: noisy_stream(), ..v1::SubscribeStart::default() };
         let stalled_subscription = connect(region).await?.read(start).await?;
         noisy_clients.spawn(async move {

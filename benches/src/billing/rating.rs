@@ -1,8 +1,10 @@
-//! Measures turning a month of usage frames for 10,000 tenants and 100,000 streams into sealed invoices on one core.
+//! Measures how long one core takes to turn a month of usage frames for 10,000 tenants and 100,000 streams into sealed
+//! invoices.
 //!
 //! Each tenant is an organisation with ten single-partition streams in one region. Windows last an hour. Every stream
-//! stores data all month, and one principal writes and reads it for one hour a day. Each such hour yields a reading and
-//! a counted row, 6.2 million in total. Folding time grows in proportion to stream activity; rating time does not.
+//! stores data all month, and one principal writes and reads the stream for one hour a day. Each active hour yields one
+//! shard reading and one row of gateway counts, 6.2 million records in total. The time to build the ledger grows in
+//! proportion to stream activity, but the time to price the usage does not.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ use meridian_wire::{Message as _, v1};
 
 use super::{Figure, WorkloadScale};
 use crate::error::BenchError;
-use crate::plan::Bound;
+use crate::plan::TargetBound;
 
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 const HOUR_MS: u64 = 3_600_000;
@@ -39,7 +41,7 @@ price = [
 ]
 "#;
 
-/// Folds usage frames into a ledger and times it, excluding the time to generate the frames.
+/// Applies usage frames to a ledger and measures the time taken, excluding the time to generate the frames.
 #[derive(Default)]
 struct LedgerBuilder {
     ledger: Ledger,
@@ -55,7 +57,7 @@ fn tenant_of(stream: u64) -> u32 {
 }
 
 /// Returns the bytes that `stream` ingests per day.
-fn daily_bytes(stream: u64) -> u64 {
+fn daily_ingress_bytes(stream: u64) -> u64 {
     (1 + stream % 997) << 20
 }
 
@@ -105,9 +107,9 @@ impl LedgerBuilder {
             facts.push(Fact::Organisation(organisation));
         }
         let non_stream_fact_count = facts.len() as u64;
-        let stream =
+        let new_stream_life =
             |id| v1::StreamFact { id, tenant: tenant_of(id), name: format!("stream-{id}"), deleted: false };
-        facts.extend((1..=streams).map(stream).map(Fact::Stream));
+        facts.extend((1..=streams).map(new_stream_life).map(Fact::Stream));
         let facts = Vec::from_iter((1..).zip(facts).map(|(number, fact)| v1::BillingFact {
             number,
             at_ms,
@@ -117,14 +119,18 @@ impl LedgerBuilder {
         for chunk in facts.chunks(ROWS_PER_FRAME) {
             self.apply_frame(Frame::Facts(v1::BillingFacts { facts: chunk.to_vec() }))?;
         }
-        let stream_life =
+        let make_creation_record =
             |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
         let mut after_fact = 0;
         for chunk in Vec::from_iter(1..=streams).chunks(ROWS_PER_FRAME) {
-            let through_fact = non_stream_fact_count + chunk[chunk.len() - 1];
-            let lives = chunk.iter().copied().map(stream_life).collect();
-            self.apply_frame(Frame::Lives(v1::StreamLives { after_fact, through_fact, lives }))?;
-            after_fact = through_fact;
+            let last_fact_number = non_stream_fact_count + chunk[chunk.len() - 1];
+            let stream_lifetimes = chunk.iter().copied().map(make_creation_record).collect();
+            self.apply_frame(Frame::Lives(v1::StreamLives {
+                after_fact,
+                through_fact: last_fact_number,
+                lives: stream_lifetimes,
+            }))?;
+            after_fact = last_fact_number;
         }
         Ok(())
     }
@@ -136,16 +142,16 @@ impl LedgerBuilder {
             tenant: tenant_of(stream),
             stream,
             end: days * 10_000,
-            bytes: days * daily_bytes(stream),
-            kept_bytes: days.min(7) * daily_bytes(stream),
+            bytes: days * daily_ingress_bytes(stream),
+            kept_bytes: days.min(7) * daily_ingress_bytes(stream),
             ..Default::default()
         };
         let usage_row = |&stream: &u64| v1::CountedRow {
             tenant: tenant_of(stream),
             stream,
             principal: 1,
-            ingress_bytes: daily_bytes(stream),
-            egress_bytes: 2 * daily_bytes(stream),
+            ingress_bytes: daily_ingress_bytes(stream),
+            egress_bytes: 2 * daily_ingress_bytes(stream),
             requests: 10_000,
             ..Default::default()
         };
@@ -187,18 +193,18 @@ fn to_error(error: impl ToString) -> BenchError {
 /// Fails if the invoices do not match the frames.
 pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let month: Month = "2026-01".parse().map_err(to_error)?;
-    let tenants = scale.count(10_000);
+    let tenant_count = scale.scale_count(10_000);
     let (streams, days, mut builder) =
-        (tenants * STREAMS_PER_TENANT, month.day_count() as u64, LedgerBuilder::default());
+        (tenant_count * STREAMS_PER_TENANT, month.day_count() as u64, LedgerBuilder::default());
     builder.apply_initial_facts(month.start().0, streams)?;
     for hour in 0..days * 24 {
         builder.apply_hour(month.start(), hour, streams)?;
     }
 
     let (started, mut billed_ingress_bytes) = (Instant::now(), 0);
-    for id in 1..=tenants {
+    for id in 1..=tenant_count {
         meridian_invoice::check_sealable(&builder.ledger, id, month).map_err(to_error)?;
-        let draft = meridian_invoice::draft(&builder.ledger, id, month).map_err(to_error)?;
+        let draft = meridian_invoice::draft_invoice(&builder.ledger, id, month).map_err(to_error)?;
         let invoice = meridian_invoice::seal(draft, month.end(), false);
         let [ingress_line, _, _, _, _, ..] = &invoice.lines[..] else {
             return Err(to_error(format!(
@@ -209,7 +215,7 @@ pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
         billed_ingress_bytes += ingress_line.counted.parse::<u64>().map_err(to_error)?;
     }
     let rating_secs = started.elapsed().as_secs_f64();
-    let published_bytes = days * (1..=streams).map(daily_bytes).sum::<u64>();
+    let published_bytes = days * (1..=streams).map(daily_ingress_bytes).sum::<u64>();
     if billed_ingress_bytes != published_bytes {
         return Err(to_error(format!(
             "{published_bytes} bytes were published, and {billed_ingress_bytes} are billed"
@@ -228,16 +234,16 @@ pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
             measured_text: format!("{fold_secs:.2} s"),
             baseline_text: format!("{decode_secs:.2} s to decode them"),
             checked_value: fold_secs / decode_secs,
-            bound: None,
+            target_bound: None,
         },
         Figure {
             label: format!(
-                "seconds to fold it, and to rate and seal {tenants} tenants with {streams} streams"
+                "seconds to fold it, and to rate and seal {tenant_count} tenants with {streams} streams"
             ),
             measured_text: format!("{:.2} s", fold_secs + rating_secs),
             baseline_text: format!("{rating_secs:.2} s of that to rate and seal"),
             checked_value: fold_secs + rating_secs,
-            bound: Some(Bound::AtMost(10.0 * scale.0)),
+            target_bound: Some(TargetBound::AtMost(10.0 * scale.0)),
         },
     ])
 }
@@ -247,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bills_small_month_according_to_frames() {
+    fn rates_scaled_down_month_of_20_tenants() {
         let figures = measure(WorkloadScale(0.002)).unwrap();
         assert!(figures[1].label.ends_with("20 tenants with 200 streams"), "{figures:?}");
     }

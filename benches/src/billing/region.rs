@@ -1,11 +1,11 @@
-//! Compares the traffic that a region's three nodes admit in total with the quota.
+//! Checks quota enforcement across a region: compares the quota with the total traffic that three nodes admit.
 
 use meridian_sdk::v1::Quota;
 
 use super::{Figure, WorkloadScale, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{BatchMode, Bound, MAX_IN_FLIGHT_EVENTS, PublishLoad, Topology};
+use crate::plan::{BatchMode, MAX_IN_FLIGHT_EVENTS, PublishLoad, TargetBound, Topology};
 use crate::text::format_count;
 
 const STREAM: &str = "orders";
@@ -15,7 +15,7 @@ const QUOTA_REQUESTS_PER_SEC: u64 = 2_000;
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::ThreeNodes, "trio").await?;
     cluster.create_stream(STREAM).await?;
-    let admin = cluster.meridian()?.regions()[0].client.admin();
+    let admin = cluster.as_meridian()?.regions()[0].client.admin();
     let (timings, unlimited_quota) =
         (turn_timings(bench, scale, 3.0, 15.0), Quota { tenant: "default".into(), ..Quota::default() });
     let measured_secs = timings.measured_period.as_secs_f64();
@@ -28,11 +28,11 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         .send_load(
             &cluster,
             STREAM,
-            PublishLoad::max_rate(BatchMode::Batched, Some(4 * MAX_IN_FLIGHT_EVENTS)),
+            PublishLoad::at_full_speed(BatchMode::Batched, Some(4 * MAX_IN_FLIGHT_EVENTS)),
             timings,
         )
         .await?;
-    let stored_bytes = cluster.meridian()?.metric_sum("meridian_published_bytes_total").await?;
+    let stored_bytes = cluster.as_meridian()?.metric_sum("meridian_published_bytes_total").await?;
     let bytes_per_sec = batched_stats.measured_acks as f64 * stored_bytes
         / batched_stats.total_acked.max(1) as f64
         / measured_secs;
@@ -42,7 +42,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         .send_load(
             &cluster,
             STREAM,
-            PublishLoad::max_rate(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)),
+            PublishLoad::at_full_speed(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)),
             timings,
         )
         .await?;
@@ -63,6 +63,6 @@ fn compare_to_limit(label: &str, admitted_rate: f64, limit: u64) -> Figure {
         measured_text: format_count(admitted_rate as u64),
         baseline_text: format_count(limit),
         checked_value: (admitted_rate / limit as f64 - 1.0).abs(),
-        bound: Some(Bound::AtMost(0.1)),
+        target_bound: Some(TargetBound::AtMost(0.1)),
     }
 }

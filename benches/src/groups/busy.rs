@@ -15,19 +15,19 @@ use crate::measure::BenchRunner;
 use crate::plan::Topology;
 
 const STREAM: &str = "jobs";
-const QUEUE: &str = "slow";
+const QUEUE_NAME: &str = "slow";
 const JOB_COUNT: usize = 120;
 const WORKER_COUNT: usize = 6;
 const JOB_DURATION: Duration = Duration::from_millis(50);
 
 pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
-    let client = cluster.meridian()?.regions()[0].client.clone();
+    let client = cluster.as_meridian()?.regions()[0].client.clone();
     client
         .admin()
         .create_stream(STREAM, StreamSettings { partitions: 3, ..StreamSettings::default() })
         .await?;
-    client.admin().put_queue(STREAM, QUEUE, QueueSettings::default(), StartFrom::Start).await?;
+    client.admin().put_queue(STREAM, QUEUE_NAME, QueueSettings::default(), StartFrom::Start).await?;
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await?;
     let mut deliveries = Vec::new();
     for job in 0..JOB_COUNT {
@@ -39,7 +39,7 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
     let (mut workers, mut stoppers) = (JoinSet::new(), Vec::new());
     for _ in 0..WORKER_COUNT {
         let (worker, finished_jobs) = (
-            client.queue_worker(STREAM, QUEUE, WorkerOptions::default().concurrency(1)),
+            client.queue_worker(STREAM, QUEUE_NAME, WorkerOptions::default().concurrency(1)),
             finished_jobs.clone(),
         );
         stoppers.push(worker.stopper());

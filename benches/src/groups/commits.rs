@@ -1,4 +1,4 @@
-//! Measures the positions that a node commits per second when many groups commit as fast as they can.
+//! Measures how many position commits per second a node handles when many consumer groups commit as fast as they can.
 
 use std::time::Instant;
 
@@ -11,18 +11,19 @@ use tokio::task::JoinSet;
 use super::{Figure, WorkloadScale, start_cluster};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::meridian::{GroupClient, connect_groups};
-use crate::plan::{Bound, Topology};
+use crate::meridian::{GroupClient, connect_group_client};
+use crate::plan::{TargetBound, Topology};
 use crate::text::format_count;
 
 const STREAM: &str = "committed";
 const GROUP_COUNT: u64 = 1_000;
 const EVENT_COUNT: u64 = 100_000;
 /// Minimum number of events in a scaled-down run, so that each commit still changes the group's position.
-const MIN_EVENTS: u64 = 1_000;
+const MIN_EVENT_COUNT: u64 = 1_000;
 const CONNECTION_COUNT: u64 = 8;
 const JOIN_CONCURRENCY: usize = 64;
-/// The maximum session timeout, so that no further heartbeat is needed during the run.
+/// The longest session timeout that the server allows. With this timeout, members need no further heartbeat during the
+/// run.
 const SESSION_TIMEOUT_MS: u64 = 1_800_000;
 
 /// The only member of a group, using the gRPC API directly.
@@ -37,25 +38,25 @@ struct Member {
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     cluster.create_stream(STREAM).await?;
-    bench.fill(&cluster, STREAM, scale.count(EVENT_COUNT).max(MIN_EVENTS)).await?;
-    let region = &cluster.meridian()?.regions()[0];
+    bench.fill_stream(&cluster, STREAM, scale.scale_count(EVENT_COUNT).max(MIN_EVENT_COUNT)).await?;
+    let region = &cluster.as_meridian()?.regions()[0];
     let lanes = region.client.admin().list_lanes(STREAM).await?;
     let mut clients = Vec::new();
     for _ in 0..CONNECTION_COUNT {
-        clients.push(connect_groups(region).await?);
+        clients.push(connect_group_client(region).await?);
     }
-    let groups = scale.count(GROUP_COUNT);
+    let group_count = scale.scale_count(GROUP_COUNT);
     let join_futures =
-        futures::stream::iter((0..groups).zip(clients.iter().cycle())).map(|(group_index, client)| {
+        futures::stream::iter((0..group_count).zip(clients.iter().cycle())).map(|(group_index, client)| {
             Member::join(client.clone(), format!("group-{group_index}"), lanes.clone())
         });
     let members: Vec<Member> = join_futures.buffer_unordered(JOIN_CONCURRENCY).try_collect().await?;
 
-    let measure_start = Instant::now() + bench.timings.warm_up;
-    let measure_end = measure_start + bench.timings.measured_period;
+    let measurement_starts_at = Instant::now() + bench.timings.warm_up_period;
+    let measure_end = measurement_starts_at + bench.timings.measured_period;
     let mut tasks = JoinSet::new();
     for member in members {
-        tasks.spawn(member.commit_repeatedly(measure_start, measure_end));
+        tasks.spawn(member.commit_repeatedly(measurement_starts_at, measure_end));
     }
     let mut committed_positions = 0;
     while let Some(result) = tasks.join_next().await {
@@ -66,13 +67,13 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     Ok(vec![Figure {
         label: format!(
             "positions committed a second by {} groups, {} at a time",
-            format_count(groups),
+            format_count(group_count),
             lanes.len()
         ),
         measured_text: format_count(positions_per_sec.round() as u64),
         baseline_text: "–".to_owned(),
         checked_value: positions_per_sec,
-        bound: Some(Bound::AtLeast(10_000.0)),
+        target_bound: Some(TargetBound::AtLeast(10_000.0)),
     }])
 }
 

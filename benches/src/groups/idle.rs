@@ -9,61 +9,63 @@ use crate::ack_tracker::PublishStats;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
 use crate::meridian::idle_stream_name;
-use crate::plan::{Bound, PublishLoad, Topology};
+use crate::plan::{PublishLoad, TargetBound, Topology};
 use crate::text::{format_count, format_quantiles};
 
 const PACED_STREAM: &str = "paced";
 const GROUP: &str = "workers";
 const IDLE_STREAMS: u64 = 100_000;
 const IDLE_GROUPS: u64 = 10_000;
-/// Streams that exist in both measurements, each with an active group. Events are published to one of them.
-const BASELINE_STREAMS: u64 = 10;
+/// The number of streams in the baseline measurement, each with an active group. These streams remain for the second
+/// measurement, and events are published to only one of them.
+const BASELINE_STREAM_COUNT: u64 = 10;
 const EVENTS_PER_SEC: u64 = 2_000;
 const WARM_UP_EVENTS: u64 = 100_000;
 const CREATE_CONCURRENCY: usize = 64;
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
-    let region = &cluster.meridian()?.regions()[0];
+    let region = &cluster.as_meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
     let mut members = Members::default();
-    for number in 0..BASELINE_STREAMS {
+    for number in 0..BASELINE_STREAM_COUNT {
         let stream = if number == 0 { PACED_STREAM.to_owned() } else { format!("few-{number}") };
         cluster.create_stream(&stream).await?;
         members.join(&endpoint, (&stream, GROUP), GroupOptions::default()).await?;
     }
-    bench.fill(&cluster, PACED_STREAM, scale.count(WARM_UP_EVENTS)).await?;
+    bench.fill_stream(&cluster, PACED_STREAM, scale.scale_count(WARM_UP_EVENTS)).await?;
     bench.wait_until_idle(&cluster).await?;
     let load = PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) };
     let baseline_acks = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
 
-    let streams = scale.count(IDLE_STREAMS);
-    cluster.meridian()?.create_idle_streams(streams, None).await?;
-    let groups = scale.count(IDLE_GROUPS).min(streams);
-    let create_requests = futures::stream::iter(0..groups).map(|number| {
+    let streams = scale.scale_count(IDLE_STREAMS);
+    cluster.as_meridian()?.create_idle_streams(streams, None).await?;
+    let group_count = scale.scale_count(IDLE_GROUPS).min(streams);
+    let create_requests = futures::stream::iter(0..group_count).map(|number| {
         let admin = client.admin();
         async move { admin.create_group(&idle_stream_name(number), GROUP, StartFrom::Start, None).await }
     });
     create_requests.buffer_unordered(CREATE_CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
     bench.wait_until_idle(&cluster).await?;
-    let acks_with_idle = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let acks_with_idle_groups = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
     members.stop();
-    members.wait_until_left().await?;
+    members.wait_until_all_left().await?;
     cluster.shutdown().await?;
 
     let ack_quantiles = |publish_stats: &PublishStats| {
         publish_stats.ack_latency.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))
     };
-    let (baseline_acks, acks_with_idle) = (ack_quantiles(&baseline_acks)?, ack_quantiles(&acks_with_idle)?);
+    let (baseline_acks, acks_with_idle_groups) =
+        (ack_quantiles(&baseline_acks)?, ack_quantiles(&acks_with_idle_groups)?);
     Ok(vec![Figure {
         label: format!(
             "p99 of an acknowledgement with {} groups and {} streams more; beside ten of each",
-            format_count(groups),
+            format_count(group_count),
             format_count(streams)
         ),
-        measured_text: format!("{} ms", format_quantiles(&acks_with_idle)),
+        measured_text: format!("{} ms", format_quantiles(&acks_with_idle_groups)),
         baseline_text: format!("{} ms", format_quantiles(&baseline_acks)),
-        checked_value: acks_with_idle.p99 as f64 / baseline_acks.p99.max(1) as f64,
-        bound: Some(Bound::AtMost(1.2)),
+        checked_value: acks_with_idle_groups.p99 as f64 / baseline_acks.p99.max(1) as f64,
+        target_bound: Some(TargetBound::AtMost(1.2)),
     }])
 }

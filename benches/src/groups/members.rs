@@ -9,16 +9,16 @@ use meridian_sdk::{Client, ClientOptions, GroupConsumer, GroupOptions, Stopper};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A set of group members and the total number of partitions they report as assigned. Dropping it aborts them without
-/// leaving the group.
+/// A set of group members and the total number of partitions that they report as assigned. Dropping the set aborts the
+/// members' tasks, so the members send no request to leave the group.
 #[derive(Default)]
 pub struct Members {
-    assigned_partitions: Arc<AtomicUsize>,
+    assigned_partition_count: Arc<AtomicUsize>,
     stoppers: Vec<Stopper>,
     tasks: JoinSet<Result<(), BenchError>>,
 }
@@ -31,8 +31,8 @@ impl Members {
         (stream, group): (&str, &str),
         options: GroupOptions,
     ) -> Result<(), BenchError> {
-        let counters = [(); 3].map(|()| Arc::clone(&self.assigned_partitions));
-        let [assign_counter, revoke_counter, loss_counter] = counters;
+        let counter_handles = [(); 3].map(|()| Arc::clone(&self.assigned_partition_count));
+        let [assign_counter, revoke_counter, loss_counter] = counter_handles;
         let options = options
             .on_assigned(move |partitions| {
                 assign_counter.fetch_add(partitions.len(), Ordering::Relaxed);
@@ -50,8 +50,8 @@ impl Members {
         Ok(())
     }
 
-    pub fn assigned_partitions(&self) -> usize {
-        self.assigned_partitions.load(Ordering::Relaxed)
+    pub fn assigned_partition_count(&self) -> usize {
+        self.assigned_partition_count.load(Ordering::Relaxed)
     }
 
     /// Asks all members to leave, without waiting.
@@ -63,7 +63,7 @@ impl Members {
     ///
     /// # Errors
     /// Returns the first error of any member.
-    pub async fn wait_until_left(mut self) -> Result<(), BenchError> {
+    pub async fn wait_until_all_left(mut self) -> Result<(), BenchError> {
         while let Some(result) = self.tasks.join_next().await {
             result??;
         }
@@ -86,10 +86,10 @@ pub async fn wait_until(
     condition: impl Fn() -> bool,
 ) -> Result<Duration, BenchError> {
     while !condition() {
-        if started.elapsed() > DEFAULT_TIMEOUT {
-            return Err(BenchError::other(format!("{description}: not within {DEFAULT_TIMEOUT:?}")));
+        if started.elapsed() > DEFAULT_STEP_TIMEOUT {
+            return Err(BenchError::other(format!("{description}: not within {DEFAULT_STEP_TIMEOUT:?}")));
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(CONDITION_POLL_INTERVAL).await;
     }
     Ok(started.elapsed())
 }

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet, WorkloadScale};
 use crate::measure::BenchRunner;
-use crate::plan::{Bound, Security, System, Topology};
+use crate::plan::{SecurityMode, SystemUnderTest, TargetBound, Topology};
 use crate::site;
 
 const BENCHMARK_NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
@@ -29,33 +29,34 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, &[], dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
-        let (bench, scale) = (figures.bench(), figures.scale);
-        let new_figures = match name {
+        let (bench, scale) = (figures.bench_runner(), figures.scale);
+        let measured_figures = match name {
             "commits" => Box::pin(commits::measure(&bench, scale)).await?,
             "rebalance" => Box::pin(rebalance::measure(&bench, scale)).await?,
             "takeover" => Box::pin(takeover::measure(&bench)).await?,
             "busy" => Box::pin(busy::measure(&bench)).await?,
             _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
-        figures.add(new_figures);
+        figures.add(measured_figures);
     }
     Ok(figures.finish())
 }
 
 /// Starts a Meridian cluster with one node per region.
 async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cluster, BenchError> {
-    let system = System::Meridian(Security::Off);
-    Cluster::start(system, topology, &site::loopback(topology), bench.tools, bench.dir.to_path_buf()).await
+    let system = SystemUnderTest::Meridian(SecurityMode::Off);
+    Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, bench.dir.to_path_buf())
+        .await
 }
 
 /// Builds a report figure that checks `elapsed` against `max_secs` and has no baseline.
-fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
-    let elapsed = elapsed.as_secs_f64();
+fn duration_figure(label: String, elapsed_secs: Duration, max_secs: f64) -> Figure {
+    let elapsed_secs = elapsed_secs.as_secs_f64();
     Figure {
         label,
-        measured_text: format!("{elapsed:.2} s"),
+        measured_text: format!("{elapsed_secs:.2} s"),
         baseline_text: "–".to_owned(),
-        checked_value: elapsed,
-        bound: Some(Bound::AtMost(max_secs)),
+        checked_value: elapsed_secs,
+        target_bound: Some(TargetBound::AtMost(max_secs)),
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::members::{Members, wait_until};
 use super::{Figure, WorkloadScale, duration_figure, start_cluster};
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
 use crate::plan::Topology;
@@ -17,13 +17,13 @@ const STREAM: &str = "shared";
 const GROUP: &str = "workers";
 const MEMBER_COUNT: u64 = 100;
 const PARTITIONS_PER_MEMBER: usize = 2;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REBALANCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
-    let region = &cluster.meridian()?.regions()[0];
+    let region = &cluster.as_meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
-    let member_count = scale.count(MEMBER_COUNT).max(2) as usize;
+    let member_count = scale.scale_count(MEMBER_COUNT).max(2) as usize;
     let partitions = member_count * PARTITIONS_PER_MEMBER;
     let settings = StreamSettings { partitions: partitions as u32, ..StreamSettings::default() };
     client.admin().create_stream(STREAM, settings).await?;
@@ -32,34 +32,36 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         members.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
     }
     wait_until_balanced(&client, partitions / (member_count - 1)).await?;
-    wait_until("all partitions are read", Instant::now(), || members.assigned_partitions() == partitions)
-        .await?;
+    wait_until("all partitions are read", Instant::now(), || {
+        members.assigned_partition_count() == partitions
+    })
+    .await?;
 
     let mut last_member = Members::default();
     let started = Instant::now();
     last_member.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
     let is_rebalanced = || {
-        last_member.assigned_partitions() == PARTITIONS_PER_MEMBER
-            && members.assigned_partitions() == partitions - PARTITIONS_PER_MEMBER
+        last_member.assigned_partition_count() == PARTITIONS_PER_MEMBER
+            && members.assigned_partition_count() == partitions - PARTITIONS_PER_MEMBER
     };
-    let join_time = wait_until("the last member has its share", started, is_rebalanced).await?;
+    let join_duration = wait_until("the last member has its share", started, is_rebalanced).await?;
     let started = Instant::now();
     last_member.stop();
-    let leave_time = wait_until("others have what it had", started, || {
-        members.assigned_partitions() == partitions && last_member.assigned_partitions() == 0
+    let leave_rebalance_duration = wait_until("others have what it had", started, || {
+        members.assigned_partition_count() == partitions && last_member.assigned_partition_count() == 0
     })
     .await?;
-    last_member.wait_until_left().await?;
+    last_member.wait_until_all_left().await?;
     members.stop();
-    members.wait_until_left().await?;
+    members.wait_until_all_left().await?;
     cluster.shutdown().await?;
     Ok(vec![
         duration_figure(
             format!("until all {partitions} partitions are read again, member {member_count} joins"),
-            join_time,
+            join_duration,
             1.0,
         ),
-        duration_figure("the same when it leaves".to_owned(), leave_time, 1.0),
+        duration_figure("the same when it leaves".to_owned(), leave_rebalance_duration, 1.0),
     ])
 }
 
@@ -72,9 +74,9 @@ async fn wait_until_balanced(client: &Client, per_member: usize) -> Result<(), B
         if group.members.iter().all(|member| is_fair_share(member.partitions)) {
             return Ok(());
         }
-        if started.elapsed() > DEFAULT_TIMEOUT {
+        if started.elapsed() > DEFAULT_STEP_TIMEOUT {
             return Err(BenchError::other("the members do not come to equal shares"));
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(REBALANCE_POLL_INTERVAL).await;
     }
 }

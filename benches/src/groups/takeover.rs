@@ -7,56 +7,56 @@ use tokio::time::sleep;
 
 use super::members::{Members, wait_until};
 use super::{Figure, duration_figure, start_cluster};
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{PARTITIONS, Topology};
+use crate::plan::{PARTITIONS_PER_STREAM, Topology};
 
 const STREAM: &str = "bills";
 const GROUP: &str = "billing";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Long enough for the standby region to be notified more than once that the other region is active.
-const STANDBY_WAIT: Duration = Duration::from_secs(3);
+/// How long to wait so that the standby region is notified more than once that the other region is active.
+const STANDBY_NOTIFICATION_WAIT: Duration = Duration::from_secs(3);
 
 pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::TwoRegions).await?;
     cluster.create_stream(STREAM).await?;
-    let meridian = cluster.meridian()?;
+    let meridian_cluster = cluster.as_meridian()?;
     let [active_endpoint, standby_endpoint] =
-        [0, 1].map(|region| meridian.regions()[region].endpoint.clone());
-    let admin = meridian.regions()[1].client.admin();
+        [0, 1].map(|region| meridian_cluster.regions()[region].endpoint.clone());
+    let admin = meridian_cluster.regions()[1].client.admin();
     let options = || GroupOptions::default().scope(GroupScope::Global);
     let (mut active_members, mut standby_members) = (Members::default(), Members::default());
     active_members.join(&active_endpoint, (STREAM, GROUP), options()).await?;
     let started = Instant::now();
     wait_until("the first region is active", started, || {
-        active_members.assigned_partitions() == PARTITIONS as usize
+        active_members.assigned_partition_count() == PARTITIONS_PER_STREAM as usize
     })
     .await?;
     // Wait until the standby region knows the group, because joining earlier would create a second group.
     while admin.list_groups(Some(STREAM)).await?.is_empty() {
-        if started.elapsed() > DEFAULT_TIMEOUT {
+        if started.elapsed() > DEFAULT_STEP_TIMEOUT {
             return Err(BenchError::other("the other region does not hear of the group"));
         }
         sleep(POLL_INTERVAL).await;
     }
     standby_members.join(&standby_endpoint, (STREAM, GROUP), options()).await?;
-    sleep(STANDBY_WAIT).await;
-    if standby_members.assigned_partitions() > 0 {
+    sleep(STANDBY_NOTIFICATION_WAIT).await;
+    if standby_members.assigned_partition_count() > 0 {
         return Err(BenchError::other("two regions are active"));
     }
 
     let started = Instant::now();
-    meridian.first_node().kill().await?;
+    meridian_cluster.first_node().kill().await?;
     let failover_time = wait_until("the other region takes over", started, || {
-        standby_members.assigned_partitions() == PARTITIONS as usize
+        standby_members.assigned_partition_count() == PARTITIONS_PER_STREAM as usize
     })
     .await?;
     drop(active_members);
     standby_members.stop();
-    standby_members.wait_until_left().await?;
-    meridian.first_node().restart(bench.tools.meridian())?;
-    meridian.first_node().wait_until_ready().await?;
+    standby_members.wait_until_all_left().await?;
+    meridian_cluster.first_node().restart(bench.binaries.meridian_path())?;
+    meridian_cluster.first_node().wait_until_ready().await?;
     cluster.shutdown().await?;
     Ok(vec![duration_figure(
         "until another region is active, after the active one is killed".to_owned(),

@@ -27,7 +27,7 @@ pub enum BatchOperation {
 pub enum Ack {
     /// A single message was stored.
     Stored,
-    /// The messages of a batch were stored up to this number.
+    /// All messages of a batch up to this message number have been stored.
     StoredUpTo(u64),
 }
 
@@ -50,20 +50,21 @@ impl Ack {
     /// # Errors
     /// Fails if the payload reports a failure or is not an ack.
     pub fn parse(payload: &[u8]) -> Result<Self, BenchError> {
-        let rejection = || {
+        let make_rejection_error = || {
             let text = String::from_utf8_lossy(payload);
             BenchError::other(format!("JetStream did not take a message: {text}"))
         };
-        let raw_ack: RawAck<'_> = serde_json::from_slice(payload).map_err(|_| rejection())?;
+        let raw_ack: RawAck<'_> = serde_json::from_slice(payload).map_err(|_| make_rejection_error())?;
         if raw_ack.error.is_some() || raw_ack.duplicate {
-            return Err(rejection());
+            return Err(make_rejection_error());
         }
         match (raw_ack.kind, raw_ack.seq, raw_ack.count) {
             (None, Some(1..), None) => Ok(Self::Stored),
             (None, Some(_), Some(count)) => Ok(Self::StoredUpTo(count)),
             (Some("ack"), Some(seq), None) => Ok(Self::StoredUpTo(seq)),
-            // Includes {"type":"gap"}, which means that messages of a batch were lost.
-            _ => Err(rejection()),
+            // Any other reply is a rejection. This includes {"type":"gap"}, which means that messages of a batch were
+            // lost.
+            _ => Err(make_rejection_error()),
         }
     }
 }
@@ -74,7 +75,7 @@ pub fn reply_subject(prefix: &str, due: Duration) -> String {
 }
 
 /// Extracts the scheduled send time from the reply subject of an unbatched message.
-pub fn parse_due(subject: &str) -> Option<Duration> {
+pub fn parse_send_time(subject: &str) -> Option<Duration> {
     let (_, nanos) = subject.rsplit_once('.')?;
     nanos.parse().ok().map(Duration::from_nanos)
 }
@@ -108,8 +109,8 @@ mod tests {
     #[test]
     fn reply_subject_round_trips_due_time() {
         let due_time = Duration::from_nanos(1_234_567_890_123);
-        assert_eq!(parse_due(&reply_subject("_INBOX.x", due_time)), Some(due_time));
-        assert_eq!(parse_due("_INBOX.x.y"), None);
+        assert_eq!(parse_send_time(&reply_subject("_INBOX.x", due_time)), Some(due_time));
+        assert_eq!(parse_send_time("_INBOX.x.y"), None);
         assert_eq!(batch_reply_subject("p", 64, 5, BatchOperation::Append), "p.64.fail.5.1.$FI");
         assert_eq!(batch_reply_subject("p", 64, 6, BatchOperation::End), "p.64.fail.6.3.$FI");
     }

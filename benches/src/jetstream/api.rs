@@ -135,7 +135,8 @@ impl ManagementClient {
             "durable_name": consumer,
             "deliver_policy": "all",
             "ack_policy": "explicit",
-            // Unlimited, because the default of 1,000 is less than the workers fetch in total.
+            // Allow any number of unacknowledged messages, because the workers together fetch more than the default
+            // limit of 1,000.
             "max_ack_pending": -1,
         });
         let request = json!({ "stream_name": stream, "config": config });

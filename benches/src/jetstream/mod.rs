@@ -1,7 +1,8 @@
-//! Runs NATS JetStream for comparison: one server per region, with a stream in the first and its mirror in the second.
+//! Runs NATS JetStream for comparison: one server per region, with a stream in the first region and its mirror in the
+//! second.
 //!
-//! Uses the binary that `benches/peers/jetstream/fetch.sh` builds. To keep the comparison fair, this publisher must use
-//! no more CPU than JetStream's own Go client; it uses less.
+//! Uses the binary that `benches/peers/jetstream/fetch.sh` builds. The comparison is fair to JetStream because this
+//! module's publisher uses less CPU than JetStream's own Go client, and that must remain true.
 
 mod ack;
 mod api;
@@ -19,14 +20,14 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use self::api::StreamState;
-pub use self::publisher::{Mode, Publisher};
+pub use self::publisher::{AckMode, Publisher};
 pub use self::reader::Reader;
 use self::servers::Server;
 pub use self::worker::Worker;
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
-use crate::error::{BenchError, io};
-use crate::plan::Sync;
+use crate::error::{BenchError, wrap_io_error};
+use crate::plan::JetStreamSyncMode;
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
@@ -34,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// JetStream server options.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
-    pub sync: Sync,
+pub struct JetStreamOptions {
+    pub sync_mode: JetStreamSyncMode,
 }
 
 /// Running NATS servers, one per region. They are killed on drop.
@@ -54,11 +55,11 @@ impl JetStream {
     /// Fails with the server's log if it does not start.
     pub async fn start(
         binary: &Path,
-        options: Options,
+        options: JetStreamOptions,
         sites: &[Site],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        std::fs::create_dir_all(&dir).map_err(io("create the servers' directory"))?;
+        std::fs::create_dir_all(&dir).map_err(wrap_io_error("create the servers' directory"))?;
         let mut servers: Vec<Server> = Vec::new();
         for site in sites {
             let server = Server::start(binary, options, site, servers.first(), &dir).await?;
@@ -68,7 +69,7 @@ impl JetStream {
             .iter()
             .flat_map(|source_server| servers.iter().map(move |target_server| (source_server, target_server)))
         {
-            source_server.api.wait_until_reachable(target_server.region()).await?;
+            source_server.management_client.wait_until_reachable(target_server.region()).await?;
         }
         Ok(Self { dir, servers, retention_bytes: None })
     }
@@ -88,7 +89,7 @@ impl JetStream {
     /// # Errors
     /// Returns the server's error.
     pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
-        self.server(0)?.api.create_stream(stream, "limits", self.retention_bytes).await
+        self.server(0)?.management_client.create_stream(stream, "limits", self.retention_bytes).await
     }
 
     /// Creates the mirror of `stream` in the second region and waits until it is active.
@@ -96,7 +97,7 @@ impl JetStream {
     /// # Errors
     /// Returns the server's error.
     pub async fn create_mirror(&self, stream: &str) -> Result<(), BenchError> {
-        let (origin, api) = (self.server(0)?.region(), &self.server(1)?.api);
+        let (origin, api) = (self.server(0)?.region(), &self.server(1)?.management_client);
         api.create_mirror(stream, origin, self.retention_bytes).await?;
         let started = Instant::now();
         while !api.stream_info(stream).await?.is_mirroring() {
@@ -113,7 +114,7 @@ impl JetStream {
     pub async fn connect_publisher(
         &self,
         stream: &str,
-        mode: Mode,
+        mode: AckMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
         Publisher::new(self.server(0)?.address, stream, mode, tracker).await
@@ -125,7 +126,7 @@ impl JetStream {
     /// Fails if it cannot connect or the stream does not exist.
     pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         let server = self.server(region)?;
-        Reader::new(server.address, &server.api, stream).await
+        Reader::new(server.address, &server.management_client, stream).await
     }
 
     /// Creates a work queue (a stream with a consumer) in the first region and connects its workers, each on its own
@@ -140,10 +141,10 @@ impl JetStream {
         workers: usize,
     ) -> Result<Vec<Worker>, BenchError> {
         let server = self.server(0)?;
-        // Acknowledged messages are deleted. With `sync_interval: always`, the deletion is synced before it is
-        // confirmed.
-        server.api.create_stream(stream, "workqueue", None).await?;
-        server.api.create_queue(stream, consumer).await?;
+        // A `workqueue` stream deletes each message when it is acknowledged. With `sync_interval: always`, the server
+        // syncs the deletion before confirming the acknowledgement.
+        server.management_client.create_stream(stream, "workqueue", None).await?;
+        server.management_client.create_queue(stream, consumer).await?;
         let connect_futures = (0..workers).map(|_| Worker::new(server.address, stream, consumer));
         futures::future::try_join_all(connect_futures).await
     }
@@ -151,8 +152,8 @@ impl JetStream {
     /// Returns the number of messages that the mirror has received, including those since discarded.
     ///
     /// # Errors
-    /// Fails if the origin discarded messages that the mirror never received. The mirror skips them, and the gap
-    /// becomes undetectable once it has discarded as many itself.
+    /// Fails if the origin discarded messages that the mirror never received. The mirror skips such messages, and the
+    /// gap becomes undetectable once the mirror's own retention has discarded past the gap.
     pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
         let origin_first_seq = self.stream_state(0, stream).await?.first_seq;
         let last_seq = self.stream_state(1, stream).await?.last_seq;
@@ -170,19 +171,19 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
+    pub async fn verify_event_count(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         let started = Instant::now();
         loop {
-            let mut states = Vec::new();
+            let mut stream_states = Vec::new();
             for server in &self.servers {
-                states.push(server.api.stream_info(stream).await?.state);
+                stream_states.push(server.management_client.stream_info(stream).await?.state);
             }
             let is_complete = |state: &StreamState| state.is_complete(events, self.retention_bytes.is_some());
-            if states.iter().all(|state| *state == states[0] && is_complete(state)) {
+            if stream_states.iter().all(|state| *state == stream_states[0] && is_complete(state)) {
                 return Ok(());
             }
             check_timeout(started, || {
-                format!("stream {stream}: {events} acknowledged, and the regions have {states:?}")
+                format!("stream {stream}: {events} acknowledged, and the regions have {stream_states:?}")
             })?;
             sleep(POLL_INTERVAL).await;
         }
@@ -197,11 +198,11 @@ impl JetStream {
         for server in self.servers.into_iter().rev() {
             server.shutdown().await?;
         }
-        std::fs::remove_dir_all(&self.dir).map_err(io("remove what the servers stored"))
+        std::fs::remove_dir_all(&self.dir).map_err(wrap_io_error("remove what the servers stored"))
     }
 
     async fn stream_state(&self, region: usize, stream: &str) -> Result<StreamState, BenchError> {
-        Ok(self.server(region)?.api.stream_info(stream).await?.state)
+        Ok(self.server(region)?.management_client.stream_info(stream).await?.state)
     }
 
     fn server(&self, region: usize) -> Result<&Server, BenchError> {
@@ -211,5 +212,5 @@ impl JetStream {
 
 /// Returns an error once `DEFAULT_TIMEOUT` has passed since `started`.
 fn check_timeout(started: Instant, message: impl FnOnce() -> String) -> Result<(), BenchError> {
-    if started.elapsed() > DEFAULT_TIMEOUT { Err(BenchError::other(message())) } else { Ok(()) }
+    if started.elapsed() > DEFAULT_STEP_TIMEOUT { Err(BenchError::other(message())) } else { Ok(()) }
 }

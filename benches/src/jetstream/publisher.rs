@@ -14,16 +14,17 @@ use tokio::time::timeout;
 
 use super::ack::{self, Ack, BatchOperation};
 use super::api::connect;
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
-/// Messages per ack in batched mode. An in-flight limit below twice this value would stall the publisher between acks.
+/// Messages per ack in batched mode. The limit on in-flight messages must be at least twice this value, or the
+/// publisher stalls between acks.
 pub const MESSAGES_PER_ACK: u16 = 64;
 
 /// How messages are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum AckMode {
     /// Each message has its own ack.
     Single,
     /// JetStream's fast batched ingest, with one ack per [`MESSAGES_PER_ACK`] messages.
@@ -36,14 +37,14 @@ pub struct Publisher {
     client: Client,
     subject: Subject,
     reply_prefix: String,
-    mode: Mode,
+    mode: AckMode,
     sent_count: u64,
     tracker: Arc<AckTracker>,
     /// Scheduled send times of the batched messages, in order. Unused in single mode, where the reply subject carries
     /// the time.
     due_times: mpsc::UnboundedSender<Duration>,
     /// Sends the total message count to the ack task once publishing is done.
-    total_tx: oneshot::Sender<u64>,
+    sent_count_tx: oneshot::Sender<u64>,
     ack_task: JoinHandle<()>,
 }
 
@@ -51,7 +52,7 @@ impl Publisher {
     pub async fn new(
         address: SocketAddr,
         stream: &str,
-        mode: Mode,
+        mode: AckMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Self, BenchError> {
         let callback_tracker = Arc::clone(&tracker);
@@ -68,7 +69,7 @@ impl Publisher {
         let reply_prefix = client.new_inbox();
         let replies = client.subscribe(format!("{reply_prefix}.>")).await.map_err(to_error)?;
         let (due_times_tx, due_times) = mpsc::unbounded_channel();
-        let (total_tx, total_rx) = oneshot::channel();
+        let (sent_count_tx, total_rx) = oneshot::channel();
         let receiver = AckReceiver { tracker: Arc::clone(&tracker), due_times, acked_count: 0 };
         let ack_task = tokio::spawn(receive_acks(receiver, replies, total_rx));
         let subject = Subject::from(stream);
@@ -80,7 +81,7 @@ impl Publisher {
             sent_count: 0,
             tracker,
             due_times: due_times_tx,
-            total_tx,
+            sent_count_tx,
             ack_task,
         })
     }
@@ -91,9 +92,9 @@ impl Publisher {
     /// Fails if the connection is closed.
     pub async fn send(&mut self, value: Bytes, due: Duration) -> Result<(), BenchError> {
         self.sent_count += 1;
-        let reply = match self.mode {
-            Mode::Single => ack::reply_subject(&self.reply_prefix, due),
-            Mode::Batched => {
+        let reply_subject = match self.mode {
+            AckMode::Single => ack::reply_subject(&self.reply_prefix, due),
+            AckMode::Batched => {
                 let operation =
                     if self.sent_count == 1 { BatchOperation::Start } else { BatchOperation::Append };
                 // Record the due time first, because the ack may arrive immediately.
@@ -101,7 +102,7 @@ impl Publisher {
                 ack::batch_reply_subject(&self.reply_prefix, MESSAGES_PER_ACK, self.sent_count, operation)
             }
         };
-        self.client.publish_with_reply(self.subject.clone(), reply, value).await.map_err(to_error)
+        self.client.publish_with_reply(self.subject.clone(), reply_subject, value).await.map_err(to_error)
     }
 
     /// Waits until all messages are acknowledged or one has failed. Failures are recorded in the tracker.
@@ -112,18 +113,21 @@ impl Publisher {
         if self.tracker.has_failed() {
             return Ok(());
         }
-        if self.mode == Mode::Batched && self.sent_count > 0 {
-            let reply = ack::batch_reply_subject(
+        if self.mode == AckMode::Batched && self.sent_count > 0 {
+            let reply_subject = ack::batch_reply_subject(
                 &self.reply_prefix,
                 MESSAGES_PER_ACK,
                 self.sent_count + 1,
                 BatchOperation::End,
             );
-            self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(to_error)?;
+            self.client
+                .publish_with_reply(self.subject, reply_subject, Bytes::new())
+                .await
+                .map_err(to_error)?;
         }
         // Ignore a send error, because the ack task has already exited if a message failed.
-        let _ = self.total_tx.send(self.sent_count);
-        if timeout(DEFAULT_TIMEOUT, self.ack_task).await.is_err() {
+        let _ = self.sent_count_tx.send(self.sent_count);
+        if timeout(DEFAULT_STEP_TIMEOUT, self.ack_task).await.is_err() {
             self.tracker.record_failure(BenchError::other("not every message was acknowledged in time"));
         }
         Ok(())
@@ -166,15 +170,17 @@ impl AckReceiver {
         // The payload is empty if no stream listens on the subject.
         match Ack::parse(&reply.payload)? {
             Ack::Stored => {
-                let due = ack::parse_due(&reply.subject);
-                self.tracker.record_ack(due.ok_or_else(|| BenchError::other("received an unexpected ack"))?);
+                let due_time = ack::parse_send_time(&reply.subject);
+                self.tracker
+                    .record_ack(due_time.ok_or_else(|| BenchError::other("received an unexpected ack"))?);
                 self.acked_count += 1;
             }
             Ack::StoredUpTo(last_stored_number) => {
                 while self.acked_count < last_stored_number {
-                    let due = self.due_times.try_recv();
-                    self.tracker
-                        .record_ack(due.map_err(|_| BenchError::other("more was acknowledged than sent"))?);
+                    let due_time = self.due_times.try_recv();
+                    self.tracker.record_ack(
+                        due_time.map_err(|_| BenchError::other("more was acknowledged than sent"))?,
+                    );
                     self.acked_count += 1;
                 }
             }

@@ -13,9 +13,9 @@ use crate::error::BenchError;
 
 /// Enough slots for JetStream's 32 MiB window even with very small messages. The client drops messages when the
 /// subscription is full.
-const SUBSCRIPTION_CAPACITY: usize = 1 << 20;
-/// Idle heartbeat interval. Heartbeats are required, because JetStream detects a lost flow control reply only when it
-/// sends one.
+const MAX_BUFFERED_MESSAGES: usize = 1 << 20;
+/// Interval of JetStream's idle heartbeats. Heartbeats are required, because JetStream detects a lost flow control
+/// reply only when it sends a heartbeat.
 const HEARTBEAT_INTERVAL_NS: u64 = 5_000_000_000;
 const STALLED_HEADER: &str = "Nats-Consumer-Stalled";
 
@@ -31,10 +31,11 @@ impl Reader {
     /// Connects and creates the consumer.
     pub async fn new(address: SocketAddr, api: &ManagementClient, stream: &str) -> Result<Self, BenchError> {
         let client =
-            connect(ConnectOptions::new().subscription_capacity(SUBSCRIPTION_CAPACITY), address).await?;
+            connect(ConnectOptions::new().subscription_capacity(MAX_BUFFERED_MESSAGES), address).await?;
         let inbox = client.new_inbox();
         let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
-        // The consumer is created on another connection, so the server must know this subscription first.
+        // Flush so that the server has registered this subscription before the consumer is created on another
+        // connection.
         client.flush().await.map_err(to_error)?;
         let config = json!({
             "deliver_subject": inbox,

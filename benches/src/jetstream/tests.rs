@@ -7,16 +7,16 @@ use bytes::Bytes;
 use super::*;
 use crate::latency::Latencies;
 use crate::pace::{EventGenerator, EventStamp};
-use crate::plan::Timings;
+use crate::plan::BenchTimings;
 use crate::round::QueueRound;
 
 const MESSAGE_COUNT: u64 = 2_000;
-const MAX_IN_FLIGHT: usize = 256;
+const MAX_IN_FLIGHT_MESSAGES: usize = 256;
 
 /// Returns the nats-server that `fetch.sh` built, of any version.
 fn find_nats_server() -> Option<PathBuf> {
-    let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from)?;
-    let peer_dirs = std::fs::read_dir(build.join("peers")).ok()?.flatten().map(|entry| entry.path());
+    let build_dir = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from)?;
+    let peer_dirs = std::fs::read_dir(build_dir.join("peers")).ok()?.flatten().map(|entry| entry.path());
     peer_dirs
         .filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("jetstream-")))
         .map(|path| path.join("nats-server"))
@@ -32,8 +32,8 @@ fn binary_or_skip(test: &str) -> Option<PathBuf> {
     binary
 }
 
-async fn publish(jetstream: &JetStream, stream: &str, mode: Mode) {
-    let tracker = Arc::new(AckTracker::new(Timings::QUICK, Some(MAX_IN_FLIGHT)));
+async fn publish(jetstream: &JetStream, stream: &str, mode: AckMode) {
+    let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, Some(MAX_IN_FLIGHT_MESSAGES)));
     let mut publisher = jetstream.connect_publisher(stream, mode, Arc::clone(&tracker)).await.unwrap();
     let events = EventGenerator::new(1024);
     for index in 0..MESSAGE_COUNT {
@@ -59,24 +59,25 @@ async fn mirrors_and_reads_in_both_regions() {
     let Some(binary) = binary_or_skip("mirrors_and_reads_in_both_regions") else {
         return;
     };
-    let sites = [Site::loopback("us"), Site::loopback("eu")];
-    for sync in [Sync::Lazy, Sync::Always] {
+    let sites = [Site::loopback_sites("us"), Site::loopback_sites("eu")];
+    for sync_mode in [JetStreamSyncMode::Lazy, JetStreamSyncMode::Always] {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("jetstream");
-        let jetstream = JetStream::start(&binary, Options { sync }, &sites, dir.clone()).await.unwrap();
+        let jetstream =
+            JetStream::start(&binary, JetStreamOptions { sync_mode }, &sites, dir.clone()).await.unwrap();
         assert_eq!(jetstream.nodes().iter().map(|node| node.name.as_str()).collect::<Vec<_>>(), ["us", "eu"]);
 
         // One mirror follows from the start, and the other has to catch up.
         jetstream.create_stream("live").await.unwrap();
         jetstream.create_mirror("live").await.unwrap();
-        publish(&jetstream, "live", Mode::Single).await;
+        publish(&jetstream, "live", AckMode::Single).await;
         jetstream.create_stream("backlog").await.unwrap();
-        publish(&jetstream, "backlog", Mode::Batched).await;
+        publish(&jetstream, "backlog", AckMode::Batched).await;
         assert_eq!(jetstream.stream_state(0, "backlog").await.unwrap().messages, MESSAGE_COUNT);
         jetstream.create_mirror("backlog").await.unwrap();
 
         for stream in ["live", "backlog"] {
-            jetstream.verify(stream, MESSAGE_COUNT).await.unwrap();
+            jetstream.verify_event_count(stream, MESSAGE_COUNT).await.unwrap();
             assert_reads_all(&jetstream, 0, stream).await;
             assert_reads_all(&jetstream, 1, stream).await;
         }
@@ -92,22 +93,25 @@ async fn detects_messages_discarded_before_mirroring() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let (options, sites) = (Options { sync: Sync::Lazy }, [Site::loopback("us"), Site::loopback("eu")]);
+    let (options, sites) = (
+        JetStreamOptions { sync_mode: JetStreamSyncMode::Lazy },
+        [Site::loopback_sites("us"), Site::loopback_sites("eu")],
+    );
     let dir = dir.path().join("jetstream");
     let mut jetstream = JetStream::start(&binary, options, &sites, dir).await.unwrap();
     // Retain about a quarter of the messages.
     jetstream.set_retention_bytes(MESSAGE_COUNT * 1024 / 4);
     jetstream.create_stream("live").await.unwrap();
     jetstream.create_mirror("live").await.unwrap();
-    publish(&jetstream, "live", Mode::Batched).await;
-    jetstream.verify("live", MESSAGE_COUNT).await.unwrap();
+    publish(&jetstream, "live", AckMode::Batched).await;
+    jetstream.verify_event_count("live", MESSAGE_COUNT).await.unwrap();
     assert_eq!(jetstream.mirrored_count("live").await.unwrap(), MESSAGE_COUNT);
     assert!(jetstream.stream_state(1, "live").await.unwrap().messages < MESSAGE_COUNT / 2);
 
     jetstream.create_stream("late").await.unwrap();
-    publish(&jetstream, "late", Mode::Single).await;
+    publish(&jetstream, "late", AckMode::Single).await;
     // An empty stream stands in for a mirror that has not started.
-    jetstream.server(1).unwrap().api.create_stream("late", "limits", None).await.unwrap();
+    jetstream.server(1).unwrap().management_client.create_stream("late", "limits", None).await.unwrap();
     assert!(jetstream.mirrored_count("late").await.is_err());
     jetstream.shutdown().await.unwrap();
 }
@@ -118,20 +122,21 @@ async fn single_region_works_and_rejects_unknown_stream() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let (options, sites) = (Options { sync: Sync::Lazy }, [Site::loopback("us")]);
+    let (options, sites) =
+        (JetStreamOptions { sync_mode: JetStreamSyncMode::Lazy }, [Site::loopback_sites("us")]);
     let jetstream = JetStream::start(&binary, options, &sites, dir.path().join("jetstream")).await.unwrap();
     assert!(jetstream.stream_state(0, "nosuch").await.is_err());
     assert!(jetstream.connect_reader(0, "nosuch").await.is_err());
     assert!(jetstream.create_mirror("nosuch").await.is_err());
     // Publishing to a subject without a stream must fail instead of hanging.
-    let tracker = Arc::new(AckTracker::new(Timings::QUICK, Some(1)));
+    let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, Some(1)));
     let mut publisher =
-        jetstream.connect_publisher("nosuch", Mode::Single, Arc::clone(&tracker)).await.unwrap();
+        jetstream.connect_publisher("nosuch", AckMode::Single, Arc::clone(&tracker)).await.unwrap();
     publisher.send(Bytes::from_static(b"x"), Duration::ZERO).await.unwrap();
     publisher.finish().await.unwrap();
     assert!(tracker.has_failed());
     jetstream.create_stream("empty").await.unwrap();
-    jetstream.verify("empty", 0).await.unwrap();
+    jetstream.verify_event_count("empty", 0).await.unwrap();
     jetstream.shutdown().await.unwrap();
 }
 
@@ -141,10 +146,11 @@ async fn workers_drain_queue_exactly_once() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let (options, sites) = (Options { sync: Sync::Lazy }, [Site::loopback("us")]);
+    let (options, sites) =
+        (JetStreamOptions { sync_mode: JetStreamSyncMode::Lazy }, [Site::loopback_sites("us")]);
     let jetstream = JetStream::start(&binary, options, &sites, dir.path().join("jetstream")).await.unwrap();
     let workers = jetstream.connect_workers("jobs", "workers", 2).await.unwrap();
-    publish(&jetstream, "jobs", Mode::Single).await;
+    publish(&jetstream, "jobs", AckMode::Single).await;
     let round = Arc::new(QueueRound::new(MESSAGE_COUNT));
     let tasks = workers.into_iter().map(|worker| worker.run(Arc::clone(&round)));
     futures::future::try_join_all(tasks).await.unwrap();

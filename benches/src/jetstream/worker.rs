@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::api::connect;
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::round::{MAX_BATCH_EVENTS, QueueRound, RECEIVE_TIMEOUT};
 
@@ -44,7 +44,7 @@ impl Worker {
     /// Fails if a message is delivered twice or the connection is closed.
     pub async fn run(mut self, round: Arc<QueueRound>) -> Result<Self, BenchError> {
         while round.is_running()? {
-            let result = timeout(DEFAULT_TIMEOUT, self.process_batch(&round)).await;
+            let result = timeout(DEFAULT_STEP_TIMEOUT, self.process_batch(&round)).await;
             result.map_err(|_| BenchError::other("JetStream leaves a worker without an answer"))??;
         }
         Ok(self)

@@ -11,11 +11,11 @@ use rdkafka::types::RDKafkaErrorCode;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::server::JVM_TIMEOUT;
-use super::{Mode, Publisher, Reader, Tuning, settings};
+use super::server::JVM_START_STOP_TIMEOUT;
+use super::{BatchingMode, Publisher, Reader, Tuning, settings};
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
-use crate::plan::PARTITIONS;
+use crate::plan::PARTITIONS_PER_STREAM;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,7 +36,7 @@ impl Broker {
         &self,
         topic: &str,
         tuning: Tuning,
-        mode: Mode,
+        mode: BatchingMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
         Publisher::new(settings::producer_config(tuning, mode, self.address), topic, tracker).await
@@ -49,13 +49,13 @@ impl Broker {
 
     /// Creates a topic and waits until its partitions have leaders.
     pub async fn create_topic(&self, topic: &str) -> Result<(), BenchError> {
-        let new_topic = NewTopic::new(topic, PARTITIONS as i32, TopicReplication::Fixed(1));
+        let new_topic = NewTopic::new(topic, PARTITIONS_PER_STREAM as i32, TopicReplication::Fixed(1));
         let results = self.admin.create_topics(&[new_topic], &admin_options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))?;
-        // Creation is confirmed before the partitions have leaders.
+        // Wait until the topic is usable, because Kafka confirms its creation before its partitions have leaders.
         let started = Instant::now();
         while let Err(error) = self.stored_count(topic).await {
-            if started.elapsed() > JVM_TIMEOUT {
+            if started.elapsed() > JVM_START_STOP_TIMEOUT {
                 return Err(error);
             }
             sleep(POLL_INTERVAL).await;
@@ -77,9 +77,9 @@ impl Broker {
             // not exist.
             let consumer: BaseConsumer = config.create()?;
             let mut events = 0;
-            for partition in 0..PARTITIONS {
+            for partition in 0..PARTITIONS_PER_STREAM {
                 let (low_watermark, high_watermark) =
-                    consumer.fetch_watermarks(&topic, partition as i32, JVM_TIMEOUT)?;
+                    consumer.fetch_watermarks(&topic, partition as i32, JVM_START_STOP_TIMEOUT)?;
                 events += high_watermark.abs_diff(low_watermark);
             }
             Ok(events)
@@ -89,7 +89,9 @@ impl Broker {
 }
 
 fn admin_options() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(JVM_TIMEOUT)).operation_timeout(Some(JVM_TIMEOUT))
+    AdminOptions::new()
+        .request_timeout(Some(JVM_START_STOP_TIMEOUT))
+        .operation_timeout(Some(JVM_START_STOP_TIMEOUT))
 }
 
 fn topic_error((topic, code): (String, RDKafkaErrorCode)) -> BenchError {

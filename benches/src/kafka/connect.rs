@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::server::{JVM_TIMEOUT, JvmProcess};
-use super::settings::{self, MIRROR_HEAP};
-use crate::error::{BenchError, io};
+use super::server::{JVM_START_STOP_TIMEOUT, JvmProcess};
+use super::settings::{self, MIRROR_MAKER_HEAP_ARGS};
+use crate::error::{BenchError, wrap_io_error};
 use crate::site::Site;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -29,21 +29,22 @@ impl ConnectWorker {
         let rest_address = SocketAddr::new(site.address, site.free_port()?);
         let properties_path = dir.join("mm2.properties");
         std::fs::write(&properties_path, settings::connect_properties(target, rest_address))
-            .map_err(io("write Connect's settings"))?;
+            .map_err(wrap_io_error("write Connect's settings"))?;
         let main_class = "org.apache.kafka.connect.cli.ConnectDistributed";
-        let server = JvmProcess::start("mm2", site, dir, jars, &MIRROR_HEAP, main_class, &properties_path)?;
-        let mut connect = Self { server, rest_address };
+        let server =
+            JvmProcess::start("mm2", site, dir, jars, &MIRROR_MAKER_HEAP_ARGS, main_class, &properties_path)?;
+        let mut worker = Self { server, rest_address };
         let started = Instant::now();
         // The worker listens before it has read its internal topics, and returns 404 or 503 until then.
-        while !matches!(connect.request("GET", "/connectors", None).await, Ok((200, _))) {
-            let exit_status = connect.server.child.try_wait().map_err(io("ask after Connect"))?;
-            if exit_status.is_some() || started.elapsed() > JVM_TIMEOUT {
-                let output = connect.server.log_tail();
+        while !matches!(worker.request("GET", "/connectors", None).await, Ok((200, _))) {
+            let exit_status = worker.server.child.try_wait().map_err(wrap_io_error("ask after Connect"))?;
+            if exit_status.is_some() || started.elapsed() > JVM_START_STOP_TIMEOUT {
+                let output = worker.server.log_tail();
                 return Err(BenchError::other(format!("Connect did not come up; output:\n{output}")));
             }
             sleep(POLL_INTERVAL * 10).await;
         }
-        Ok(connect)
+        Ok(worker)
     }
 
     /// Creates a connector that mirrors `topic` and leaves its tasks started but paused.
@@ -55,7 +56,7 @@ impl ConnectWorker {
     }
 
     /// Resumes the connector and waits until all its tasks are running.
-    pub async fn resume(&self, topic: &str) -> Result<(), BenchError> {
+    pub async fn resume_connector(&self, topic: &str) -> Result<(), BenchError> {
         self.request_with_retry("PUT", &format!("/connectors/{topic}/resume"), None).await?;
         self.wait_for_state(topic, "RUNNING").await
     }
@@ -65,7 +66,7 @@ impl ConnectWorker {
         self.request_with_retry("DELETE", &format!("/connectors/{topic}"), None).await?;
         let started = Instant::now();
         while self.request("GET", &format!("/connectors/{topic}/status"), None).await?.0 != 404 {
-            if started.elapsed() > JVM_TIMEOUT {
+            if started.elapsed() > JVM_START_STOP_TIMEOUT {
                 return Err(BenchError::other(format!("MirrorMaker 2 does not let go of {topic}")));
             }
             sleep(POLL_INTERVAL).await;
@@ -82,7 +83,7 @@ impl ConnectWorker {
             if status_code == 200 && all_in_state(&status, state) {
                 return Ok(());
             }
-            if status.to_string().contains("FAILED") || started.elapsed() > JVM_TIMEOUT {
+            if status.to_string().contains("FAILED") || started.elapsed() > JVM_START_STOP_TIMEOUT {
                 let output = self.server.log_tail();
                 let message =
                     format!("MirrorMaker 2 should be {state} for {topic} and says {status}:\n{output}");
@@ -104,7 +105,7 @@ impl ConnectWorker {
             let (status_code, response) = self.request(method, path, body).await?;
             match status_code {
                 200..=299 => return Ok(()),
-                409 | 503 if started.elapsed() < JVM_TIMEOUT => sleep(POLL_INTERVAL * 10).await,
+                409 | 503 if started.elapsed() < JVM_START_STOP_TIMEOUT => sleep(POLL_INTERVAL * 10).await,
                 _ => {
                     return Err(BenchError::other(format!(
                         "Connect answers {method} {path}: {status_code} {response}"
@@ -127,11 +128,12 @@ impl ConnectWorker {
             self.rest_address,
             body.len()
         );
-        let action = || format!("ask Connect {method} {path}");
-        let mut stream = TcpStream::connect(self.rest_address).await.map_err(io(action()))?;
-        stream.write_all(request.as_bytes()).await.map_err(io(action()))?;
+        let describe_action = || format!("ask Connect {method} {path}");
+        let mut stream =
+            TcpStream::connect(self.rest_address).await.map_err(wrap_io_error(describe_action()))?;
+        stream.write_all(request.as_bytes()).await.map_err(wrap_io_error(describe_action()))?;
         let mut response = Vec::new();
-        stream.read_to_end(&mut response).await.map_err(io(action()))?;
+        stream.read_to_end(&mut response).await.map_err(wrap_io_error(describe_action()))?;
         parse_response(&String::from_utf8_lossy(&response))
             .ok_or_else(|| BenchError::other(format!("Connect gives no answer to {method} {path}")))
     }

@@ -18,30 +18,30 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 pub use self::broker::Broker;
-pub use self::perf_tests::PerfTests;
-pub use self::publisher::{Mode, Publisher};
+pub use self::perf_tests::KafkaPerfTools;
+pub use self::publisher::{BatchingMode, Publisher};
 pub use self::reader::Reader;
 pub use self::workers::Workers;
 
 use self::cluster::Cluster;
 use self::connect::ConnectWorker;
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::pace::{EventGenerator, EventStamp};
-use crate::plan::{Flush, Timings, Tuning, VALUE_BYTES};
+use crate::plan::{BenchTimings, FlushPolicy, Tuning, VALUE_BYTES};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Topic and event count of the warm-up, which lets the JIT compile the code before measurement.
-const WARM_UP_LOAD: (&str, u64) = ("warm-up", 50_000);
+const WARM_UP_TOPIC_EVENTS: (&str, u64) = ("warm-up", 50_000);
 
 /// Kafka deployment options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Flush policy of every broker.
-    pub flush: Flush,
+    pub flush_policy: FlushPolicy,
     /// Tuning of the clients and MirrorMaker 2.
     pub tuning: Tuning,
 }
@@ -66,11 +66,11 @@ impl Kafka {
         sites: &[Site],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        std::fs::create_dir_all(&dir).map_err(io("create Kafka's directory"))?;
-        let dir = dir.canonicalize().map_err(io("find Kafka's directory"))?;
+        std::fs::create_dir_all(&dir).map_err(wrap_io_error("create Kafka's directory"))?;
+        let dir = dir.canonicalize().map_err(wrap_io_error("find Kafka's directory"))?;
         let (name, text) = settings::LOG4J;
-        std::fs::write(dir.join(name), text).map_err(io("write how Kafka logs"))?;
-        let start_futures = sites.iter().map(|site| Cluster::start(site, options.flush, jars, &dir));
+        std::fs::write(dir.join(name), text).map_err(wrap_io_error("write how Kafka logs"))?;
+        let start_futures = sites.iter().map(|site| Cluster::start(site, options.flush_policy, jars, &dir));
         let clusters = futures::future::try_join_all(start_futures).await?;
         let mirror_maker = match (sites, &clusters[..]) {
             ([_, site], [_, target]) => {
@@ -85,14 +85,14 @@ impl Kafka {
     }
 
     async fn warm_up(&self) -> Result<(), BenchError> {
-        let (stream, events) = WARM_UP_LOAD;
+        let (stream, events) = WARM_UP_TOPIC_EVENTS;
         self.create_topic(stream).await?;
         self.resume_mirroring(stream).await?;
         let generator = EventGenerator::new(VALUE_BYTES);
         for (mode, start_index, end_index) in
-            [(Mode::Single, 0, events / 25), (Mode::Batched, events / 25, events)]
+            [(BatchingMode::Single, 0, events / 25), (BatchingMode::Batched, events / 25, events)]
         {
-            let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
+            let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, None));
             let mut publisher = self.connect_publisher(stream, mode, Arc::clone(&tracker)).await?;
             for index in start_index..end_index {
                 let due_time = tracker.clock().now();
@@ -102,7 +102,7 @@ impl Kafka {
             }
             publisher.finish().await?;
         }
-        self.verify(stream, events).await?;
+        self.verify_event_count(stream, events).await?;
         self.delete_topic(stream).await
     }
 
@@ -135,14 +135,15 @@ impl Kafka {
         mirror.create_paused_connector(stream, &config).await
     }
 
-    /// Resumes mirroring of a topic and returns once the tasks report that they are running. Catch-up time counts from
-    /// this call, because the tasks start polling during it. A no-op with one region.
+    /// Resumes mirroring of a topic, and returns once MirrorMaker 2 reports that its tasks are running. Measure
+    /// catch-up time from the start of this call, because the tasks start polling before the call returns. Does nothing
+    /// if there is only one region.
     ///
     /// # Errors
     /// Returns the error of MirrorMaker 2.
     pub async fn resume_mirroring(&self, stream: &str) -> Result<(), BenchError> {
         match &self.mirror_maker {
-            Some(mirror) => mirror.resume(stream).await,
+            Some(mirror) => mirror.resume_connector(stream).await,
             None => Ok(()),
         }
     }
@@ -168,7 +169,7 @@ impl Kafka {
     pub async fn connect_publisher(
         &self,
         stream: &str,
-        mode: Mode,
+        mode: BatchingMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
         self.broker(0)?.connect_publisher(stream, self.options.tuning, mode, tracker).await
@@ -182,7 +183,8 @@ impl Kafka {
         self.broker(region)?.connect_reader(stream, self.options.tuning)
     }
 
-    /// Starts share group workers for the first cluster, which runs at `site`. `jars` is as in [`Kafka::start`].
+    /// Starts share group workers for the first cluster, which runs at `site`. `jars` is the path that `fetch.sh`
+    /// printed.
     ///
     /// # Errors
     /// Fails if Java is not installed.
@@ -201,9 +203,9 @@ impl Kafka {
         Workers::start(site, self.broker(0)?.address, queue, settings, jars, &self.dir)
     }
 
-    /// Returns a runner for Kafka's performance tools at `site`. `jars` is as in [`Kafka::start`].
-    pub fn perf_tests(&self, site: &Site, jars: &Path) -> PerfTests {
-        PerfTests::new(site, jars, &self.dir)
+    /// Returns a runner for Kafka's performance tools at `site`. `jars` is the location of Kafka's JAR files.
+    pub fn perf_test_runner(&self, site: &Site, jars: &Path) -> KafkaPerfTools {
+        KafkaPerfTools::new(site, jars, &self.dir)
     }
 
     /// Returns the number of events in a region's topic.
@@ -218,7 +220,7 @@ impl Kafka {
     ///
     /// # Errors
     /// Fails if a cluster has more, or has fewer and makes no progress.
-    pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
+    pub async fn verify_event_count(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         for (region, cluster) in self.clusters.iter().enumerate() {
             let (mut previous_count, mut last_progress) = (0, Instant::now());
             loop {
@@ -229,7 +231,7 @@ impl Kafka {
                 if stored_events > previous_count {
                     (previous_count, last_progress) = (stored_events, Instant::now());
                 }
-                if stored_events > events || last_progress.elapsed() > DEFAULT_TIMEOUT {
+                if stored_events > events || last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
                     return Err(BenchError::other(mismatch_message(
                         cluster.server.name,
                         stream,
@@ -254,7 +256,7 @@ impl Kafka {
         for cluster in self.clusters {
             cluster.server.shutdown().await?;
         }
-        std::fs::remove_dir_all(&self.dir).map_err(io("remove Kafka's directory"))
+        std::fs::remove_dir_all(&self.dir).map_err(wrap_io_error("remove Kafka's directory"))
     }
 
     /// Returns the broker of `region`.
@@ -268,11 +270,13 @@ impl Kafka {
 }
 
 fn mismatch_message(region: &str, stream: &str, events: u64, stored_events: u64) -> String {
-    let difference = stored_events.abs_diff(events);
+    let event_count_difference = stored_events.abs_diff(events);
     let detail = if stored_events > events {
-        format!("{difference} more than that: MirrorMaker 2 writes again what it did not see acknowledged")
+        format!(
+            "{event_count_difference} more than that: MirrorMaker 2 writes again what it did not see acknowledged"
+        )
     } else {
-        format!("{difference} fewer, and none came any more")
+        format!("{event_count_difference} fewer, and none came any more")
     };
     format!("topic {stream}: {events} acknowledged, and {region} holds {stored_events}, {detail}")
 }
@@ -282,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mismatch_message_reports_difference() {
+    fn mismatch_message_reports_event_count_difference() {
         assert!(mismatch_message("eu", "row", 10, 12).contains("eu holds 12, 2 more"));
         assert!(mismatch_message("eu", "row", 10, 7).contains("eu holds 7, 3 fewer"));
     }

@@ -7,26 +7,27 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
 
-use super::server::{JVM_TIMEOUT, JvmProcess};
-use super::settings::{PERF_TEST_OPTIONS, jvm_args};
-use crate::error::{BenchError, io};
+use super::server::{JVM_START_STOP_TIMEOUT, JvmProcess};
+use super::settings::{PERF_TEST_JVM_OPTIONS, jvm_args};
+use crate::error::{BenchError, wrap_io_error};
 use crate::plan::VALUE_BYTES;
 use crate::site::Site;
 
-/// The first 1/N of the events is excluded from the producer's rate, because its JVM is still compiling.
-const WARM_UP_DIVISOR: u64 = 4;
+/// The first `1 / WARM_UP_DIVISOR` of the events is a warm-up for the JVM's JIT compiler, and is excluded from the
+/// producer's rate.
+const WARM_UP_SHARE_DENOMINATOR: u64 = 4;
 
 /// Runs Kafka's performance tools.
-pub struct PerfTests {
+pub struct KafkaPerfTools {
     site: Site,
-    jars: PathBuf,
+    jars_dir: PathBuf,
     dir: PathBuf,
 }
 
-impl PerfTests {
-    /// `dir` must contain the `settings::LOG4J` file.
+impl KafkaPerfTools {
+    /// Creates a runner for Kafka's performance tools. `dir` must contain the `settings::LOG4J` file.
     pub(super) fn new(site: &Site, jars: &Path, dir: &Path) -> Self {
-        Self { site: site.clone(), jars: jars.to_owned(), dir: dir.to_owned() }
+        Self { site: site.clone(), jars_dir: jars.to_owned(), dir: dir.to_owned() }
     }
 
     /// Produces `events` events at full speed and returns the events per second.
@@ -36,7 +37,7 @@ impl PerfTests {
     pub async fn produce(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
         let extra_args = format!(
             "--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}",
-            events / WARM_UP_DIVISOR
+            events / WARM_UP_SHARE_DENOMINATOR
         );
         self.run("ProducerPerformance", (broker, topic, events), &extra_args, parse_producer_rate).await
     }
@@ -65,21 +66,21 @@ impl PerfTests {
         let log_path = self.dir.join(format!("{tool_class}.log"));
         let mut command = self.site.command("java", &log_path)?;
         command.args(jvm_args(
-            &PERF_TEST_OPTIONS,
+            &PERF_TEST_JVM_OPTIONS,
             &self.dir,
-            &self.jars,
+            &self.jars_dir,
             &format!("org.apache.kafka.tools.{tool_class}"),
         ));
         command.args(
             format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {extra_args}")
                 .split(' '),
         );
-        let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
+        let child = command.spawn().map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
         let mut tool = JvmProcess { name: tool_class, child, log_path };
-        let exit = timeout(JVM_TIMEOUT, tool.child.wait()).await;
-        let succeeded = matches!(exit, Ok(Ok(status)) if status.success());
-        let output =
-            std::fs::read_to_string(&tool.log_path).map_err(io("read the output of Kafka's tool"))?;
+        let wait_result = timeout(JVM_START_STOP_TIMEOUT, tool.child.wait()).await;
+        let succeeded = matches!(wait_result, Ok(Ok(status)) if status.success());
+        let output = std::fs::read_to_string(&tool.log_path)
+            .map_err(wrap_io_error("read the output of Kafka's tool"))?;
         parse_rate(&output, events).filter(|_| succeeded).ok_or_else(|| {
             BenchError::other(format!(
                 "{tool_class} did not handle {events} events at {broker}; output:\n{}",
@@ -89,8 +90,10 @@ impl PerfTests {
     }
 }
 
-/// Returns the records per second in the producer tool's last summary line, which excludes the warm-up if there are
-/// two. `None` unless the first summary covers all `events`.
+/// Parses the records per second from the producer tool's output. The first summary line covers the whole run. A second
+/// one excludes the warm-up, and is used if present.
+///
+/// Returns `None` unless the first summary covers all `events`.
 fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
     let mut summaries = output.lines().filter(|line| line.ends_with(" ms 99.9th."));
     let total_summary =
@@ -99,7 +102,8 @@ fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
     rate_text.split_once(" records/sec")?.0.parse().ok()
 }
 
-/// Returns `fetch.nMsg.sec` from the line whose `data.consumed.in.nMsg` equals `events`.
+/// Parses the rate in events per second (column `fetch.nMsg.sec`) from the output of Kafka's consumer performance tool.
+/// Uses the line whose consumed count (column `data.consumed.in.nMsg`) equals `events`.
 fn parse_consumer_rate(output: &str, events: u64) -> Option<f64> {
     output.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
         [_, _, _, _, consumed_count, _, _, _, _, rate] if consumed_count.parse() == Ok(events) => {
@@ -117,10 +121,11 @@ mod tests {
     fn producer_rate_excludes_warm_up_and_requires_all_events() {
         let latency_text =
             "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
-        let progress =
+        let progress_line =
             "400 records sent, 10.0 records/sec (0.01 MB/sec), 1.0 ms avg latency, 9.0 ms max latency.";
-        let total_summary =
-            format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {latency_text}\n");
+        let total_summary = format!(
+            "{progress_line}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {latency_text}\n"
+        );
         let both_summaries = format!(
             "{total_summary}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {latency_text}\n"
         );
@@ -132,7 +137,7 @@ mod tests {
             [
                 parse_producer_rate(&both_summaries, 401),
                 parse_producer_rate(&both_summaries, 300),
-                parse_producer_rate(progress, 400)
+                parse_producer_rate(progress_line, 400)
             ],
             [None; 3]
         );

@@ -12,21 +12,22 @@ use rdkafka::producer::{BaseRecord, Producer as _, ProducerContext, ThreadedProd
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::server::JVM_TIMEOUT;
+use super::server::JVM_START_STOP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
-/// Wait before retrying when the client's queue is full. The queue holds many times what is sent in this time.
+/// Delay before retrying when the client's queue is full. The delay is much shorter than the time that the client takes
+/// to drain the queue.
 const QUEUE_FULL_BACKOFF: Duration = Duration::from_micros(500);
 
 /// How events are grouped into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum BatchingMode {
     /// One event per request, with five in flight, the maximum for an idempotent producer.
     Single,
     /// The client's default batching.
     Batched,
-    /// Batches of at most this many bytes.
+    /// Publish in batches of at most this many bytes.
     MaxBatchBytes(usize),
 }
 
@@ -37,8 +38,8 @@ pub struct Publisher {
     tracker: Arc<AckTracker>,
 }
 
-/// Receives delivery reports. An event's due time is passed as the pointer-sized opaque tag, which avoids an
-/// allocation.
+/// Receives librdkafka's delivery reports. To avoid an allocation per event, the event's scheduled send time is passed,
+/// in nanoseconds, as librdkafka's pointer-sized opaque value.
 struct DeliveryContext {
     tracker: Arc<AckTracker>,
 }
@@ -67,7 +68,7 @@ impl Publisher {
         spawn_blocking(move || {
             let context = DeliveryContext { tracker: Arc::clone(&tracker) };
             let producer: ThreadedProducer<DeliveryContext> = config.create_with_context(context)?;
-            producer.client().fetch_metadata(Some(&topic), JVM_TIMEOUT)?;
+            producer.client().fetch_metadata(Some(&topic), JVM_START_STOP_TIMEOUT)?;
             Ok(Self { producer, topic, tracker })
         })
         .await?
@@ -77,9 +78,9 @@ impl Publisher {
     ///
     /// # Errors
     /// Returns the client's error.
-    pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
-        let due = due.as_nanos() as usize;
-        let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(&self.topic, due)
+    pub async fn send(&mut self, key: Bytes, value: Bytes, due_nanos: Duration) -> Result<(), BenchError> {
+        let due_nanos = due_nanos.as_nanos() as usize;
+        let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(&self.topic, due_nanos)
             .key(&key[..])
             .payload(&value[..]);
         let Err((mut error, mut record)) = self.producer.send(record) else { return Ok(()) };
@@ -103,15 +104,15 @@ impl Publisher {
     /// Fails if no ack arrives within the timeout.
     pub async fn finish(self) -> Result<(), BenchError> {
         spawn_blocking(move || {
-            let mut in_flight = self.producer.in_flight_count();
-            while in_flight > 0 {
-                // A flush timeout is an error only if there was no progress.
-                let flush_result = self.producer.flush(JVM_TIMEOUT);
+            let mut in_flight_count = self.producer.in_flight_count();
+            while in_flight_count > 0 {
+                // Treat a flush timeout as an error only if the number of events in flight did not fall.
+                let flush_result = self.producer.flush(JVM_START_STOP_TIMEOUT);
                 let still_in_flight = self.producer.in_flight_count();
-                if still_in_flight >= in_flight {
+                if still_in_flight >= in_flight_count {
                     flush_result?;
                 }
-                in_flight = still_in_flight;
+                in_flight_count = still_in_flight;
             }
             Ok(())
         })

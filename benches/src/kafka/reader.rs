@@ -6,7 +6,7 @@ use rdkafka::message::Message as _;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use crate::error::BenchError;
-use crate::plan::PARTITIONS;
+use crate::plan::PARTITIONS_PER_STREAM;
 
 /// Reads one topic. Partitions are assigned manually, so there are no rebalances.
 pub struct Reader {
@@ -18,7 +18,7 @@ impl Reader {
     pub fn new(config: &ClientConfig, topic: &str) -> Result<Self, BenchError> {
         let consumer: StreamConsumer = config.create()?;
         let mut partitions = TopicPartitionList::new();
-        for partition in 0..PARTITIONS {
+        for partition in 0..PARTITIONS_PER_STREAM {
             partitions.add_partition_offset(topic, partition as i32, Offset::Beginning)?;
         }
         consumer.assign(&partitions)?;

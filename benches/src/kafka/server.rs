@@ -9,12 +9,12 @@ use tokio::process::Child;
 use tokio::time::timeout;
 
 use super::settings::jvm_args;
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
 /// Time allowed for a JVM to start or stop on a busy machine.
-pub const JVM_TIMEOUT: Duration = Duration::from_secs(120);
+pub const JVM_START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running JVM, which is killed on drop.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl JvmProcess {
         let log_path = dir.join(format!("{name}.log"));
         let mut command = site.command("java", &log_path)?;
         command.args(jvm_args(heap_options, dir, jars, main_class)).arg(properties);
-        let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
+        let child = command.spawn().map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
         Ok(Self { name, child, log_path })
     }
 
@@ -58,12 +58,12 @@ impl JvmProcess {
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn shutdown(mut self) -> Result<(), BenchError> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| io("end a server")(e.into()))?;
+            kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| wrap_io_error("end a server")(e.into()))?;
         }
-        let status = timeout(JVM_TIMEOUT, self.child.wait()).await;
+        let status = timeout(JVM_START_STOP_TIMEOUT, self.child.wait()).await;
         let timeout_error =
             || BenchError::other(format!("{} did not stop on request:\n{}", self.name, self.log_tail()));
-        status.map_err(|_| timeout_error())?.map_err(io("wait for a server"))?;
+        status.map_err(|_| timeout_error())?.map_err(wrap_io_error("wait for a server"))?;
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use rdkafka::ClientConfig;
 use serde_json::{Map, Value};
 
-use super::{Flush, Mode, Tuning};
+use super::{BatchingMode, FlushPolicy, Tuning};
 
 const BROKER_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
 const CONNECT_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
@@ -25,15 +25,16 @@ const JVM_OPTIONS: [&str; 6] = [
 ];
 
 /// The heap of a broker, as `kafka-server-start.sh` sets it.
-pub const BROKER_HEAP: [&str; 2] = ["-Xmx1g", "-Xms1g"];
+pub const BROKER_HEAP_ARGS: [&str; 2] = ["-Xmx1g", "-Xms1g"];
 /// The heap of MirrorMaker 2, as `connect-mirror-maker.sh` sets it.
-pub const MIRROR_HEAP: [&str; 2] = ["-Xms256m", "-Xmx2g"];
-/// The heap of a share group's workers.
-pub const WORKERS_HEAP: [&str; 1] = ["-Xmx512m"];
-/// The heap of the performance tools, as their scripts set it, and a fixed locale so that their output can be parsed.
-pub const PERF_TEST_OPTIONS: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
-/// The heap of short-lived tools.
-pub const TOOL_HEAP: [&str; 1] = ["-Xmx256m"];
+pub const MIRROR_MAKER_HEAP_ARGS: [&str; 2] = ["-Xms256m", "-Xmx2g"];
+/// The JVM heap size option for a share group's workers.
+pub const WORKER_JVM_HEAP_ARGS: [&str; 1] = ["-Xmx512m"];
+/// JVM options for Kafka's performance tools: the heap size that their own scripts set, and a fixed locale so that
+/// their output can be parsed.
+pub const PERF_TEST_JVM_OPTIONS: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
+/// The JVM heap size argument for short-lived Kafka tools.
+pub const TOOL_JVM_HEAP_ARGS: [&str; 1] = ["-Xmx256m"];
 
 /// File name and content of the logging config, which is written to the JVMs' directory.
 pub const LOG4J: (&str, &str) = ("log4j2.properties", include_str!("../../peers/kafka/log4j2.properties"));
@@ -48,10 +49,15 @@ pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main_class: &str) -> Vec
 }
 
 /// Returns the content of a broker's properties file.
-pub fn broker_properties(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &Path) -> String {
-    let flush = match flush {
-        Flush::Default => "",
-        Flush::EachMessage => "log.flush.interval.messages=1",
+pub fn broker_properties(
+    flush_property: FlushPolicy,
+    broker: SocketAddr,
+    controller: SocketAddr,
+    data: &Path,
+) -> String {
+    let flush_property = match flush_property {
+        FlushPolicy::Default => "",
+        FlushPolicy::EachMessage => "log.flush.interval.messages=1",
     };
     fill_template(
         BROKER_TEMPLATE,
@@ -59,7 +65,7 @@ pub fn broker_properties(flush: Flush, broker: SocketAddr, controller: SocketAdd
             ("BROKER", &broker.to_string()),
             ("CONTROLLER", &controller.to_string()),
             ("DATA", &data.display().to_string()),
-            ("FLUSH", flush),
+            ("FLUSH", flush_property),
         ],
     )
 }
@@ -71,28 +77,33 @@ pub fn connect_properties(target: SocketAddr, rest_address: SocketAddr) -> Strin
 
 /// Returns the config of the connector that mirrors `topic`.
 pub fn connector_config(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
-    let overrides = match tuning {
+    let tuning_overrides = match tuning {
         Tuning::Latency => MIRROR_LATENCY_OVERRIDES,
         Tuning::Throughput => MIRROR_THROUGHPUT_OVERRIDES,
     };
     let substitutions =
         [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
-    parse_properties(&[fill_template(MIRROR_TEMPLATE, &substitutions), overrides.to_owned()].join("\n"))
+    parse_properties(
+        &[fill_template(MIRROR_TEMPLATE, &substitutions), tuning_overrides.to_owned()].join("\n"),
+    )
 }
 
 /// Returns the producer config.
-pub fn producer_config(tuning: Tuning, mode: Mode, broker: SocketAddr) -> ClientConfig {
+pub fn producer_config(tuning: Tuning, mode: BatchingMode, broker: SocketAddr) -> ClientConfig {
     let (linger_ms, max_batch_events, max_queued_events) = match (mode, tuning) {
-        // The queue holds 200 times the in-flight limit. A longer one would only add queueing delay.
-        (Mode::Single, _) => ("0", "1", "1000"),
+        // Use a queue of 1,000 events, which is 200 times the number of requests in flight. A longer queue would only
+        // add queueing delay.
+        (BatchingMode::Single, _) => ("0", "1", "1000"),
         // Events that arrive while a request is in flight form the next request.
-        (Mode::Batched | Mode::MaxBatchBytes(_), Tuning::Latency) => ("0", "10000", "100000"),
+        (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), Tuning::Latency) => ("0", "10000", "100000"),
         // These are librdkafka's defaults. The Java client has used the same linger since Kafka 4.0.
-        (Mode::Batched | Mode::MaxBatchBytes(_), Tuning::Throughput) => ("5", "10000", "100000"),
+        (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), Tuning::Throughput) => {
+            ("5", "10000", "100000")
+        }
     };
     let batch_bytes = match mode {
-        Mode::MaxBatchBytes(bytes) => bytes,
-        Mode::Single | Mode::Batched => 1_000_000,
+        BatchingMode::MaxBatchBytes(bytes) => bytes,
+        BatchingMode::Single | BatchingMode::Batched => 1_000_000,
     };
     let mut config = client_config(broker);
     config
@@ -139,14 +150,15 @@ pub fn client_config(broker: SocketAddr) -> ClientConfig {
 }
 
 fn fill_template(template: &str, substitutions: &[(&str, &str)]) -> String {
-    let replace = |text: String, (name, value): &(&str, &str)| text.replace(&format!("@{name}@"), value);
-    substitutions.iter().fold(template.to_owned(), replace)
+    let substitute_placeholder =
+        |text: String, (name, value): &(&str, &str)| text.replace(&format!("@{name}@"), value);
+    substitutions.iter().fold(template.to_owned(), substitute_placeholder)
 }
 
 fn parse_properties(properties: &str) -> Value {
     let lines = properties.lines().map(str::trim).filter(|line| !line.starts_with('#'));
-    let entry = |(name, value): (&str, &str)| (name.trim().to_owned(), Value::from(value.trim()));
-    Value::Object(lines.filter_map(|line| line.split_once('=')).map(entry).collect::<Map<_, _>>())
+    let to_json_entry = |(name, value): (&str, &str)| (name.trim().to_owned(), Value::from(value.trim()));
+    Value::Object(lines.filter_map(|line| line.split_once('=')).map(to_json_entry).collect::<Map<_, _>>())
 }
 
 #[cfg(test)]
@@ -159,9 +171,10 @@ mod tests {
 
     #[test]
     fn broker_config_has_listeners_and_flush_policy() {
-        let text =
+        let render_settings =
             |flush| broker_properties(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
-        let (default_flush, each_message) = (text(Flush::Default), text(Flush::EachMessage));
+        let (default_flush, each_message) =
+            (render_settings(FlushPolicy::Default), render_settings(FlushPolicy::EachMessage));
         for line in [
             "listeners=PLAINTEXT://10.0.0.1:9092,CONTROLLER://10.0.0.1:9093",
             "advertised.listeners=PLAINTEXT://10.0.0.1:9092",
@@ -173,9 +186,11 @@ mod tests {
         assert!(
             !default_flush.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n")
         );
-        let is_filled = |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
+        let has_no_placeholders =
+            |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
         assert!(
-            is_filled(&default_flush) && is_filled(&connect_properties(addr("[::1]:1"), addr("[::1]:2")))
+            has_no_placeholders(&default_flush)
+                && has_no_placeholders(&connect_properties(addr("[::1]:1"), addr("[::1]:2")))
         );
     }
 
@@ -193,14 +208,14 @@ mod tests {
 
     #[test]
     fn single_mode_sends_one_event_per_request() {
-        let config = producer_config(Tuning::Throughput, Mode::Single, addr("127.0.0.1:1"));
+        let config = producer_config(Tuning::Throughput, BatchingMode::Single, addr("127.0.0.1:1"));
         assert_eq!((config.get("batch.num.messages"), config.get("linger.ms")), (Some("1"), Some("0")));
         assert_eq!((config.get("acks"), config.get("enable.idempotence")), (Some("all"), Some("true")));
     }
 
     #[test]
     fn jvm_args_limit_heap() {
-        let arguments = jvm_args(&BROKER_HEAP, Path::new("/dir"), Path::new("/jars"), "kafka.Kafka");
+        let arguments = jvm_args(&BROKER_HEAP_ARGS, Path::new("/dir"), Path::new("/jars"), "kafka.Kafka");
         assert!(arguments.starts_with(&["-Xmx1g".to_owned(), "-Xms1g".to_owned()]));
         assert_eq!(arguments[arguments.len() - 3..], ["-cp", "/jars/*", "kafka.Kafka"]);
     }

@@ -10,8 +10,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{ChildStdin, ChildStdout};
 
 use super::server::JvmProcess;
-use super::settings::{WORKERS_HEAP, jvm_args};
-use crate::error::{BenchError, io};
+use super::settings::{WORKER_JVM_HEAP_ARGS, jvm_args};
+use crate::error::{BenchError, wrap_io_error};
 use crate::round::MAX_BATCH_EVENTS;
 use crate::site::Site;
 
@@ -36,11 +36,11 @@ impl Workers {
         dir: &Path,
     ) -> Result<Self, BenchError> {
         let (name, text) = JAVA_SOURCE;
-        let source = dir.join(name);
-        std::fs::write(&source, text).map_err(io("write the workers' source"))?;
+        let source_path = dir.join(name);
+        std::fs::write(&source_path, text).map_err(wrap_io_error("write the workers' source"))?;
         let log_path = dir.join("workers.log");
         let mut command = site.command("java", &log_path)?;
-        command.args(jvm_args(&WORKERS_HEAP, dir, jars, &source.display().to_string()));
+        command.args(jvm_args(&WORKER_JVM_HEAP_ARGS, dir, jars, &source_path.display().to_string()));
         command.args([
             broker.to_string().as_str(),
             topic,
@@ -50,7 +50,8 @@ impl Workers {
             acquire,
         ]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(io("start java; is a JDK 17 or later installed?"))?;
+        let mut child =
+            command.spawn().map_err(wrap_io_error("start java; is a JDK 17 or later installed?"))?;
         let (Some(stdin), Some(child_stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(BenchError::other("Kafka's workers have no input or no output"));
         };
@@ -65,8 +66,8 @@ impl Workers {
     pub async fn run_round(&mut self, events: u64) -> Result<Duration, BenchError> {
         // Ignore write errors: if the process has exited, the missing response gives a better message.
         let _ = self.stdin.write_all(format!("{events}\n").as_bytes()).await;
-        let response = self.stdout.next_line().await.map_err(io("hear Kafka's workers"))?;
-        response.as_deref().and_then(|response| parse_elapsed(response, events)).ok_or_else(|| {
+        let response = self.stdout.next_line().await.map_err(wrap_io_error("hear Kafka's workers"))?;
+        response.as_deref().and_then(|response| parse_ack_duration(response, events)).ok_or_else(|| {
             let output = self.server.log_tail();
             BenchError::other(format!(
                 "Kafka's workers did not handle {events} events (they need a JDK); output:\n{output}"
@@ -83,7 +84,7 @@ impl Workers {
     }
 }
 
-fn parse_elapsed(response: &str, events: u64) -> Option<Duration> {
+fn parse_ack_duration(response: &str, events: u64) -> Option<Duration> {
     let nanos = response.strip_prefix(&format!("acknowledged {events} in "))?;
     nanos.parse().ok().map(Duration::from_nanos)
 }
@@ -94,7 +95,7 @@ mod tests {
 
     #[test]
     fn response_must_cover_all_events() {
-        assert_eq!(parse_elapsed("acknowledged 50 in 1500", 50), Some(Duration::from_nanos(1500)));
-        assert_eq!(parse_elapsed("acknowledged 49 in 1500", 50), None);
+        assert_eq!(parse_ack_duration("acknowledged 50 in 1500", 50), Some(Duration::from_nanos(1500)));
+        assert_eq!(parse_ack_duration("acknowledged 49 in 1500", 50), None);
     }
 }

@@ -1,7 +1,8 @@
 //! Measures a node's memory use with many open Kafka connections.
 //!
-//! The protocol is spoken directly, because as many librdkafka clients would need thousands of threads and several
-//! connections each. Every connection is checked to be still open afterwards.
+//! The benchmark sends Kafka requests over plain sockets, because librdkafka would need thousands of threads for this
+//! many clients, and opens several connections per client. Afterwards, the benchmark checks that every connection is
+//! still open.
 
 use std::net::SocketAddr;
 
@@ -20,27 +21,27 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::test_server::TestServer;
-use crate::DEFAULT_TIMEOUT;
-use crate::error::{BenchError, io};
+use crate::DEFAULT_STEP_TIMEOUT;
+use crate::error::{BenchError, wrap_io_error};
 use crate::figures::{Figure, WorkloadScale};
-use crate::plan::{Bound, PARTITIONS, VALUE_BYTES};
+use crate::plan::{PARTITIONS_PER_STREAM, TargetBound, VALUE_BYTES};
 use crate::text::{format_count, format_mib};
 use crate::usage::resident_bytes;
 
 const CONNECTION_COUNT: u64 = 1_000;
 const MAX_MEMORY_MIB: f64 = 100.0;
-/// Connections opened at a time, fewer than the listener's accept backlog.
+/// How many connections are opened concurrently. Kept below the listener's accept backlog.
 const CONNECT_CONCURRENCY: usize = 64;
 const API_VERSIONS_VERSION: i16 = 3;
-const METADATA_VERSION: i16 = 12;
+const METADATA_API_VERSION: i16 = 12;
 const PRODUCE_VERSION: i16 = 9;
 const MAX_RESPONSE_BYTES: u32 = 1 << 20;
 
 /// Raises the open file limit of this process and its future children to the hard limit. The usual 1,024 is too low.
 pub fn raise_open_file_limit() -> Result<(), BenchError> {
     let limit = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    raised.map_err(|error| io("raise the limit of open files")(error.into()))
+    let setrlimit_result = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    setrlimit_result.map_err(|error| wrap_io_error("raise the limit of open files")(error.into()))
 }
 
 /// Measures the extra memory used while the connections are open, after each has fetched metadata and produced once.
@@ -52,13 +53,16 @@ pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Fi
             .map(|connection_index| connect_and_produce(server.broker.address, &name, connection_index));
         connect_futures.buffer_unordered(CONNECT_CONCURRENCY).try_collect::<Vec<_>>().await
     };
-    let memory = || server.nodes.iter().map(|node| resident_bytes(node.pid)).sum::<Result<u64, _>>();
-    // Write to each partition first, so that its one-off memory is not attributed to the connections.
-    let (warm_up_connections, connections) = (u64::from(PARTITIONS), scale.count(CONNECTION_COUNT));
+    let total_resident_bytes =
+        || server.nodes.iter().map(|node| resident_bytes(node.pid)).sum::<Result<u64, _>>();
+    // Write to each partition first, so that the memory that a partition allocates on first use is not attributed to
+    // the connections.
+    let (warm_up_connections, connections) =
+        (u64::from(PARTITIONS_PER_STREAM), scale.scale_count(CONNECTION_COUNT));
     open_connections(warm_up_connections).await?;
-    let rss_before = memory()? as f64;
+    let rss_bytes_before = total_resident_bytes()? as f64;
     let mut sockets = open_connections(connections).await?;
-    let rss_after = memory()? as f64;
+    let rss_bytes_after = total_resident_bytes()? as f64;
     // A response proves that the connection stayed open.
     for connection in &mut sockets {
         send_request(connection, API_VERSIONS_VERSION, &ApiVersionsRequest::default()).await?;
@@ -70,10 +74,10 @@ pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Fi
             "MiB more with {} connections that have produced, beside none",
             format_count(connections)
         ),
-        measured_text: format!("{} MiB", format_mib(rss_after)),
-        baseline_text: format!("{} MiB", format_mib(rss_before)),
-        checked_value: (rss_after - rss_before) / f64::from(1 << 20),
-        bound: Some(Bound::AtMost(MAX_MEMORY_MIB)),
+        measured_text: format!("{} MiB", format_mib(rss_bytes_after)),
+        baseline_text: format!("{} MiB", format_mib(rss_bytes_before)),
+        checked_value: (rss_bytes_after - rss_bytes_before) / f64::from(1 << 20),
+        target_bound: Some(TargetBound::AtMost(MAX_MEMORY_MIB)),
     })
 }
 
@@ -83,13 +87,14 @@ async fn connect_and_produce(
     topic: &TopicName,
     connection_index: u64,
 ) -> Result<TcpStream, BenchError> {
-    let mut connection = TcpStream::connect(address).await.map_err(io("connect to the Kafka listener"))?;
-    let versions =
+    let mut connection =
+        TcpStream::connect(address).await.map_err(wrap_io_error("connect to the Kafka listener"))?;
+    let api_versions_response =
         send_request(&mut connection, API_VERSIONS_VERSION, &ApiVersionsRequest::default()).await?;
     let requested_topic = MetadataRequestTopic::default().with_name(Some(topic.clone()));
     let metadata = send_request(
         &mut connection,
-        METADATA_VERSION,
+        METADATA_API_VERSION,
         &MetadataRequest::default().with_topics(Some(vec![requested_topic])),
     )
     .await?;
@@ -99,14 +104,15 @@ async fn connect_and_produce(
         .push(&Event { value: Some(vec![0; VALUE_BYTES].into()), ..Event::default() })
         .map_err(codec_error)?;
     let partition = PartitionProduceData::default()
-        .with_index((connection_index % u64::from(PARTITIONS)) as i32)
+        .with_index((connection_index % u64::from(PARTITIONS_PER_STREAM)) as i32)
         .with_records(Some(batch.build().map_err(codec_error)?));
     let events = TopicProduceData::default().with_name(topic.clone()).with_partition_data(vec![partition]);
-    let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(DEFAULT_TIMEOUT.as_millis() as i32);
+    let request =
+        ProduceRequest::default().with_acks(-1).with_timeout_ms(DEFAULT_STEP_TIMEOUT.as_millis() as i32);
     let produce_response =
         send_request(&mut connection, PRODUCE_VERSION, &request.with_topic_data(vec![events])).await?;
 
-    let mut error_codes = vec![versions.error_code];
+    let mut error_codes = vec![api_versions_response.error_code];
     error_codes.extend(metadata.topics.iter().map(|topic| topic.error_code));
     error_codes.extend(
         produce_response
@@ -141,9 +147,10 @@ async fn send_request<R: Request>(
         connection.read_exact(&mut response).await?;
         Ok(Bytes::from(response))
     };
-    let response =
-        timeout(DEFAULT_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(std::io::Error::from(elapsed)));
-    let mut response = response.map_err(io("get an answer of the Kafka listener"))?;
+    let response = timeout(DEFAULT_STEP_TIMEOUT, exchange)
+        .await
+        .unwrap_or_else(|elapsed| Err(std::io::Error::from(elapsed)));
+    let mut response = response.map_err(wrap_io_error("get an answer of the Kafka listener"))?;
     ResponseHeader::decode(&mut response, R::Response::header_version(version)).map_err(codec_error)?;
     R::Response::decode(&mut response, version).map_err(codec_error)
 }

@@ -1,5 +1,5 @@
-//! Compares Meridian's Kafka listener, which syncs every event, with a warmed-up Kafka broker at its defaults, using
-//! the same Kafka clients in alternation.
+//! Compares Meridian's Kafka listener, which syncs every event, with a warmed-up Kafka broker that has default
+//! settings. The same Kafka clients run against each server in turn.
 //!
 //! A run that loses or duplicates an event produces no result.
 
@@ -15,21 +15,21 @@ use tokio::task::spawn_blocking;
 
 use self::comparisons::Comparisons;
 use self::test_server::TestServer;
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::figures::FigureSet;
 use crate::kafka::{Broker, Kafka, Options};
 use crate::meridian::MeridianCluster;
-use crate::plan::{Flush, Security, System, Topology, Tuning};
+use crate::plan::{FlushPolicy, SecurityMode, SystemUnderTest, Topology, Tuning};
 use crate::run::WARM_UP_BYTES;
 use crate::site::{self, Site};
 use crate::{disk_baseline, limits};
 
 const CONNECTIONS_BENCHMARK: &str = "connections";
 const BENCHMARK_NAMES: [&str; 4] = [CONNECTIONS_BENCHMARK, "librdkafka", "latency", "tools"];
-const KAFKA_OPTIONS: Options = Options { flush: Flush::Default, tuning: Tuning::Throughput };
+const KAFKA_OPTIONS: Options = Options { flush_policy: FlushPolicy::Default, tuning: Tuning::Throughput };
 /// Maximum warm-up time in seconds, for Meridian and for Kafka. Meridian's is short because it has no JIT compiler to
 /// warm up.
-const MAX_WARM_UP_SECS: [f64; 2] = [1.0, 50.0];
+const WARM_UP_LIMITS_SECS: [f64; 2] = [1.0, 50.0];
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
@@ -37,18 +37,19 @@ const MAX_WARM_UP_SECS: [f64; 2] = [1.0, 50.0];
 /// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let needs_kafka = only.is_empty() || only.iter().any(|name| name != CONNECTIONS_BENCHMARK);
-    let peer = needs_kafka.then_some(System::Kafka(KAFKA_OPTIONS.flush, KAFKA_OPTIONS.tuning));
-    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, peer.as_slice(), dir).await?;
-    let (dir, sites) = (figures.bench().dir.to_owned(), site::loopback(Topology::SingleNode));
+    let compared_system =
+        needs_kafka.then_some(SystemUnderTest::Kafka(KAFKA_OPTIONS.flush_policy, KAFKA_OPTIONS.tuning));
+    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, compared_system.as_slice(), dir).await?;
+    let (dir, sites) = (figures.bench_runner().dir.to_owned(), site::loopback_sites(Topology::SingleNode));
 
     connections::raise_open_file_limit()?;
     let address = SocketAddr::new(sites[0].address, sites[0].free_port()?);
     // Without security, `[listen]` is the last table of the config, so this line extends it.
     let listen_setting = format!("kafka = \"{address}\"\n");
-    let (binary, node_dir) = (figures.bench().tools.meridian(), dir.join("meridian"));
+    let (binary, node_dir) = (figures.bench_runner().binaries.meridian_path(), dir.join("meridian"));
     let cluster = MeridianCluster::start_with(
         binary,
-        Security::Off,
+        SecurityMode::Off,
         Topology::SingleNode,
         &sites,
         node_dir,
@@ -57,7 +58,8 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     .await?;
     let listener = Broker::new(address)?;
     let meridian_server = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
-    // Measure connections first, because they could reuse memory freed after a load, which would hide their cost.
+    // Measure the memory per connection first. After another benchmark, new connections could reuse the memory that it
+    // freed, which would hide their cost.
     if figures.selected_names.contains(&CONNECTIONS_BENCHMARK) {
         eprintln!("{CONNECTIONS_BENCHMARK}");
         let figure = connections::measure(&meridian_server, figures.scale).await?;
@@ -68,7 +70,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     }
     drop(listener);
     cluster.shutdown().await?;
-    std::fs::remove_dir(&dir).map_err(io("remove the servers' directory"))?;
+    std::fs::remove_dir(&dir).map_err(wrap_io_error("remove the servers' directory"))?;
     Ok(figures.finish())
 }
 
@@ -79,16 +81,16 @@ async fn compare_with_kafka(
     sites: &[Site],
     dir: &Path,
 ) -> Result<(), BenchError> {
-    let (scale, jars) = (figures.scale, figures.bench().tools.kafka()?.to_owned());
+    let (scale, jars) = (figures.scale, figures.bench_runner().binaries.kafka_jars()?.to_owned());
     eprintln!("warming up, and measuring what the disk can do");
-    disk_baseline::warm_up(dir, scale.count(WARM_UP_BYTES)).await?;
+    disk_baseline::warm_up(dir, scale.scale_count(WARM_UP_BYTES)).await?;
     let disk_dir = dir.to_owned();
     let [small_writes, _, large_writes] =
-        spawn_blocking(move || limits::measure_disk(&disk_dir, scale.duration(1.0))).await??;
+        spawn_blocking(move || limits::measure_disk(&disk_dir, scale.scaled_duration(1.0))).await??;
     let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, dir.join("kafka")).await?;
     let servers = [meridian_server, TestServer::new("kafka", kafka.broker(0)?, kafka.nodes(), dir)];
-    for (server, seconds) in servers.iter().zip(MAX_WARM_UP_SECS) {
-        server.warm_up(scale.duration(seconds)).await?;
+    for (server, seconds) in servers.iter().zip(WARM_UP_LIMITS_SECS) {
+        server.warm_up(scale.scaled_duration(seconds)).await?;
     }
     let comparisons = Comparisons { servers, scale };
     for name in figures.selected_names.clone().into_iter().filter(|name| *name != CONNECTIONS_BENCHMARK) {
@@ -96,7 +98,7 @@ async fn compare_with_kafka(
         figures.add(match name {
             "librdkafka" => comparisons.compare_throughput(&large_writes).await?,
             "latency" => comparisons.compare_latency(&small_writes).await?,
-            _ => comparisons.compare_perf_tools(&kafka.perf_tests(&sites[0], &jars)).await?,
+            _ => comparisons.compare_perf_tools(&kafka.perf_test_runner(&sites[0], &jars)).await?,
         });
     }
     kafka.shutdown().await

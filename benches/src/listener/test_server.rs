@@ -13,22 +13,24 @@ use tokio::task::spawn_blocking;
 use super::turns::Throughput;
 use crate::ack_tracker::AckTracker;
 use crate::cluster::{Reader, Sender};
-use crate::error::{BenchError, io};
-use crate::kafka::{Broker, Mode};
+use crate::error::{BenchError, wrap_io_error};
+use crate::kafka::{BatchingMode, Broker};
 use crate::measure::build_outcome;
 use crate::pace::LoadClock;
-use crate::plan::{BatchMode, PublishLoad, Timings, Topology, Tuning};
-use crate::record::Outcome;
-use crate::usage::{CpuSnapshot, NodeProcess, Usage};
+use crate::plan::{BatchMode, BenchTimings, PublishLoad, Topology, Tuning};
+use crate::record::CaseOutcome;
+use crate::usage::{CpuSnapshot, NodeProcess, ResourceUsage};
 use crate::warm::WarmUp;
 use crate::{load, read};
 
-/// Unmeasured time at the start of each load. librdkafka may need half of it to obtain its producer ID.
+/// The warm-up period at the start of each load, which is not measured. librdkafka may take half of this period to
+/// obtain its producer ID.
 const LOAD_WARM_UP: Duration = Duration::from_secs(1);
 /// Batching modes used in the warm-up, covering every kind of measured request. 16 KiB is the batch size of Kafka's
 /// Java producer.
-const WARM_UP_MODES: [Mode; 3] = [Mode::Single, Mode::MaxBatchBytes(16 << 10), Mode::Batched];
-/// Measured time for each warm-up mode.
+const WARM_UP_MODES: [BatchingMode; 3] =
+    [BatchingMode::Single, BatchingMode::MaxBatchBytes(16 << 10), BatchingMode::Batched];
+/// How long the load is measured in each mode during warm-up.
 const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);
 
 /// A server that speaks Kafka's protocol.
@@ -40,17 +42,17 @@ pub struct TestServer<'a> {
     pub nodes: Vec<NodeProcess>,
     /// A directory on the disk that the server writes to.
     dir: &'a Path,
-    next_topic: Cell<u32>,
+    next_topic_number: Cell<u32>,
 }
 
 impl<'a> TestServer<'a> {
     pub fn new(name: &'static str, broker: &'a Broker, nodes: Vec<NodeProcess>, dir: &'a Path) -> Self {
-        Self { name, broker, nodes, dir, next_topic: Cell::new(0) }
+        Self { name, broker, nodes, dir, next_topic_number: Cell::new(0) }
     }
 
     /// Creates a topic. Topics are never deleted, because the clean-up would run during a later measurement.
     pub async fn new_topic(&self) -> Result<String, BenchError> {
-        let topic = format!("load-{}", self.next_topic.replace(self.next_topic.get() + 1));
+        let topic = format!("load-{}", self.next_topic_number.replace(self.next_topic_number.get() + 1));
         self.broker.create_topic(&topic).await?;
         Ok(topic)
     }
@@ -65,14 +67,15 @@ impl<'a> TestServer<'a> {
                     self.produce_and_consume(mode, None, WARM_UP_SAMPLE_DURATION).await?;
                 rates.extend([produced.rate, consumed.events_per_sec]);
             }
-            // Use the geometric mean, because the single-event rates would vanish in a sum.
-            let rate = rates.iter().product::<f64>().powf(1.0 / rates.len() as f64);
+            // Use the geometric mean, because the much lower rates of single-event publishing would barely affect a
+            // sum.
+            let mean_events_per_sec = rates.iter().product::<f64>().powf(1.0 / rates.len() as f64);
             eprintln!(
-                "  {} after {:.0} s: {rate:.0} events a second",
+                "  {} after {:.0} s: {mean_events_per_sec:.0} events a second",
                 self.name,
                 started.elapsed().as_secs_f64()
             );
-            if warm_up.is_over(rate) || started.elapsed() >= max_duration {
+            if warm_up.record_and_check_finished(mean_events_per_sec) || started.elapsed() >= max_duration {
                 return Ok(());
             }
         }
@@ -84,32 +87,38 @@ impl<'a> TestServer<'a> {
     /// Fails if an event is rejected, lost or duplicated.
     pub async fn produce_and_consume(
         &self,
-        mode: Mode,
+        mode: BatchingMode,
         target_rate: Option<u64>,
         measured_duration: Duration,
-    ) -> Result<(Outcome, Throughput), BenchError> {
+    ) -> Result<(CaseOutcome, Throughput), BenchError> {
         let topic = self.new_topic().await?;
-        let timings = Timings { warm_up: LOAD_WARM_UP, measured_period: measured_duration, ..Timings::QUICK };
+        let timings = BenchTimings {
+            warm_up_period: LOAD_WARM_UP,
+            measured_period: measured_duration,
+            ..BenchTimings::QUICK
+        };
         // The batch mode of `load` is unused here, because the publisher is created with `mode`.
-        let load = PublishLoad { target_rate, ..PublishLoad::max_rate(BatchMode::Batched, None) };
+        let load = PublishLoad { target_rate, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
         let tracker = Arc::new(AckTracker::new(timings, None));
         let publisher =
             self.broker.connect_publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
-        let (published, usage) =
-            self.with_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker)).await?;
+        let (published, usage) = self
+            .run_measuring_resource_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker))
+            .await?;
         self.verify_and_sync(&topic, published.total_acked).await?;
-        let consumed = self.consume(&topic, published.total_acked).await?;
-        Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consumed))
+        let consume_rate = self.consume(&topic, published.total_acked).await?;
+        Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consume_rate))
     }
 
     /// Measures the consume rate from the first event to the last, which excludes the client's start-up timers.
     async fn consume(&self, topic: &str, events: u64) -> Result<Throughput, BenchError> {
         let ((_start, clock), (_publish, total)) =
             (watch::channel(Some(LoadClock::start())), watch::channel(Some(events)));
-        // The latency tuning keeps the client's default fetch size.
+        // Use `Tuning::Latency`, because that setting leaves the client's fetch size at its default.
         let reader = Reader::Kafka(self.broker.connect_reader(topic, Tuning::Latency)?);
-        let (read, usage) =
-            self.with_usage(read::read_all_events(reader, Duration::MAX, clock, total)).await?;
+        let (read, usage) = self
+            .run_measuring_resource_usage(read::read_all_events(reader, Duration::MAX, clock, total))
+            .await?;
         Ok(Throughput::new(
             events as f64 / read.last_arrival.saturating_sub(read.first_arrival).as_secs_f64(),
             events,
@@ -118,11 +127,11 @@ impl<'a> TestServer<'a> {
     }
 
     /// Runs `work` and also returns the server's resource usage during it.
-    pub async fn with_usage<T>(
+    pub async fn run_measuring_resource_usage<T>(
         &self,
         work: impl Future<Output = Result<T, BenchError>>,
-    ) -> Result<(T, Usage), BenchError> {
-        let cpu_before = CpuSnapshot::take(&self.nodes)?;
+    ) -> Result<(T, ResourceUsage), BenchError> {
+        let cpu_before = CpuSnapshot::capture(&self.nodes)?;
         let result = work.await?;
         Ok((result, cpu_before.usage(&self.nodes)?))
     }
@@ -140,8 +149,8 @@ impl<'a> TestServer<'a> {
                 self.name
             )));
         }
-        let dir = File::open(self.dir).map_err(io("open the servers' directory"))?;
+        let dir = File::open(self.dir).map_err(wrap_io_error("open the servers' directory"))?;
         let sync_result = spawn_blocking(move || rustix::fs::syncfs(dir)).await?;
-        sync_result.map_err(|error| io("write out the page cache")(error.into()))
+        sync_result.map_err(|error| wrap_io_error("write out the page cache")(error.into()))
     }
 }

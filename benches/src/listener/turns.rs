@@ -1,12 +1,13 @@
-//! Measures two servers in alternation, so that slow periods affect both, and builds figures from the medians.
+//! Compares two servers by measuring them in alternation, so that a temporary slowdown of the machine affects both. The
+//! reported figures are the medians of the runs.
 
 use std::time::{Duration, Instant};
 
 use crate::error::BenchError;
 use crate::figures::Figure;
-use crate::plan::Bound;
+use crate::plan::TargetBound;
 use crate::text::{format_count, format_ms};
-use crate::usage::Usage;
+use crate::usage::ResourceUsage;
 
 const REPETITIONS: u32 = 3;
 
@@ -19,8 +20,8 @@ pub struct Throughput {
 }
 
 impl Throughput {
-    /// `usage` is the server's resource usage for all `total_events` events.
-    pub fn new(events_per_sec: f64, total_events: u64, usage: &Usage) -> Self {
+    /// Computes the server's CPU time per event. `usage` is the server's resource usage for all `total_events` events.
+    pub fn new(events_per_sec: f64, total_events: u64, usage: &ResourceUsage) -> Self {
         Self { events_per_sec, cpu_secs_per_event: usage.server_cpu_secs() / total_events.max(1) as f64 }
     }
 }
@@ -36,22 +37,22 @@ pub struct AckLatency {
     pub invalid_reason: Option<String>,
 }
 
-/// Runs `turn` on both servers in alternation and returns the results of each. Skips further turns that would exceed
-/// `budget`.
+/// Calls `turn` on the two servers alternately, up to `REPETITIONS` times each, and returns each server's results.
+/// Stops early if another pair of calls would make the total time exceed `budget`.
 ///
 /// # Errors
-/// Returns the first error of a turn.
-pub async fn alternate<S, T>(
+/// Returns the first error from `turn`.
+pub async fn run_alternating_turns<S, T>(
     servers: &[S; 2],
-    budget: Duration,
-    turn: impl AsyncFn(&S) -> Result<T, BenchError>,
+    time_budget: Duration,
+    run_turn: impl AsyncFn(&S) -> Result<T, BenchError>,
 ) -> Result<[Vec<T>; 2], BenchError> {
     let (started, mut results) = (Instant::now(), [Vec::new(), Vec::new()]);
     for completed in 1..=REPETITIONS {
         for (server, results) in servers.iter().zip(&mut results) {
-            results.push(turn(server).await?);
+            results.push(run_turn(server).await?);
         }
-        if started.elapsed() / completed * (completed + 1) > budget {
+        if started.elapsed() / completed * (completed + 1) > time_budget {
             break;
         }
     }
@@ -79,17 +80,17 @@ pub fn throughput_figure<T>(label: &str, results: &[Vec<T>; 2], rate: impl Fn(&T
         measured_text: meridian_text,
         baseline_text: kafka_text,
         checked_value: meridian_result / kafka_result,
-        bound: Some(Bound::AtLeast(1.0)),
+        target_bound: Some(TargetBound::AtLeast(1.0)),
     }
 }
 
-/// Compares Meridian's p99 with Kafka's. A turn that missed its rate is flagged but not excluded, because a server
-/// stall may be the cause.
-pub fn latency_figure(label: &str, results: &[Vec<AckLatency>; 2]) -> Figure {
+/// Compares Meridian's p99 latency with Kafka's. A repetition that missed its target publish rate is flagged but not
+/// excluded, because a server stall may be the cause.
+pub fn latency_comparison_figure(label: &str, results: &[Vec<AckLatency>; 2]) -> Figure {
     let [(meridian_result, meridian_text), (kafka_result, kafka_text)] = results.each_ref().map(|turns| {
         let (p50, p99) =
             (median(turns, |turn| turn.p50_micros as f64), median(turns, |turn| turn.p99_micros as f64));
-        let invalid =
+        let invalid_turn_notes =
             turns.iter().filter_map(|turn| Some(format!("; in one turn {}", turn.invalid_reason.as_ref()?)));
         (
             p99,
@@ -97,7 +98,7 @@ pub fn latency_figure(label: &str, results: &[Vec<AckLatency>; 2]) -> Figure {
                 "{} ms (p50 {}{})",
                 format_ms(p99 as u64),
                 format_ms(p50 as u64),
-                invalid.collect::<String>()
+                invalid_turn_notes.collect::<String>()
             ),
         )
     });
@@ -106,7 +107,7 @@ pub fn latency_figure(label: &str, results: &[Vec<AckLatency>; 2]) -> Figure {
         measured_text: meridian_text,
         baseline_text: kafka_text,
         checked_value: meridian_result / kafka_result,
-        bound: Some(Bound::AtMost(1.0)),
+        target_bound: Some(TargetBound::AtMost(1.0)),
     }
 }
 
@@ -126,43 +127,51 @@ mod tests {
     #[tokio::test]
     async fn alternates_within_time_budget() {
         let clock = Cell::new(0);
-        let turn = async |server: &char| {
+        let run_turn = async |server: &char| {
             tokio::time::sleep(Duration::from_millis(1)).await;
             Ok(format!("{server}{}", clock.replace(clock.get() + 1)))
         };
-        let results = alternate(&['a', 'b'], Duration::MAX, &turn).await.unwrap();
+        let results = run_alternating_turns(&['a', 'b'], Duration::MAX, &run_turn).await.unwrap();
         assert_eq!(results, [["a0", "a2", "a4"], ["b1", "b3", "b5"]]);
-        assert_eq!(alternate(&['a', 'b'], Duration::ZERO, &turn).await.unwrap(), [["a6"], ["b7"]]);
+        assert_eq!(
+            run_alternating_turns(&['a', 'b'], Duration::ZERO, &run_turn).await.unwrap(),
+            [["a6"], ["b7"]]
+        );
     }
 
     #[test]
     fn compares_rates_by_median() {
-        let turns = |rates: [f64; 3]| {
+        let turns_with_rates = |rates: [f64; 3]| {
             rates.map(|events_per_sec| Throughput { events_per_sec, cpu_secs_per_event: 2e-6 }).to_vec()
         };
-        let figure =
-            throughput_figure("produced", &[turns([9e3, 1.0, 3e3]), turns([2e3, 1e9, 1e3])], |rate| *rate);
+        let figure = throughput_figure(
+            "produced",
+            &[turns_with_rates([9e3, 1.0, 3e3]), turns_with_rates([2e3, 1e9, 1e3])],
+            |rate| *rate,
+        );
         assert_eq!(
             [figure.label, figure.measured_text],
             ["produced, beside Kafka", "3,000 (2.0 µs of CPU each)"]
         );
-        assert_eq!((figure.checked_value, figure.bound), (1.5, Some(Bound::AtLeast(1.0))));
+        assert_eq!((figure.checked_value, figure.target_bound), (1.5, Some(TargetBound::AtLeast(1.0))));
     }
 
     #[test]
     fn reports_skipped_turns_and_missed_rate() {
-        let latency = |p99_micros, invalid: Option<&str>| AckLatency {
+        let build_ack_latency = |p99_micros, invalid: Option<&str>| AckLatency {
             p50_micros: 500,
             p99_micros,
             invalid_reason: invalid.map(str::to_owned),
         };
-        let meridian_result = vec![latency(1000, None), latency(3000, Some("sender late"))];
-        let figure = latency_figure("p99", &[meridian_result, vec![latency(4000, None); 2]]);
+        let meridian_result =
+            vec![build_ack_latency(1000, None), build_ack_latency(3000, Some("sender late"))];
+        let figure =
+            latency_comparison_figure("p99", &[meridian_result, vec![build_ack_latency(4000, None); 2]]);
         assert_eq!(figure.label, "p99, beside Kafka; 2 of 3 turns");
         assert_eq!(
             [figure.measured_text, figure.baseline_text],
             ["2.00 ms (p50 0.50; in one turn sender late)", "4.00 ms (p50 0.50)"]
         );
-        assert_eq!((figure.checked_value, figure.bound), (0.5, Some(Bound::AtMost(1.0))));
+        assert_eq!((figure.checked_value, figure.target_bound), (0.5, Some(TargetBound::AtMost(1.0))));
     }
 }

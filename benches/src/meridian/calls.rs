@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::Region;
 use super::connection::{EventClient, connect};
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
@@ -41,7 +41,7 @@ impl UnaryPublisher {
         // The call is never retried, because a retry could publish the event twice.
         self.in_flight.spawn(async move {
             let timeout_error = || BenchError::other("a unary publish was not answered in time");
-            let response = match timeout(DEFAULT_TIMEOUT, client.publish(request)).await {
+            let response = match timeout(DEFAULT_STEP_TIMEOUT, client.publish(request)).await {
                 Ok(Ok(response)) => response.into_inner(),
                 Ok(Err(status)) => return tracker.record_failure(status.into()),
                 Err(_) => return tracker.record_failure(timeout_error()),

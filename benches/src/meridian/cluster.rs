@@ -12,9 +12,9 @@ use tokio::time::sleep;
 
 use super::node::{Node, NodeSpec};
 use super::security::{Credentials, issue_certificates};
-use crate::DEFAULT_TIMEOUT;
-use crate::error::{BenchError, io};
-use crate::plan::{PARTITIONS, Security, Topology};
+use crate::DEFAULT_STEP_TIMEOUT;
+use crate::error::{BenchError, wrap_io_error};
+use crate::plan::{PARTITIONS_PER_STREAM, SecurityMode, Topology};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
@@ -49,7 +49,7 @@ impl MeridianCluster {
     /// Fails if a node does not start.
     pub async fn start(
         binary: &Path,
-        security: Security,
+        security: SecurityMode,
         topology: Topology,
         sites: &[Site],
         dir: PathBuf,
@@ -63,35 +63,37 @@ impl MeridianCluster {
     /// Fails if a node does not start.
     pub async fn start_with(
         binary: &Path,
-        security: Security,
+        security: SecurityMode,
         topology: Topology,
         sites: &[Site],
         dir: PathBuf,
         settings: &str,
     ) -> Result<Self, BenchError> {
         let nodes_per_region = if topology == Topology::ThreeNodes { REPLICATED_REGION_NODES } else { 1 };
-        let specs = sites.iter().flat_map(|site| std::iter::repeat_n(site, nodes_per_region));
-        let mut specs: Vec<NodeSpec> =
-            (1..).zip(specs).map(|(id, site)| NodeSpec::new(site, id, security)).collect::<Result<_, _>>()?;
-        specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.settings));
-        if security == Security::On {
-            issue_certificates(binary, &dir, &specs).await?;
+        let node_specs = sites.iter().flat_map(|site| std::iter::repeat_n(site, nodes_per_region));
+        let mut node_specs: Vec<NodeSpec> = (1..)
+            .zip(node_specs)
+            .map(|(id, site)| NodeSpec::new(site, id, security))
+            .collect::<Result<_, _>>()?;
+        node_specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.settings));
+        if security == SecurityMode::On {
+            issue_certificates(binary, &dir, &node_specs).await?;
         }
         let mut nodes = Vec::new();
-        for spec in &specs {
+        for spec in &node_specs {
             let node_dir = dir.join(format!("node-{}", spec.id));
-            nodes.push(Node::start(binary, spec.clone(), &specs, node_dir).await?);
+            nodes.push(Node::start(binary, spec.clone(), &node_specs, node_dir).await?);
         }
         for node in &mut nodes {
             node.wait_until_ready().await?;
         }
         let credentials = match security {
-            Security::Off => None,
-            Security::On => Some(Credentials::load(&dir, &nodes[0])?),
+            SecurityMode::Off => None,
+            SecurityMode::On => Some(Credentials::load(&dir, &nodes[0])?),
         };
-        let region = |site| Region::new(site, &specs, credentials.clone());
-        let regions: Vec<Region> = sites.iter().map(region).collect::<Result<_, _>>()?;
-        if security == Security::On {
+        let new_region = |site| Region::new(site, &node_specs, credentials.clone());
+        let regions: Vec<Region> = sites.iter().map(new_region).collect::<Result<_, _>>()?;
+        if security == SecurityMode::On {
             // Wait until each region accepts the owner's API key, which reaches the catalog only after the first node
             // starts.
             for region in &regions {
@@ -122,7 +124,7 @@ impl MeridianCluster {
     /// Fails if a node is unreachable or has no such metric.
     pub async fn metric_sum(&self, name: &str) -> Result<f64, BenchError> {
         let node_values =
-            futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
+            futures::future::try_join_all(self.nodes.iter().map(|node| node.fetch_metric(name))).await?;
         Ok(node_values.into_iter().sum())
     }
 
@@ -136,9 +138,12 @@ impl MeridianCluster {
     /// # Errors
     /// Fails if the request is rejected.
     pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
-        let retention_bytes = self.retention_bytes.map(|bytes| bytes / u64::from(PARTITIONS));
-        let settings =
-            StreamSettings { partitions: PARTITIONS, retention_bytes, ..StreamSettings::default() };
+        let retention_bytes = self.retention_bytes.map(|bytes| bytes / u64::from(PARTITIONS_PER_STREAM));
+        let settings = StreamSettings {
+            partitions: PARTITIONS_PER_STREAM,
+            retention_bytes,
+            ..StreamSettings::default()
+        };
         self.regions[0].client.admin().create_stream(stream, settings).await?;
         for region in &self.regions {
             retry_while_rejected(async || region.client.admin().get_stream(stream).await).await?;
@@ -157,7 +162,8 @@ impl MeridianCluster {
     ) -> Result<(), BenchError> {
         let client = &self.regions[0].client;
         let retention_ms = retention.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let settings = StreamSettings { partitions: PARTITIONS, retention_ms, ..StreamSettings::default() };
+        let settings =
+            StreamSettings { partitions: PARTITIONS_PER_STREAM, retention_ms, ..StreamSettings::default() };
         let create_requests = futures::stream::iter(0..streams).map(|number| {
             let (admin, settings) = (client.admin(), settings.clone());
             async move { admin.create_stream(&idle_stream_name(number), settings).await }
@@ -179,7 +185,7 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if the query fails.
-    pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[1].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0).sum())
     }
@@ -189,21 +195,21 @@ impl MeridianCluster {
     /// # Errors
     /// Fails if the regions do not agree in time.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
-        let remote_copy = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
-        let copies: Vec<RemoteCopy> = self.regions.iter().map(remote_copy).collect();
+        let remote_copy_of = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
+        let copies: Vec<RemoteCopy> = self.regions.iter().map(remote_copy_of).collect();
         let started = Instant::now();
         loop {
             let report: Report = verify(stream, &copies).await;
             let received_events: u64 = match self.retention_bytes {
                 None => report.events,
-                // A lane's end offset is its event count, because lanes start at 0. Any region's end will do once they
-                // agree.
+                // A lane's end offset is its event count, because lanes start at 0. Use the first region's end offset:
+                // the sum matters only once all regions agree.
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
             if report.agree && received_events == events {
                 return self.check_retention(stream).await;
             }
-            if started.elapsed() > DEFAULT_TIMEOUT {
+            if started.elapsed() > DEFAULT_STEP_TIMEOUT {
                 let message = format!(
                     "stream {stream}: {events} acknowledged, {received_events} held alike, {} lanes disagree; the first: {:?}",
                     report.disagreeing().count(),
@@ -270,7 +276,7 @@ impl MeridianCluster {
         for node in self.nodes {
             node.shutdown().await?;
         }
-        std::fs::remove_dir_all(&self.dir).map_err(io("remove the cluster's directory"))
+        std::fs::remove_dir_all(&self.dir).map_err(wrap_io_error("remove the cluster's directory"))
     }
 }
 
@@ -281,11 +287,13 @@ impl Region {
         let Some(endpoint) = endpoints.first().cloned() else {
             return Err(BenchError::other(format!("region {} has no node", site.region)));
         };
-        let options = ClientOptions { retry_for: DEFAULT_TIMEOUT, ..ClientOptions::default() };
+        let options = ClientOptions { retry_for: DEFAULT_STEP_TIMEOUT, ..ClientOptions::default() };
         let mut client = Client::connect(endpoints, options)?;
         if let Some(Credentials { ca_path, api_key }) = &credentials {
-            let tls = client.with_tls(&TlsOptions::default().with_ca(ca_path));
-            client = tls.map_err(|error| BenchError::other(error.to_string()))?.with_api_key(api_key);
+            let tls_client_result = client.with_tls(&TlsOptions::default().with_ca(ca_path));
+            client = tls_client_result
+                .map_err(|error| BenchError::other(error.to_string()))?
+                .with_api_key(api_key);
         }
         Ok(Self { client, endpoint, credentials, name: site.region })
     }
@@ -301,7 +309,9 @@ async fn retry_while_rejected<T>(request: impl AsyncFn() -> Result<T, SdkError>)
     let started = Instant::now();
     loop {
         match request().await {
-            Err(SdkError::Refused(_)) if started.elapsed() <= DEFAULT_TIMEOUT => sleep(POLL_INTERVAL).await,
+            Err(SdkError::Refused(_)) if started.elapsed() <= DEFAULT_STEP_TIMEOUT => {
+                sleep(POLL_INTERVAL).await
+            }
             result => return Ok(result?),
         }
     }

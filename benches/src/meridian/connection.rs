@@ -47,12 +47,12 @@ pub async fn connect(region: &Region) -> Result<EventClient, BenchError> {
 }
 
 /// Connects a consumer group client to the region's first node.
-pub async fn connect_groups(region: &Region) -> Result<GroupClient, BenchError> {
+pub async fn connect_group_client(region: &Region) -> Result<GroupClient, BenchError> {
     Ok(GroupServiceClient::new(open_channel(region).await?))
 }
 
 /// Connects a work queue client to the region's first node.
-pub async fn connect_queues(region: &Region) -> Result<QueueClient, BenchError> {
+pub async fn connect_queue_client(region: &Region) -> Result<QueueClient, BenchError> {
     Ok(QueueServiceClient::new(open_channel(region).await?))
 }
 

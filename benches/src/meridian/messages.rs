@@ -21,7 +21,7 @@ use super::Region;
 use super::connection::connect;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
-use crate::plan::PARTITIONS;
+use crate::plan::PARTITIONS_PER_STREAM;
 
 /// Scheduled send times of the unacknowledged events, by request ID.
 type InFlightSendTimes = Arc<Mutex<HashMap<u64, Duration>>>;
@@ -30,7 +30,7 @@ type InFlightSendTimes = Arc<Mutex<HashMap<u64, Duration>>>;
 pub struct StreamingPublisher {
     stream: StreamRef,
     next_request_id: u64,
-    requests: mpsc::UnboundedSender<PublishBatchesRequest>,
+    request_tx: mpsc::UnboundedSender<PublishBatchesRequest>,
     in_flight: InFlightSendTimes,
     response_task: JoinHandle<()>,
 }
@@ -38,17 +38,17 @@ pub struct StreamingPublisher {
 impl StreamingPublisher {
     pub async fn new(region: &Region, stream: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
         let mut client = connect(region).await?;
-        let (requests, receiver) = mpsc::unbounded_channel();
+        let (request_tx, receiver) = mpsc::unbounded_channel();
         let responses = client.publish_batches(UnboundedReceiverStream::new(receiver)).await?.into_inner();
         let in_flight = InFlightSendTimes::default();
         let response_task = tokio::spawn(receive_responses(responses, Arc::clone(&in_flight), tracker));
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        Ok(Self { stream, next_request_id: 0, requests, in_flight, response_task })
+        Ok(Self { stream, next_request_id: 0, request_tx, in_flight, response_task })
     }
 
     /// Enqueues one event as its own batch.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
-        let partition = partition_for_key(&key, PARTITIONS);
+        let partition = partition_for_key(&key, PARTITIONS_PER_STREAM);
         let event = Event { key: Some(key), value: Some(value), timestamp: Timestamp(0), ..Event::default() };
         let mut batch = BatchBuilder::new(Codec::None);
         let to_error = |error| BenchError::other(format!("an event makes no batch: {error}"));
@@ -63,13 +63,13 @@ impl StreamingPublisher {
         self.in_flight.lock().insert(self.next_request_id, due);
         self.next_request_id += 1;
         // Ignore a send error, because the channel closes only after a failure that the tracker already has.
-        let _ = self.requests.send(request);
+        let _ = self.request_tx.send(request);
         Ok(())
     }
 
     /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), BenchError> {
-        drop(self.requests);
+        drop(self.request_tx);
         Ok(self.response_task.await?)
     }
 }
@@ -88,9 +88,11 @@ async fn receive_responses(
             }
             Err(status) => return tracker.record_failure(status.into()),
         };
-        let due = in_flight.lock().remove(&response.request_id);
-        match (response.result, due) {
-            (Some(BatchOutcome::Published(_)), Some(due)) => tracker.record_ack(due),
+        let scheduled_send_time = in_flight.lock().remove(&response.request_id);
+        match (response.result, scheduled_send_time) {
+            (Some(BatchOutcome::Published(_)), Some(scheduled_send_time)) => {
+                tracker.record_ack(scheduled_send_time)
+            }
             (Some(BatchOutcome::Error(error)), _) => {
                 return tracker.record_failure(BenchError::other(format!("refused: {}", error.message)));
             }

@@ -10,9 +10,9 @@ use tokio::net::TcpStream;
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use crate::DEFAULT_TIMEOUT;
-use crate::error::{BenchError, io};
-use crate::plan::Security;
+use crate::DEFAULT_STEP_TIMEOUT;
+use crate::error::{BenchError, wrap_io_error};
+use crate::plan::SecurityMode;
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
@@ -30,15 +30,15 @@ pub struct NodeSpec {
     pub id: usize,
     /// Extra text appended to `node.toml`.
     pub settings: String,
-    security: Security,
-    ports: [u16; 3],
+    security: SecurityMode,
+    client_peer_admin_ports: [u16; 3],
 }
 
 impl NodeSpec {
     /// Creates a spec with free client, peer and admin ports.
-    pub fn new(site: &Site, id: usize, security: Security) -> Result<Self, BenchError> {
-        let ports = [site.free_port()?, site.free_port()?, site.free_port()?];
-        Ok(Self { site: site.clone(), id, settings: String::new(), security, ports })
+    pub fn new(site: &Site, id: usize, security: SecurityMode) -> Result<Self, BenchError> {
+        let client_peer_admin_ports = [site.free_port()?, site.free_port()?, site.free_port()?];
+        Ok(Self { site: site.clone(), id, settings: String::new(), security, client_peer_admin_ports })
     }
 
     pub fn client_url(&self) -> String {
@@ -47,14 +47,14 @@ impl NodeSpec {
 
     fn url(&self, port_index: usize) -> String {
         let scheme = match self.security {
-            Security::Off => "http",
-            Security::On => "https",
+            SecurityMode::Off => "http",
+            SecurityMode::On => "https",
         };
         format!("{scheme}://{}", self.address(port_index))
     }
 
     fn address(&self, port_index: usize) -> String {
-        format!("{}:{}", self.site.address, self.ports[port_index])
+        format!("{}:{}", self.site.address, self.client_peer_admin_ports[port_index])
     }
 }
 
@@ -76,17 +76,18 @@ impl Node {
         all_specs: &[NodeSpec],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        std::fs::create_dir_all(&dir).map_err(io("create a node's directory"))?;
+        std::fs::create_dir_all(&dir).map_err(wrap_io_error("create a node's directory"))?;
         std::fs::write(dir.join("node.toml"), build_node_toml(&spec, all_specs))
-            .map_err(io("write a node.toml"))?;
+            .map_err(wrap_io_error("write a node.toml"))?;
         let mut format_command = node_command(binary, "format", &spec, &dir)?;
-        if !format_command.status().await.map_err(io("format a node"))?.success() {
+        if !format_command.status().await.map_err(wrap_io_error("format a node"))?.success() {
             return Err(BenchError::other(format!(
                 "a node cannot be formatted; output:\n{}",
                 read_logs(&dir)
             )));
         }
-        let process = node_command(binary, "serve", &spec, &dir)?.spawn().map_err(io("start a node"))?;
+        let process =
+            node_command(binary, "serve", &spec, &dir)?.spawn().map_err(wrap_io_error("start a node"))?;
         Ok(Self { spec, dir, process })
     }
 
@@ -95,17 +96,17 @@ impl Node {
     /// # Errors
     /// Fails if the node exits or the wait times out.
     pub async fn wait_until_ready(&mut self) -> Result<(), BenchError> {
-        self.wait_until_ready_timeout(DEFAULT_TIMEOUT).await
+        self.wait_until_ready_within(DEFAULT_STEP_TIMEOUT).await
     }
 
     /// Waits up to `max_wait` until the node is ready.
     ///
     /// # Errors
-    /// See [`Node::wait_until_ready`].
-    pub async fn wait_until_ready_timeout(&mut self, max_wait: Duration) -> Result<(), BenchError> {
+    /// The node exits, or is not ready within `max_wait`. The error includes the node's logs.
+    pub async fn wait_until_ready_within(&mut self, max_wait: Duration) -> Result<(), BenchError> {
         let started = Instant::now();
         while !is_ready(&self.spec.address(2)).await {
-            let status = self.process.try_wait().map_err(io("ask after a node"))?;
+            let status = self.process.try_wait().map_err(wrap_io_error("ask after a node"))?;
             if status.is_some() || started.elapsed() > max_wait {
                 return Err(BenchError::other(format!(
                     "a node did not come up; output:\n{}",
@@ -135,13 +136,17 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node is unreachable or has no such metric.
-    pub async fn metric(&self, name: &str) -> Result<f64, BenchError> {
-        let text = http_get(&self.spec.address(2), "/metrics").await.map_err(io("read a node's metrics"))?;
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-        value.ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))
+    pub async fn fetch_metric(&self, name: &str) -> Result<f64, BenchError> {
+        let text = http_get(&self.spec.address(2), "/metrics")
+            .await
+            .map_err(wrap_io_error("read a node's metrics"))?;
+        let metric_value =
+            text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+        metric_value.ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))
     }
 
-    /// Returns the I/O mode for large write rounds (one write and fsync), or `None` if the node has not logged one yet.
+    /// Returns the I/O mode that the node uses for large write rounds, as reported in its log, or `None` if the node
+    /// has not logged the mode yet.
     pub fn parse_io_mode(&self) -> Option<String> {
         parse_io_mode(&read_logs(&self.dir))
     }
@@ -153,7 +158,8 @@ impl Node {
     pub fn signal(&self, signal: Signal) -> Result<(), BenchError> {
         let pid = self.process.id().and_then(|pid| i32::try_from(pid).ok());
         let pid = pid.ok_or_else(|| BenchError::other("a node has ended"))?;
-        kill(Pid::from_raw(pid), signal).map_err(|e| io(format!("send {signal} to a node"))(e.into()))
+        kill(Pid::from_raw(pid), signal)
+            .map_err(|e| wrap_io_error(format!("send {signal} to a node"))(e.into()))
     }
 
     /// Kills the process with SIGKILL.
@@ -161,7 +167,7 @@ impl Node {
     /// # Errors
     /// Fails if the signal cannot be sent.
     pub async fn kill(&mut self) -> Result<(), BenchError> {
-        self.process.kill().await.map_err(io("kill a node"))
+        self.process.kill().await.map_err(wrap_io_error("kill a node"))
     }
 
     /// Restarts a killed node, without waiting for it to be ready.
@@ -170,7 +176,7 @@ impl Node {
     /// Fails if the process cannot be spawned.
     pub fn restart(&mut self, binary: &Path) -> Result<(), BenchError> {
         let mut serve_command = node_command(binary, "serve", &self.spec, &self.dir)?;
-        self.process = serve_command.spawn().map_err(io("start a node"))?;
+        self.process = serve_command.spawn().map_err(wrap_io_error("start a node"))?;
         Ok(())
     }
 
@@ -180,10 +186,10 @@ impl Node {
     /// Fails if it does not exit in time.
     pub async fn shutdown(mut self) -> Result<(), BenchError> {
         self.signal(Signal::SIGTERM)?;
-        let status = timeout(DEFAULT_TIMEOUT, self.process.wait()).await;
+        let status = timeout(DEFAULT_STEP_TIMEOUT, self.process.wait()).await;
         status
             .map_err(|_| BenchError::other("a node did not stop on request"))?
-            .map_err(io("wait for a node"))?;
+            .map_err(wrap_io_error("wait for a node"))?;
         Ok(())
     }
 }
@@ -226,16 +232,16 @@ fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
     let nodes: Vec<_> = nodes.collect();
     let (id, region) = (spec.id, spec.site.region);
     let [client, peer, admin_address] = [0, 1, 2].map(|port| spec.address(port));
-    let non_loopback = !spec.site.address.is_loopback();
-    let security = match spec.security {
-        Security::Off => String::new(),
-        Security::On => security_config(spec.id),
+    let is_non_loopback = !spec.site.address.is_loopback();
+    let security_toml = match spec.security {
+        SecurityMode::Off => String::new(),
+        SecurityMode::On => security_config_toml(spec.id),
     };
     format!(
         "[node]\nid = {id}\nregion = \"{region}\"\ndata = \"data\"\n\n\
          [cluster]\nuuid = \"{CLUSTER_UUID}\"\n\
          regions = [{}]\nnodes = [{}]\n\n\
-         [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin_address}\"\ninsecure_non_loopback = {non_loopback}\n{security}{}",
+         [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin_address}\"\ninsecure_non_loopback = {is_non_loopback}\n{security_toml}{}",
         regions.join(", "),
         nodes.join(", "),
         spec.settings
@@ -244,11 +250,11 @@ fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
 
 /// Returns the TLS and auth settings that `meridian dev --secure` writes, using the files from `meridian pki issue
 /// node`.
-fn security_config(id: usize) -> String {
+fn security_config_toml(id: usize) -> String {
     let listener = |name: &str| {
         let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
-        let files = [("cert", certificate.as_str()), ("key", &key), ("ca", "ca.crt"), ("crl", "ca.crl")];
-        files.map(|(kind, file)| format!("{name}_{kind} = \"../{PKI_DIR}/node-{id}/{file}\"\n")).concat()
+        let tls_files = [("cert", certificate.as_str()), ("key", &key), ("ca", "ca.crt"), ("crl", "ca.crl")];
+        tls_files.map(|(kind, file)| format!("{name}_{kind} = \"../{PKI_DIR}/node-{id}/{file}\"\n")).concat()
     };
     format!("\n[tls]\n{}{}\n[auth]\nrequired = true\n", listener("client"), listener("peer"))
 }
@@ -273,22 +279,28 @@ mod tests {
 
     #[test]
     fn parses_io_mode_of_large_rounds() {
-        let line = |rounds: &str, mode: &str| {
+        let format_log_line = |rounds: &str, mode: &str| {
             format!(
                 "2026-01-01T00:00:00Z  INFO meridian_storage::disk::real: switched to the faster I/O mode for this disk (rates in MB/s) \
                  rounds=\"{rounds}\" way=\"{mode} the page cache\" rate=900.0 other_rate=400.0\n"
             )
         };
-        assert_eq!(parse_io_mode(&line("small", "past")), None);
-        let log = [line("large", "past"), line("large", "through"), line("small", "past")].concat();
+        assert_eq!(parse_io_mode(&format_log_line("small", "past")), None);
+        let log = [
+            format_log_line("large", "past"),
+            format_log_line("large", "through"),
+            format_log_line("small", "past"),
+        ]
+        .concat();
         assert_eq!(parse_io_mode(&log).as_deref(), Some("through the page cache"));
     }
 
     #[test]
     fn config_lists_all_nodes_and_security_settings() {
-        let sites = [Site::loopback("us"), Site::loopback("eu")];
-        let specs = |security| [1, 2].map(|id| NodeSpec::new(&sites[id - 1], id, security).unwrap());
-        let all_specs = specs(Security::Off);
+        let sites = [Site::loopback_sites("us"), Site::loopback_sites("eu")];
+        let make_node_specs =
+            |security| [1, 2].map(|id| NodeSpec::new(&sites[id - 1], id, security).unwrap());
+        let all_specs = make_node_specs(SecurityMode::Off);
         let text = build_node_toml(&all_specs[1], &all_specs);
         assert!(text.contains("id = 2\nregion = \"eu\""), "{text}");
         assert!(text.contains("regions = [{ id = 1, name = \"us\" }, { id = 2, name = \"eu\" }]"), "{text}");
@@ -296,7 +308,7 @@ mod tests {
         assert!(text.contains("insecure_non_loopback = false"), "{text}");
         assert!(!text.contains("https") && !text.contains("[tls]") && !text.contains("[auth]"), "{text}");
 
-        let all_specs = specs(Security::On);
+        let all_specs = make_node_specs(SecurityMode::On);
         let text = build_node_toml(&all_specs[1], &all_specs);
         assert!(!text.contains("http:") && text.contains("[auth]\nrequired = true"), "{text}");
         assert!(text.contains("client_cert = \"../pki/node-2/client.crt\"\n"), "{text}");

@@ -5,7 +5,7 @@ use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
 use tokio::time::timeout;
 
 use super::Region;
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 
 /// Reads a stream from its beginning.
@@ -19,7 +19,7 @@ impl Reader {
         let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
         let mut consumer = region.client.consumer(stream, options)?;
         // On an empty stream, the first item is a caught-up mark.
-        let first_item = timeout(DEFAULT_TIMEOUT, consumer.next()).await;
+        let first_item = timeout(DEFAULT_STEP_TIMEOUT, consumer.next()).await;
         match first_item.map_err(|_| BenchError::other(format!("reading {stream} does not begin")))?? {
             Item::Mark(mark) if mark.caught_up => Ok(Self { consumer }),
             item => Err(BenchError::other(format!("stream {stream} should be empty, and has {item:?}"))),

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::Region;
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
@@ -31,7 +31,7 @@ struct PendingEvent {
 }
 
 impl SdkPublisher {
-    /// Connects. `batch_bytes` overrides the SDK's default batch size.
+    /// Creates a publisher for `stream` in `region`. `batch_bytes` overrides the SDK's default batch size.
     pub async fn new(
         region: &Region,
         stream: &str,
@@ -49,7 +49,7 @@ impl SdkPublisher {
     /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, scheduled_at: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
-        // Ignore a send error, because the channel closes only after a failure that the tracker already has.
+        // Ignore a send error: the channel closes only after a failure, which the ack tracker has already recorded.
         let _ = self.deliveries.send(PendingEvent {
             scheduled_at,
             enqueued_at: self.tracker.clock().now(),
@@ -65,15 +65,17 @@ impl SdkPublisher {
     }
 }
 
-/// Awaits deliveries in send order. Each ack carries its own latency, so queueing here does not distort the result.
+/// Awaits deliveries in send order. Each ack carries its own latency, so the time that a delivery waits in `receiver`
+/// does not distort the measurement.
 async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, tracker: Arc<AckTracker>) {
-    let mut pending = Vec::new();
-    while receiver.recv_many(&mut pending, 1024).await > 0 {
-        for PendingEvent { scheduled_at, enqueued_at: receiver, mut delivery } in pending.drain(..) {
-            // Poll first, because a timer per event would cost more than the event itself.
+    let mut pending_events = Vec::new();
+    while receiver.recv_many(&mut pending_events, 1024).await > 0 {
+        for PendingEvent { scheduled_at, enqueued_at: receiver, mut delivery } in pending_events.drain(..) {
+            // Start a timeout only if the acknowledgement is not ready yet, because a timer per event would cost more
+            // than publishing the event.
             let result = match futures::poll!(&mut delivery) {
                 std::task::Poll::Ready(result) => Ok(result),
-                std::task::Poll::Pending => timeout(DEFAULT_TIMEOUT, delivery).await,
+                std::task::Poll::Pending => timeout(DEFAULT_STEP_TIMEOUT, delivery).await,
             };
             match result {
                 Ok(Ok(ack)) if ack.duplicate => {

@@ -8,7 +8,7 @@ use meridian_sdk::{ApiKey, read_api_key};
 use tokio::process::Command;
 
 use super::node::{CLUSTER_UUID, Node, NodeSpec, PKI_DIR};
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 
 /// Client credentials for a secure cluster.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub async fn issue_certificates(
     issue_command.args(["--cluster-uuid", CLUSTER_UUID, "--host", &hosts]);
     for mut command in [init_command, issue_command] {
         command.arg("--dir").arg(cluster_dir.join(PKI_DIR)).stdin(Stdio::null()).kill_on_drop(true);
-        let output = command.output().await.map_err(io("run `meridian pki`"))?;
+        let output = command.output().await.map_err(wrap_io_error("run `meridian pki`"))?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             return Err(BenchError::other(format!(

@@ -7,7 +7,7 @@ use meridian_sdk::v1::settlement::Outcome;
 use meridian_sdk::v1::{QueueSettings, ReceiveRequest, SettleRequest, Settlement, StreamRef};
 
 use super::Region;
-use super::connection::{QueueClient, connect_queues};
+use super::connection::{QueueClient, connect_queue_client};
 use crate::error::BenchError;
 use crate::round::{MAX_BATCH_EVENTS, QueueRound, RECEIVE_TIMEOUT};
 
@@ -34,7 +34,7 @@ impl Worker {
         let mut connected_workers = Vec::new();
         for number in 0..workers {
             connected_workers.push(Self {
-                client: connect_queues(region).await?,
+                client: connect_queue_client(region).await?,
                 stream: stream.clone(),
                 queue: queue.to_owned(),
                 name: format!("worker-{number}"),
@@ -94,7 +94,7 @@ mod tests {
     use crate::ack_tracker::AckTracker;
     use crate::meridian::{MeridianCluster, SdkPublisher};
     use crate::pace::{EventGenerator, EventStamp};
-    use crate::plan::{Security, Timings, Topology};
+    use crate::plan::{BenchTimings, SecurityMode, Topology};
     use crate::site;
 
     const EVENT_COUNT: u64 = 500;
@@ -102,16 +102,21 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn workers_receive_each_event_once() {
         let dir = tempfile::tempdir().unwrap();
-        let binary = meridian_chaos_live::binary::meridian().unwrap();
+        let binary = meridian_chaos_live::binary::find_or_build_meridian().unwrap();
         let (topology, data_dir) = (Topology::SingleNode, dir.path().join("cluster"));
-        let cluster =
-            MeridianCluster::start(&binary, Security::Off, topology, &site::loopback(topology), data_dir)
-                .await
-                .unwrap();
+        let cluster = MeridianCluster::start(
+            &binary,
+            SecurityMode::Off,
+            topology,
+            &site::loopback_sites(topology),
+            data_dir,
+        )
+        .await
+        .unwrap();
         cluster.create_stream("jobs").await.unwrap();
         let region = &cluster.regions()[0];
         let workers = Worker::join(region, ("jobs", "workers"), 2).await.unwrap();
-        let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
+        let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, None));
         let mut sender = SdkPublisher::new(region, "jobs", None, tracker).await.unwrap();
         let (events, due_time) = (EventGenerator::new(100), Duration::ZERO);
         for index in 0..EVENT_COUNT {

@@ -13,38 +13,41 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet};
 use crate::measure::BenchRunner;
-use crate::plan::{Bound, Flush, Security, Sync, System, Topology, Tuning};
+use crate::plan::{
+    FlushPolicy, JetStreamSyncMode, SecurityMode, SystemUnderTest, TargetBound, Topology, Tuning,
+};
 use crate::round::{MAX_BATCH_EVENTS, WORKER_COUNT};
 use crate::site;
 use crate::text::format_count;
 use crate::warm::WarmUp;
 
-const MERIDIAN: &str = "meridian";
-const BENCHMARK_NAMES: [&str; 3] = [MERIDIAN, "jetstream", "kafka"];
-/// The equivalent features of JetStream and Kafka, each with matching guarantees and in its fastest configuration.
+const MERIDIAN_BENCHMARK: &str = "meridian";
+const BENCHMARK_NAMES: [&str; 3] = [MERIDIAN_BENCHMARK, "jetstream", "kafka"];
+/// The JetStream and Kafka queues that Meridian's work queue is compared with. Each is run with guarantees that match
+/// Meridian's, and in its fastest configuration.
 static COMPETITORS: [Competitor; 4] = [
     Competitor {
         name: "jetstream",
         label: "JetStream's work queue, synced",
-        system: System::JetStream(Sync::Always),
+        system: SystemUnderTest::JetStream(JetStreamSyncMode::Always),
         events_per_round: 10_000,
     },
     Competitor {
         name: "jetstream",
         label: "JetStream's work queue",
-        system: System::JetStream(Sync::Lazy),
+        system: SystemUnderTest::JetStream(JetStreamSyncMode::Lazy),
         events_per_round: 50_000,
     },
     Competitor {
         name: "kafka",
         label: "Kafka's share group, synced",
-        system: System::Kafka(Flush::EachMessage, Tuning::Latency),
+        system: SystemUnderTest::Kafka(FlushPolicy::EachMessage, Tuning::Latency),
         events_per_round: EVENTS_PER_ROUND,
     },
     Competitor {
         name: "kafka",
         label: "Kafka's share group, synced, which hands out whole batches",
-        system: System::Kafka(Flush::EachMessage, Tuning::Throughput),
+        system: SystemUnderTest::Kafka(FlushPolicy::EachMessage, Tuning::Throughput),
         events_per_round: EVENTS_PER_ROUND,
     },
 ];
@@ -58,7 +61,7 @@ const MEASURED_ROUNDS: u32 = 3;
 struct Competitor {
     name: &'static str,
     label: &'static str,
-    system: System,
+    system: SystemUnderTest,
     /// Events per round, enough for a few seconds of work.
     events_per_round: u64,
 }
@@ -70,27 +73,27 @@ struct Competitor {
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let is_selected =
         |competitor: &&Competitor| only.is_empty() || only.iter().any(|name| name == competitor.name);
-    let systems: Vec<System> =
+    let systems: Vec<SystemUnderTest> =
         COMPETITORS.iter().filter(is_selected).map(|competitor| competitor.system).collect();
     let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, &systems, dir).await?;
     let scale = figures.scale;
-    eprintln!("{MERIDIAN}");
+    eprintln!("{MERIDIAN_BENCHMARK}");
     let meridian_rate = Box::pin(measure_rate(
-        &figures.bench(),
-        System::Meridian(Security::Off),
-        scale.count(EVENTS_PER_ROUND),
+        &figures.bench_runner(),
+        SystemUnderTest::Meridian(SecurityMode::Off),
+        scale.scale_count(EVENTS_PER_ROUND),
     ))
     .await?;
     for name in figures.selected_names.clone() {
-        if name == MERIDIAN {
-            figures.add(vec![absolute_figure(meridian_rate)]);
+        if name == MERIDIAN_BENCHMARK {
+            figures.add(vec![absolute_rate_figure(meridian_rate)]);
         }
         for competitor in COMPETITORS.iter().filter(|competitor| competitor.name == name) {
             eprintln!("{}", competitor.system.name());
             let competitor_rate = Box::pin(measure_rate(
-                &figures.bench(),
+                &figures.bench_runner(),
                 competitor.system,
-                scale.count(competitor.events_per_round),
+                scale.scale_count(competitor.events_per_round),
             ))
             .await?;
             figures.add(vec![comparison_figure(meridian_rate, competitor, competitor_rate)]);
@@ -100,22 +103,26 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 }
 
 /// Returns the events per second at which workers receive and acknowledge a backlog.
-async fn measure_rate(bench: &BenchRunner<'_>, system: System, events: u64) -> Result<f64, BenchError> {
-    let sites = site::loopback(Topology::SingleNode);
+async fn measure_rate(
+    bench: &BenchRunner<'_>,
+    system: SystemUnderTest,
+    events: u64,
+) -> Result<f64, BenchError> {
+    let sites = site::loopback_sites(Topology::SingleNode);
     let dir = bench.dir.to_path_buf();
-    let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.tools, dir).await?;
-    let mut workers = Workers::join(&cluster, &sites[0], bench.tools, STREAM).await?;
+    let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.binaries, dir).await?;
+    let mut workers = Workers::join(&cluster, &sites[0], bench.binaries, STREAM).await?;
     let mut warm_up = WarmUp::default();
     loop {
-        bench.fill(&cluster, STREAM, events).await?;
+        bench.fill_stream(&cluster, STREAM, events).await?;
         let elapsed = workers.run_round(events).await?;
-        if warm_up.is_over(events as f64 / elapsed.as_secs_f64()) {
+        if warm_up.record_and_check_finished(events as f64 / elapsed.as_secs_f64()) {
             break;
         }
     }
     let mut elapsed = Duration::ZERO;
     for _ in 0..MEASURED_ROUNDS {
-        bench.fill(&cluster, STREAM, events).await?;
+        bench.fill_stream(&cluster, STREAM, events).await?;
         elapsed += workers.run_round(events).await?;
     }
     workers.shutdown().await?;
@@ -123,7 +130,7 @@ async fn measure_rate(bench: &BenchRunner<'_>, system: System, events: u64) -> R
     Ok(f64::from(MEASURED_ROUNDS) * events as f64 / elapsed.as_secs_f64())
 }
 
-fn absolute_figure(meridian_rate: f64) -> Figure {
+fn absolute_rate_figure(meridian_rate: f64) -> Figure {
     Figure {
         label: format!(
             "events taken and acknowledged a second, by {WORKER_COUNT} workers, up to {MAX_BATCH_EVENTS} at a time"
@@ -131,7 +138,7 @@ fn absolute_figure(meridian_rate: f64) -> Figure {
         measured_text: format_count(meridian_rate.round() as u64),
         baseline_text: "–".to_owned(),
         checked_value: meridian_rate,
-        bound: Some(Bound::AtLeast(20_000.0)),
+        target_bound: Some(TargetBound::AtLeast(20_000.0)),
     }
 }
 
@@ -141,7 +148,7 @@ fn comparison_figure(meridian_rate: f64, competitor: &Competitor, competitor_rat
         measured_text: format_count(meridian_rate.round() as u64),
         baseline_text: format_count(competitor_rate.round() as u64),
         checked_value: meridian_rate / competitor_rate,
-        bound: None,
+        target_bound: None,
     }
 }
 
@@ -150,8 +157,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cover_meridian_and_all_peers() {
-        let mut names = vec![MERIDIAN];
+    fn benchmark_names_list_meridian_and_all_competitors() {
+        let mut names = vec![MERIDIAN_BENCHMARK];
         names.extend(COMPETITORS.iter().map(|competitor| competitor.name));
         names.dedup();
         assert_eq!(names, BENCHMARK_NAMES);
@@ -161,7 +168,7 @@ mod tests {
     fn compares_with_peer_by_ratio() {
         let figure = comparison_figure(30_000.0, &COMPETITORS[0], 10_000.0);
         assert_eq!((figure.measured_text.as_str(), figure.baseline_text.as_str()), ("30,000", "10,000"));
-        assert!((figure.checked_value - 3.0).abs() < 1e-9 && figure.bound.is_none());
-        assert!(absolute_figure(19_999.0).bound.is_some_and(|bound| !bound.is_met(19_999.0)));
+        assert!((figure.checked_value - 3.0).abs() < 1e-9 && figure.target_bound.is_none());
+        assert!(absolute_rate_figure(19_999.0).target_bound.is_some_and(|bound| !bound.is_met(19_999.0)));
     }
 }

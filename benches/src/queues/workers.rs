@@ -47,7 +47,8 @@ impl Workers {
             }
             Cluster::Kafka(servers) => {
                 servers.create_topic(stream).await?;
-                let workers = servers.start_workers(site, tools.kafka()?, (stream, QUEUE), WORKER_COUNT)?;
+                let workers =
+                    servers.start_workers(site, tools.kafka_jars()?, (stream, QUEUE), WORKER_COUNT)?;
                 Self::Kafka(Box::new(workers))
             }
         })

@@ -1,55 +1,58 @@
 //! Evaluates the recorded results against their targets.
 
-use crate::plan::{Benchmark, Bound, Metric, Target};
-use crate::record::{CaseRecord, Outcome};
+use crate::plan::{Benchmark, Metric, Target, TargetBound};
+use crate::record::{CaseOutcome, CaseRecord};
 
 /// The result of checking one target.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Evaluation {
-    /// Median of the evaluated case over all turns.
+pub struct TargetEvaluation {
+    /// The evaluated case's median result over all turns (repetitions).
     pub subject_median: Option<f64>,
     /// Median of the baseline case over all turns.
     pub baseline_median: Option<f64>,
     /// The ratio or difference of the medians, or `subject_median` if there is no baseline.
     pub compared_value: Option<f64>,
-    /// Minimum and maximum of the per-turn comparisons.
-    pub range: Option<(f64, f64)>,
-    pub bound: Bound,
+    /// The minimum and maximum, over all repetitions of the benchmark, of the value that is checked against `bound`.
+    pub comparison_range: Option<(f64, f64)>,
+    pub bound: TargetBound,
 }
 
-impl Evaluation {
+impl TargetEvaluation {
     /// Evaluates `target` against the row's records.
     pub fn new(row: &Benchmark, target: &Target, records: &[CaseRecord]) -> Self {
-        let values = |case: &str| values_by_turn(row, case, target.metric, records);
-        let subject_median = values(target.subject_case);
-        let theirs = target.baseline_case.map(values);
-        let per_turn_comparisons: Vec<f64> = match &theirs {
-            None => subject_median.iter().map(|(_, compared_value)| *compared_value).collect(),
-            Some(theirs) => subject_median
+        let values_of = |case: &str| values_by_turn(row, case, target.metric, records);
+        let subject_values = values_of(target.evaluated_case);
+        let baseline_values = target.baseline_case.map(values_of);
+        let per_turn_comparisons: Vec<f64> = match &baseline_values {
+            None => subject_values.iter().map(|(_, compared_value)| *compared_value).collect(),
+            Some(baseline_values) => subject_values
                 .iter()
                 .filter_map(|(turn, compared_value)| {
-                    let other = theirs.iter().find(|(other, _)| other == turn)?.1;
-                    target.bound.compare(*compared_value, other)
+                    let other_value = baseline_values.iter().find(|(other_value, _)| other_value == turn)?.1;
+                    target.bound.compare(*compared_value, other_value)
                 })
                 .collect(),
         };
         let median_of = |values: &[(usize, f64)]| {
             median(values.iter().map(|(_, compared_value)| *compared_value).collect())
         };
-        let (subject_median, theirs) = (median_of(&subject_median), theirs.as_deref().map(median_of));
-        let compared_value = match theirs {
-            None => subject_median,
-            Some(theirs) => subject_median
-                .zip(theirs)
-                .and_then(|(subject_median, theirs)| target.bound.compare(subject_median, theirs)),
+        let (subject_values, baseline_values) =
+            (median_of(&subject_values), baseline_values.as_deref().map(median_of));
+        let compared_value = match baseline_values {
+            None => subject_values,
+            Some(baseline_values) => {
+                subject_values.zip(baseline_values).and_then(|(subject_values, baseline_values)| {
+                    target.bound.compare(subject_values, baseline_values)
+                })
+            }
         };
         let min = per_turn_comparisons.iter().copied().min_by(f64::total_cmp);
-        let max = per_turn_comparisons.iter().copied().max_by(f64::total_cmp);
+        let max_comparison = per_turn_comparisons.iter().copied().max_by(f64::total_cmp);
         Self {
-            subject_median,
-            baseline_median: theirs.flatten(),
+            subject_median: subject_values,
+            baseline_median: baseline_values.flatten(),
             compared_value,
-            range: min.zip(max),
+            comparison_range: min.zip(max_comparison),
             bound: target.bound,
         }
     }
@@ -58,33 +61,33 @@ impl Evaluation {
     pub fn verdict(&self) -> &'static str {
         match self.compared_value {
             None => "NO FIGURE",
-            Some(_) if self.bound == Bound::AtLeast(0.0) => "–",
+            Some(_) if self.bound == TargetBound::AtLeast(0.0) => "–",
             Some(value) if self.bound.is_met(value) => "reached",
             Some(_) => "MISSED",
         }
     }
 }
 
-/// Returns the turn number and metric value of each valid turn of a case.
+/// Returns the turn number and the value of `metric` for each turn (repetition) of `case` that succeeded and is valid.
 pub fn values_by_turn(
-    row: &Benchmark,
+    benchmark: &Benchmark,
     case: &str,
     metric: Metric,
     records: &[CaseRecord],
 ) -> Vec<(usize, f64)> {
-    valid_outcomes(row.name, case, records)
+    valid_outcomes(benchmark.name, case, records)
         .filter_map(|(turn, outcome)| Some((turn, metric_value(metric, outcome)?)))
         .collect()
 }
 
-/// Returns the turn number and outcome of each turn that succeeded and is valid.
+/// Returns the turn (repetition) number and outcome of each successful, valid run of a benchmark case.
 pub fn valid_outcomes<'a>(
-    row: &'a str,
+    benchmark_name: &'a str,
     case: &'a str,
     records: &'a [CaseRecord],
-) -> impl Iterator<Item = (usize, &'a Outcome)> {
-    let is_case = move |record: &&CaseRecord| record.row == row && record.case == case;
-    let outcomes = records.iter().filter(is_case);
+) -> impl Iterator<Item = (usize, &'a CaseOutcome)> {
+    let matches_case = move |record: &&CaseRecord| record.row == benchmark_name && record.case == case;
+    let outcomes = records.iter().filter(matches_case);
     let outcomes = outcomes.filter_map(|record| Some((record.turn, record.result.as_ref().ok()?)));
     outcomes.filter(|(_, outcome)| outcome.invalid.is_none())
 }
@@ -101,9 +104,9 @@ pub fn median(mut values: Vec<f64>) -> Option<f64> {
 }
 
 /// Extracts a metric from an outcome, in the unit that [`metric_label`] names.
-pub fn metric_value(metric: Metric, outcome: &Outcome) -> Option<f64> {
+pub fn metric_value(metric: Metric, outcome: &CaseOutcome) -> Option<f64> {
     let cpu_secs = outcome.usage.server_cpu_secs();
-    let micros = |micros: u64| micros as f64 / 1000.0;
+    let micros_to_ms = |micros: u64| micros as f64 / 1000.0;
     let (ack, lag) = (outcome.ack.as_ref(), outcome.lag.as_ref());
     let events = outcome.events as f64;
     match metric {
@@ -111,14 +114,14 @@ pub fn metric_value(metric: Metric, outcome: &Outcome) -> Option<f64> {
         Metric::ByteRate => (outcome.bytes > 0.0).then_some(outcome.bytes / f64::from(1 << 20)),
         Metric::RatePerCpu => (cpu_secs > 0.0).then(|| events / cpu_secs),
         Metric::CpuPerEvent => (events > 0.0 && cpu_secs > 0.0).then(|| cpu_secs * 1e6 / events),
-        Metric::AckP50 => ack.map(|ack| micros(ack.p50)),
-        Metric::AckP99 => ack.map(|ack| micros(ack.p99)),
-        Metric::LagP50 => lag.map(|lag| micros(lag.p50)),
-        Metric::LagP99 => lag.map(|lag| micros(lag.p99)),
-        Metric::LagAboveNetworkDelay => outcome.above_one_way.map(micros),
+        Metric::AckP50 => ack.map(|ack| micros_to_ms(ack.p50)),
+        Metric::AckP99 => ack.map(|ack| micros_to_ms(ack.p99)),
+        Metric::LagP50 => lag.map(|lag| micros_to_ms(lag.p50)),
+        Metric::LagP99 => lag.map(|lag| micros_to_ms(lag.p99)),
+        Metric::LagAboveNetworkDelay => outcome.above_one_way.map(micros_to_ms),
         Metric::PeakMemory => {
-            let max = outcome.usage.max_peak_rss();
-            (max > 0).then(|| max as f64 / f64::from(1 << 20))
+            let peak_rss_bytes = outcome.usage.max_peak_rss_bytes();
+            (peak_rss_bytes > 0).then(|| peak_rss_bytes as f64 / f64::from(1 << 20))
         }
         Metric::Seconds => outcome.seconds,
         Metric::DiskBytesRead => outcome.read.map(|bytes| bytes as f64 / f64::from(1 << 20)),
@@ -146,47 +149,59 @@ pub const fn metric_label(metric: Metric) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Bound::{AtLeast, AtMost, MaxAboveBaseline};
+    use crate::plan::TargetBound::{AtLeast, AtMost, MaxAboveBaseline};
 
-    fn record(case: &str, turn: usize, rate: f64, invalid: bool) -> CaseRecord {
-        let invalid = invalid.then(|| "late".to_owned());
-        let outcome = Outcome { rate, events: 10, invalid, ..Outcome::default() };
+    fn record(case: &str, turn: usize, rate: f64, invalid_reason: bool) -> CaseRecord {
+        let invalid_reason = invalid_reason.then(|| "late".to_owned());
+        let outcome = CaseOutcome { rate, events: 10, invalid: invalid_reason, ..CaseOutcome::default() };
         let (commit, when, row) = ("c".to_owned(), "now".to_owned(), "r".to_owned());
         CaseRecord { commit, when, row, case: case.to_owned(), turn, counted: 1.0, result: Ok(outcome) }
     }
 
-    fn target(bound: Bound) -> Target {
-        Target { metric: Metric::EventRate, subject_case: "a", baseline_case: Some("b"), bound }
+    fn target_with_bound(bound: TargetBound) -> Target {
+        Target { metric: Metric::EventRate, evaluated_case: "a", baseline_case: Some("b"), bound }
     }
 
     #[test]
     fn uses_ratio_of_medians_and_per_turn_range() {
-        let row = Benchmark { name: "r", title: "", cases: vec![], targets: vec![], in_short_run: true };
+        let benchmark =
+            Benchmark { name: "r", title: "", cases: vec![], targets: vec![], in_short_run: true };
         let mut records = vec![record("a", 1, 10.0, false), record("b", 1, 10.0, false)];
         records.extend([record("a", 2, 30.0, false), record("b", 2, 10.0, false)]);
         records.extend([record("a", 3, 20.0, false), record("b", 3, 5.0, false)]);
-        let evaluation = Evaluation::new(&row, &target(AtLeast(2.0)), &records);
+        let evaluation = TargetEvaluation::new(&benchmark, &target_with_bound(AtLeast(2.0)), &records);
         assert_eq!(
             (evaluation.subject_median, evaluation.baseline_median, evaluation.compared_value),
             (Some(20.0), Some(10.0), Some(2.0))
         );
-        assert_eq!((evaluation.range, evaluation.verdict()), (Some((1.0, 4.0)), "reached"));
-        assert_eq!(Evaluation::new(&row, &target(AtMost(1.9)), &records).verdict(), "MISSED");
-        let difference_evaluation = Evaluation::new(&row, &target(MaxAboveBaseline(10.0)), &records);
+        assert_eq!((evaluation.comparison_range, evaluation.verdict()), (Some((1.0, 4.0)), "reached"));
+        assert_eq!(
+            TargetEvaluation::new(&benchmark, &target_with_bound(AtMost(1.9)), &records).verdict(),
+            "MISSED"
+        );
+        let difference_evaluation =
+            TargetEvaluation::new(&benchmark, &target_with_bound(MaxAboveBaseline(10.0)), &records);
         assert_eq!(
             (
                 difference_evaluation.compared_value,
-                difference_evaluation.range,
+                difference_evaluation.comparison_range,
                 difference_evaluation.verdict()
             ),
             (Some(10.0), Some((0.0, 20.0)), "reached")
         );
-        assert_eq!(Evaluation::new(&row, &target(MaxAboveBaseline(9.9)), &records).verdict(), "MISSED");
-        // An invalid turn is ignored, and its unpaired counterpart yields no per-turn ratio.
+        assert_eq!(
+            TargetEvaluation::new(&benchmark, &target_with_bound(MaxAboveBaseline(9.9)), &records).verdict(),
+            "MISSED"
+        );
+        // Add a turn in which only one of the two cases has a valid record. That turn yields no ratio, so the
+        // evaluation must not change.
         records.push(record("a", 4, 1000.0, true));
         records.push(record("b", 4, 10.0, false));
-        assert_eq!(Evaluation::new(&row, &target(AtLeast(2.0)), &records), evaluation);
-        assert_eq!(Evaluation::new(&row, &target(AtLeast(2.0)), &records[..1]).verdict(), "NO FIGURE");
+        assert_eq!(TargetEvaluation::new(&benchmark, &target_with_bound(AtLeast(2.0)), &records), evaluation);
+        assert_eq!(
+            TargetEvaluation::new(&benchmark, &target_with_bound(AtLeast(2.0)), &records[..1]).verdict(),
+            "NO FIGURE"
+        );
     }
 
     #[test]

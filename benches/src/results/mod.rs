@@ -9,14 +9,16 @@ use crate::error::BenchError;
 use crate::latency::Quantiles;
 use crate::limits::{MachineLimits, SyncRate};
 use crate::machine::MachineInfo;
-use crate::plan::{Benchmark, Bound, Metric, Sync, System, Timings, VALUE_BYTES};
-use crate::record::{CaseRecord, Outcome};
-use crate::server::Profile;
+use crate::plan::{
+    BenchTimings, Benchmark, JetStreamSyncMode, Metric, SystemUnderTest, TargetBound, VALUE_BYTES,
+};
+use crate::record::{CaseOutcome, CaseRecord};
+use crate::server::BuildProfile;
 use crate::text::{Table, format_count, format_mib, format_quantiles};
 pub use charts::Chart;
 pub use evaluation::median;
 
-use evaluation::{Evaluation, metric_label, metric_value, valid_outcomes};
+use evaluation::{TargetEvaluation, metric_label, metric_value, valid_outcomes};
 
 /// Directory of the charts, relative to the report.
 pub const CHART_DIR: &str = "pictures";
@@ -26,13 +28,13 @@ const NOISE_THRESHOLD_CORES: f64 = 0.25;
 /// The inputs of the Markdown report.
 #[derive(Clone, Copy, Debug)]
 pub struct Report<'a> {
-    pub rows: &'a [Benchmark],
-    pub timings: Timings,
+    pub benchmarks: &'a [Benchmark],
+    pub timings: BenchTimings,
     pub machine: &'a MachineInfo,
     /// Cargo profile of this program.
-    pub bench_profile: Profile,
+    pub bench_profile: BuildProfile,
     /// Cargo profile of the server binary, if known.
-    pub server_profile: Option<Profile>,
+    pub server_profile: Option<BuildProfile>,
     /// The machine's raw performance, measured before and after the benchmarks.
     pub limits: &'a [MachineLimits; 2],
     pub records: &'a [CaseRecord],
@@ -56,9 +58,9 @@ impl Report<'_> {
         text += &self.targets_section();
         text += &self.chart_links();
         text += &self.environment_table();
-        text += &self.limits_section();
-        for row in self.rows {
-            text += &self.row_section(row);
+        text += &self.render_machine_limits();
+        for row in self.benchmarks {
+            text += &self.render_benchmark_section(row);
         }
         text += "## Settings\n\n";
         text +=
@@ -71,7 +73,7 @@ impl Report<'_> {
     /// Returns a warning unless both binaries are known to be release builds.
     fn profile_warning(&self) -> String {
         match (self.bench_profile, self.server_profile) {
-            (Profile::Release, Some(Profile::Release)) => String::new(),
+            (BuildProfile::Release, Some(BuildProfile::Release)) => String::new(),
             (_, None) => {
                 "**The servers' binary was named by MERIDIAN_BIN: this program does not know its profile.**\n\n"
                     .to_owned()
@@ -82,7 +84,8 @@ impl Report<'_> {
         }
     }
 
-    /// Returns a warning if the machine was shared, because that inflates tail latencies. It precedes all results.
+    /// Returns a warning if other work ran on the machine during the benchmarks, because that inflates tail latencies.
+    /// The report shows the warning before all results.
     fn noise_warning(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
         let noisy_runs = outcomes.filter(|outcome| outcome.usage.others > NOISE_THRESHOLD_CORES).count();
@@ -101,28 +104,31 @@ impl Report<'_> {
         let headers =
             ["row", "what", "ours", "against", "theirs", "compared", "turn by turn", "to reach", "verdict"];
         let mut table = Table::new(&headers);
-        for row in self.rows {
+        for row in self.benchmarks {
             for target in &row.targets {
-                let evaluation = Evaluation::new(row, target, self.records);
-                let number = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), format_number);
-                let is_compared = target.baseline_case.is_some();
-                let range = evaluation.range.filter(|_| is_compared);
-                let format_compared = |value| format_comparison(target.bound, value);
+                let evaluation = TargetEvaluation::new(row, target, self.records);
+                let format_optional_number =
+                    |value: Option<f64>| value.map_or_else(|| "–".to_owned(), format_number);
+                let has_baseline = target.baseline_case.is_some();
+                let range = evaluation.comparison_range.filter(|_| has_baseline);
+                let format_against_target = |value| format_comparison(target.bound, value);
                 table.add_row(vec![
                     row.name.to_owned(),
                     metric_label(target.metric).to_owned(),
-                    number(evaluation.subject_median),
+                    format_optional_number(evaluation.subject_median),
                     target.baseline_case.unwrap_or("–").to_owned(),
-                    number(evaluation.baseline_median),
+                    format_optional_number(evaluation.baseline_median),
                     evaluation
                         .compared_value
-                        .filter(|_| is_compared)
-                        .map_or_else(|| "–".to_owned(), format_compared),
+                        .filter(|_| has_baseline)
+                        .map_or_else(|| "–".to_owned(), format_against_target),
                     range.map_or_else(
                         || "–".to_owned(),
-                        |(min, max)| format!("{} to {}", format_compared(min), format_compared(max)),
+                        |(min, max)| {
+                            format!("{} to {}", format_against_target(min), format_against_target(max))
+                        },
                     ),
-                    format_bound(target.bound, is_compared),
+                    format_bound(target.bound, has_baseline),
                     evaluation.verdict().to_owned(),
                 ]);
             }
@@ -134,33 +140,36 @@ impl Report<'_> {
         text
     }
 
-    /// Compares the highest peak memory of any Meridian node in any row with that of JetStream at its defaults.
+    /// Returns the table row that compares the peak memory of Meridian with that of JetStream at its default settings.
+    /// Each value is the highest of any node in any benchmark.
     fn peak_memory_row(&self) -> Option<Vec<String>> {
-        let peak_memory = |matches_system: fn(System) -> bool| {
-            let cases = self.rows.iter().flat_map(|row| row.cases.iter().map(move |case| (row.name, case)));
+        let peak_memory_of = |matches_system: fn(SystemUnderTest) -> bool| {
+            let cases =
+                self.benchmarks.iter().flat_map(|row| row.cases.iter().map(move |case| (row.name, case)));
             let system_cases = cases.filter(|(_, case)| matches_system(case.system));
             let outcomes = system_cases.flat_map(|(row, case)| valid_outcomes(row, &case.name, self.records));
             outcomes
                 .filter_map(|(_, outcome)| metric_value(Metric::PeakMemory, outcome))
                 .max_by(f64::total_cmp)
         };
-        let ours = peak_memory(|system| matches!(system, System::Meridian(_)))?;
-        let theirs = peak_memory(|system| system == System::JetStream(Sync::Lazy))?;
-        let (ratio, bound) = (ours / theirs, Bound::AtMost(0.5));
-        let evaluation = Evaluation {
-            subject_median: Some(ours),
-            baseline_median: Some(theirs),
+        let meridian_peak_memory = peak_memory_of(|system| matches!(system, SystemUnderTest::Meridian(_)))?;
+        let jetstream_peak_memory =
+            peak_memory_of(|system| system == SystemUnderTest::JetStream(JetStreamSyncMode::Lazy))?;
+        let (ratio, bound) = (meridian_peak_memory / jetstream_peak_memory, TargetBound::AtMost(0.5));
+        let evaluation = TargetEvaluation {
+            subject_median: Some(meridian_peak_memory),
+            baseline_median: Some(jetstream_peak_memory),
             compared_value: Some(ratio),
-            range: None,
+            comparison_range: None,
             bound,
         };
         Some(
             [
                 "all of these",
                 metric_label(Metric::PeakMemory),
-                &format_number(ours),
+                &format_number(meridian_peak_memory),
                 "jetstream-lazy",
-                &format_number(theirs),
+                &format_number(jetstream_peak_memory),
                 &format_number(ratio),
                 "–",
                 &format_bound(bound, true),
@@ -176,47 +185,53 @@ impl Report<'_> {
     /// # Errors
     /// Fails if drawing fails.
     pub fn charts(&self) -> Result<Vec<Chart>, BenchError> {
-        charts::draw(self.rows, self.records)
+        charts::draw_charts(self.benchmarks, self.records)
     }
 
     fn chart_links(&self) -> String {
         let charts = self.charts().unwrap_or_default();
-        let image_link = |chart: &Chart| format!("![{}]({CHART_DIR}/{})\n\n", chart.title, chart.name);
-        charts.iter().map(image_link).collect()
+        let format_image_link = |chart: &Chart| format!("![{}]({CHART_DIR}/{})\n\n", chart.title, chart.name);
+        charts.iter().map(format_image_link).collect()
     }
 
     fn environment_table(&self) -> String {
         let machine = self.machine;
         let mut table = Table::new(&["", "this run"]);
-        let mut row = |name: &str, value: String| table.add_row(vec![name.to_owned(), value]);
-        row("when", machine.date.clone());
-        row("commit", machine.commit.clone());
-        row("processor", format!("{}, {} cores", machine.cpu, machine.cores));
-        row("memory", format!("{:.1} GiB", machine.memory_kib as f64 / f64::from(1 << 20)));
-        row("kernel", format!("Linux {}", machine.kernel));
-        row("file system", machine.file_system.clone());
-        row("compiler", machine.rustc.clone());
-        row("load average before", machine.load.clone());
+        let mut add_row = |name: &str, value: String| table.add_row(vec![name.to_owned(), value]);
+        add_row("when", machine.date.clone());
+        add_row("commit", machine.commit.clone());
+        add_row("processor", format!("{}, {} cores", machine.cpu, machine.cores));
+        add_row("memory", format!("{:.1} GiB", machine.memory_kib as f64 / f64::from(1 << 20)));
+        add_row("kernel", format!("Linux {}", machine.kernel));
+        add_row("file system", machine.file_system.clone());
+        add_row("compiler", machine.rustc.clone());
+        add_row("load average before", machine.load.clone());
         let timings = self.timings;
-        let (warm_up, measured) = (timings.warm_up.as_secs_f64(), timings.measured_period.as_secs_f64());
-        row("each load", format!("{warm_up} s warm-up, {measured} s counted, {} turns", timings.repetitions));
-        row("values", format!("{VALUE_BYTES} bytes that do not compress, unless the row says otherwise"));
-        row("whole run", format!("{:.0} s", self.run_secs));
+        let (warm_up, measured) =
+            (timings.warm_up_period.as_secs_f64(), timings.measured_period.as_secs_f64());
+        add_row(
+            "each load",
+            format!("{warm_up} s warm-up, {measured} s counted, {} turns", timings.repetitions),
+        );
+        add_row("values", format!("{VALUE_BYTES} bytes that do not compress, unless the row says otherwise"));
+        add_row("whole run", format!("{:.0} s", self.run_secs));
         table.finish()
     }
 
-    fn limits_section(&self) -> String {
+    fn render_machine_limits(&self) -> String {
         let mut text = String::from("## What this machine can do\n\n");
         text += "Measured before the rows and after them.\n\n";
         let mut table = Table::new(&["limit", "before", "after"]);
         let [limits_before, limits_after] = self.limits;
         for (disk_before, disk_after) in limits_before.disk.iter().zip(&limits_after.disk) {
-            let cell = |sync: &SyncRate| {
+            let format_sync_cell = |sync: &SyncRate| {
                 format!("{} ms, {} MiB/s", format_quantiles(&sync.took), format_mib(sync.rate))
             };
-            let kib = disk_before.bytes / 1024;
-            let name = format!("write {kib} KiB + fdatasync, p50 / p99 / max, sequential over written zeros");
-            table.add_row(vec![name, cell(disk_before), cell(disk_after)]);
+            let write_size_kib = disk_before.bytes / 1024;
+            let name = format!(
+                "write {write_size_kib} KiB + fdatasync, p50 / p99 / max, sequential over written zeros"
+            );
+            table.add_row(vec![name, format_sync_cell(disk_before), format_sync_cell(disk_after)]);
         }
         for (name, rate) in [
             ("loopback TCP, one connection", [limits_before.tcp, limits_after.tcp]),
@@ -235,17 +250,18 @@ impl Report<'_> {
     /// Summarises the disk I/O modes that Meridian chose for large writes.
     fn io_modes_note(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
-        let mut modes: Vec<&str> = outcomes.filter_map(|outcome| outcome.way.as_deref()).collect();
-        modes.sort_unstable();
-        let parts = modes.chunk_by(|first, second| first == second);
-        let parts: Vec<String> = parts.map(|part| format!("{} in {} runs", part[0], part.len())).collect();
-        if parts.is_empty() {
+        let mut io_modes: Vec<&str> = outcomes.filter_map(|outcome| outcome.way.as_deref()).collect();
+        io_modes.sort_unstable();
+        let mode_summaries = io_modes.chunk_by(|first, second| first == second);
+        let mode_summaries: Vec<String> =
+            mode_summaries.map(|part| format!("{} in {} runs", part[0], part.len())).collect();
+        if mode_summaries.is_empty() {
             return String::new();
         }
-        format!("Meridian wrote its large rounds {}.\n\n", parts.join(", "))
+        format!("Meridian wrote its large rounds {}.\n\n", mode_summaries.join(", "))
     }
 
-    fn row_section(&self, row: &Benchmark) -> String {
+    fn render_benchmark_section(&self, row: &Benchmark) -> String {
         let mut text = format!("## {}: {}\n\n", row.name, row.title);
         let headers = [
             "case",
@@ -262,22 +278,23 @@ impl Report<'_> {
         ];
         let mut table = Table::new(&headers);
         for case in &row.cases {
-            let outcomes: Vec<&Outcome> =
+            let outcomes: Vec<&CaseOutcome> =
                 valid_outcomes(row.name, &case.name, self.records).map(|(_, outcome)| outcome).collect();
-            let cell =
+            let format_metric_cell =
                 |metric| format_spread(outcomes.iter().filter_map(|o| metric_value(metric, o)).collect());
-            let client_cpu = |o: &&Outcome| (o.events > 0).then(|| o.usage.own * 1e6 / o.events as f64);
+            let client_cpu_per_event =
+                |o: &&CaseOutcome| (o.events > 0).then(|| o.usage.own * 1e6 / o.events as f64);
             table.add_row(vec![
                 case.name.clone(),
                 outcomes.len().to_string(),
-                cell(Metric::EventRate),
-                cell(Metric::ByteRate),
+                format_metric_cell(Metric::EventRate),
+                format_metric_cell(Metric::ByteRate),
                 latency_cell(outcomes.iter().filter_map(|outcome| outcome.ack.as_ref())),
                 latency_cell(outcomes.iter().filter_map(|outcome| outcome.lag.as_ref())),
-                cell(Metric::Seconds),
-                cell(Metric::CpuPerEvent),
-                format_spread(outcomes.iter().filter_map(client_cpu).collect()),
-                cell(Metric::PeakMemory),
+                format_metric_cell(Metric::Seconds),
+                format_metric_cell(Metric::CpuPerEvent),
+                format_spread(outcomes.iter().filter_map(client_cpu_per_event).collect()),
+                format_metric_cell(Metric::PeakMemory),
                 format_spread(outcomes.iter().filter_map(|outcome| outcome.warmed).collect()),
             ]);
         }
@@ -290,7 +307,7 @@ impl Report<'_> {
     /// Lists the benchmark's failed and invalid repetitions, and its notes.
     fn problems_list(&self, row: &Benchmark) -> String {
         let row_records = self.records.iter().filter(|record| record.row == row.name);
-        let describe = |record: &CaseRecord| {
+        let describe_problem = |record: &CaseRecord| {
             let (kind, message) = match &record.result {
                 Err(error) => ("failed", error.as_str()),
                 Ok(outcome) => match (&outcome.invalid, &outcome.note) {
@@ -302,26 +319,27 @@ impl Report<'_> {
             let message = message.lines().next().unwrap_or_default();
             Some(format!("- {} turn {}: {kind}: {message}\n", record.case, record.turn))
         };
-        let lines: String = row_records.filter_map(describe).collect();
+        let lines: String = row_records.filter_map(describe_problem).collect();
         if lines.is_empty() { lines } else { lines + "\n" }
     }
 }
 
-fn format_bound(bound: Bound, is_ratio: bool) -> String {
+fn format_bound(bound: TargetBound, is_ratio: bool) -> String {
     let unit = if is_ratio { "×" } else { "" };
     match bound {
-        Bound::AtLeast(0.0) => "shown".to_owned(),
-        Bound::AtLeast(bound) => format!("at least {bound}{unit}"),
-        Bound::AtMost(bound) => format!("at most {bound}{unit}"),
-        Bound::MaxAboveBaseline(bound) => format!("at most {bound} more"),
+        TargetBound::AtLeast(0.0) => "shown".to_owned(),
+        TargetBound::AtLeast(bound) => format!("at least {bound}{unit}"),
+        TargetBound::AtMost(bound) => format!("at most {bound}{unit}"),
+        TargetBound::MaxAboveBaseline(bound) => format!("at most {bound} more"),
     }
 }
 
-/// Formats a ratio, or a difference with its sign.
-fn format_comparison(bound: Bound, value: f64) -> String {
+/// Formats the result of a comparison with a baseline: a signed difference or a ratio, depending on the kind of
+/// `bound`.
+fn format_comparison(bound: TargetBound, value: f64) -> String {
     match bound {
-        Bound::MaxAboveBaseline(_) => format!("{value:+.2}"),
-        Bound::AtLeast(_) | Bound::AtMost(_) => format_number(value),
+        TargetBound::MaxAboveBaseline(_) => format!("{value:+.2}"),
+        TargetBound::AtLeast(_) | TargetBound::AtMost(_) => format_number(value),
     }
 }
 
@@ -339,10 +357,10 @@ fn format_number(value: f64) -> String {
 fn format_spread(values: Vec<f64>) -> String {
     let min = values.iter().copied().fold(f64::INFINITY, f64::min);
     let max = values.iter().copied().fold(0.0, f64::max);
-    let has_several = values.len() > 1;
+    let has_several_values = values.len() > 1;
     match median(values) {
         None => "–".to_owned(),
-        Some(median) if has_several => {
+        Some(median) if has_several_values => {
             format!("{} ({} to {})", format_number(median), format_number(min), format_number(max))
         }
         Some(median) => format_number(median),

@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
 use crate::meridian::{connect, idle_stream_name};
-use crate::plan::Bound;
+use crate::plan::TargetBound;
 use crate::usage::CpuSnapshot;
 
 const STREAM_COUNT: u64 = 100_000;
@@ -22,34 +22,34 @@ const PUBLISH_CONCURRENCY: usize = 64;
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     bench.wait_until_idle(&cluster).await?;
-    let baseline_cores = measure_idle_cores(&cluster, scale).await?;
-    let streams = scale.count(STREAM_COUNT);
-    let meridian = cluster.meridian()?;
-    meridian.create_idle_streams(streams, Some(WEEK)).await?;
-    let client = connect(&meridian.regions()[0]).await?;
-    let publishing = futures::stream::iter(0..streams).map(|number| {
+    let baseline_cores = measure_idle_cpu_usage(&cluster, scale).await?;
+    let streams = scale.scale_count(STREAM_COUNT);
+    let meridian_cluster = cluster.as_meridian()?;
+    meridian_cluster.create_idle_streams(streams, Some(WEEK)).await?;
+    let client = connect(&meridian_cluster.regions()[0]).await?;
+    let publish_futures = futures::stream::iter(0..streams).map(|number| {
         let mut client = client.clone();
         let stream = Some(StreamRef { tenant: "default".to_owned(), stream: idle_stream_name(number) });
         let event = Event { value: Some(Bytes::from_static(b"one")), ..Event::default() };
         let request = PublishRequest { stream, events: vec![event], ..PublishRequest::default() };
         async move { client.publish(request).await.map(drop) }
     });
-    publishing.buffer_unordered(PUBLISH_CONCURRENCY).try_for_each(|()| async { Ok(()) }).await?;
+    publish_futures.buffer_unordered(PUBLISH_CONCURRENCY).try_for_each(|()| async { Ok(()) }).await?;
     bench.wait_until_idle(&cluster).await?;
-    let retention_cores = measure_idle_cores(&cluster, scale).await?;
+    let idle_cores_with_retention = measure_idle_cpu_usage(&cluster, scale).await?;
     cluster.shutdown().await?;
     Ok(vec![Figure {
         label: format!("cores in the background, {streams} streams with retention; beside none"),
-        measured_text: format!("{:.2} %", retention_cores * 100.0),
+        measured_text: format!("{:.2} %", idle_cores_with_retention * 100.0),
         baseline_text: format!("{:.2} %", baseline_cores * 100.0),
-        checked_value: retention_cores,
-        bound: Some(Bound::AtMost(0.02)),
+        checked_value: idle_cores_with_retention,
+        target_bound: Some(TargetBound::AtMost(0.02)),
     }])
 }
 
-async fn measure_idle_cores(cluster: &Cluster, scale: WorkloadScale) -> Result<f64, BenchError> {
-    let cpu_before = CpuSnapshot::take(&cluster.nodes())?;
-    sleep(scale.duration(60.0)).await;
+async fn measure_idle_cpu_usage(cluster: &Cluster, scale: WorkloadScale) -> Result<f64, BenchError> {
+    let cpu_before = CpuSnapshot::capture(&cluster.nodes())?;
+    sleep(scale.scaled_duration(60.0)).await;
     let usage = cpu_before.usage(&cluster.nodes())?;
     Ok(usage.server_cpu_secs() / usage.took.as_secs_f64())
 }

@@ -1,9 +1,9 @@
-//! Runs the `mirror-batched` row with both regions writing to recycled files, in alternation with JetStream at the same
-//! retention.
+//! Runs the `mirror-batched` benchmark with both regions writing to recycled files. Runs alternate between Meridian and
+//! JetStream, with the same retention.
 //!
-//! A node reuses recycled files only while it keeps filling files, and deletes them seconds after that stops. So a
-//! period at full speed is followed by a slow load until enough recycled files are waiting, and the measured load then
-//! writes to those.
+//! A node keeps recycled files only while it continues to fill files, and deletes them seconds after it stops. The
+//! benchmark therefore publishes at full speed, then publishes slowly until enough recycled files are available. The
+//! measured load then writes to those recycled files.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use super::{Figure, REUSED_FILES_METRIC, WorkloadScale};
 use crate::cluster::Cluster;
 use crate::disk_baseline;
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    Benchmark, Case, Metric, PublishLoad, Security, System, Timings, Topology, VALUE_BYTES, Workload,
+    BenchTimings, Benchmark, Case, Metric, PublishLoad, SecurityMode, SystemUnderTest, Topology, VALUE_BYTES,
+    Workload,
 };
 use crate::results::median;
 use crate::rows;
@@ -23,27 +24,29 @@ use crate::text::{format_count, format_mib};
 
 const BENCHMARK_NAME: &str = "mirror-batched";
 const STREAM: &str = "turned-over";
-const MERIDIAN: System = System::Meridian(Security::Off);
+const MERIDIAN_SYSTEM: SystemUnderTest = SystemUnderTest::Meridian(SecurityMode::Off);
 /// Bytes of the stream that each region retains.
 const RETENTION_BYTES: u64 = 512 << 20;
 /// The default of `storage.file_bytes`.
 const VOLUME_FILE_BYTES: f64 = (64 << 20) as f64;
-/// Long enough for every system to discard as much as it ingests. A node recycles at most as many files as it recently
-/// filled, so a shorter period may leave too few.
+/// Minimum time to publish at full speed, so that every benchmarked system discards data as fast as it ingests data. A
+/// node recycles at most as many volume files as it recently filled, so a shorter time may leave too few recycled
+/// files.
 const FULL_SPEED_DURATION: Duration = Duration::from_secs(32);
-/// An event rate that fills a volume file every three seconds, because a node deletes its recycled files after five
-/// seconds without filling one.
+/// A low event rate that still keeps a node's recycled files from being deleted. It fills a volume file every three
+/// seconds, and a node deletes its recycled files if it fills no file for five seconds.
 const SLOW_EVENTS_PER_SEC: u64 = 20_000;
-/// Files are usually recycled within 30 seconds, but a busy node checks only once a minute.
+/// How long to wait for volume files to be recycled. Recycling usually happens within 30 seconds, but a busy node
+/// checks only once a minute.
 const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_ATTEMPTS: usize = 3;
 
-/// The result of one case in one turn.
-struct TurnResult {
+/// The result of one run of a benchmark case.
+struct CaseMeasurement {
     events_per_sec: f64,
-    /// Number of files that both regions started writing during the load.
+    /// Number of volume files started during the load, summed over both regions.
     files_started: u64,
-    /// Number of started files that were recycled ones.
+    /// Number of new volume files that reused a recycled file.
     files_reused: u64,
 }
 
@@ -59,14 +62,17 @@ struct VolumeFiles {
 }
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    // Use the same timings as `make bench`.
-    let bench = &BenchRunner { timings: Timings::SHORT, ..*bench };
-    let row = rate_benchmark()?;
+    // Always use the short timings, so that the results are comparable with those of `make bench`.
+    let bench = &BenchRunner { timings: BenchTimings::SHORT, ..*bench };
+    let benchmark = rate_benchmark()?;
     let (mut disk_rates, mut turns) = (Vec::new(), Vec::new());
-    for turn in 1..=scale.count(bench.timings.repetitions as u64) {
-        disk_rates
-            .push(disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
-        for case in &row.cases {
+    for turn in 1..=scale.scale_count(bench.timings.repetitions as u64) {
+        disk_rates.push(
+            disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe_duration)
+                .await?
+                .bytes,
+        );
+        for case in &benchmark.cases {
             let result = Box::pin(measure_case(bench, case)).await?;
             eprintln!(
                 "  {turn} {}: {} events/s",
@@ -76,52 +82,56 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             turns.push((case.name.as_str(), result));
         }
     }
-    let median_rate = |name: &str| {
+    let median_rate_of = |name: &str| {
         let rates = turns.iter().filter(|(case, _)| *case == name).map(|(_, turn)| turn.events_per_sec);
         median(rates.collect()).unwrap_or_default()
     };
-    let files_started: u64 = turns.iter().map(|(_, turn)| turn.files_started).sum();
-    let reused: u64 = turns.iter().map(|(_, turn)| turn.files_reused).sum();
+    let started_file_count: u64 = turns.iter().map(|(_, turn)| turn.files_started).sum();
+    let files_reused: u64 = turns.iter().map(|(_, turn)| turn.files_reused).sum();
     let mut figures = Vec::new();
-    for figure in &row.targets {
+    for figure in &benchmark.targets {
         let baseline_case = figure.baseline_case.unwrap_or_default();
-        let (meridian_rate, baseline) = (median_rate(figure.subject_case), median_rate(baseline_case));
+        let (meridian_rate, baseline) =
+            (median_rate_of(figure.evaluated_case), median_rate_of(baseline_case));
         figures.push(Figure {
             label: format!(
-                "{BENCHMARK_NAME}, events a second, {reused} of {files_started} files used again; beside {baseline_case}"
+                "{BENCHMARK_NAME}, events a second, {files_reused} of {started_file_count} files used again; beside {baseline_case}"
             ),
             measured_text: format_count(meridian_rate.round() as u64),
             baseline_text: format_count(baseline.round() as u64),
             checked_value: meridian_rate / baseline,
-            bound: Some(figure.bound),
+            target_bound: Some(figure.bound),
         });
     }
-    let stored_bytes_per_sec = 2.0 * median_rate(MERIDIAN.name()) * VALUE_BYTES as f64;
+    let stored_bytes_per_sec = 2.0 * median_rate_of(MERIDIAN_SYSTEM.name()) * VALUE_BYTES as f64;
     let disk = median(disk_rates).unwrap_or_default();
     figures.push(Figure {
         label: "what both regions stored of that a second, beside what the disk writes and syncs".to_owned(),
         measured_text: format!("{} MiB", format_mib(stored_bytes_per_sec)),
         baseline_text: format!("{} MiB", format_mib(disk)),
         checked_value: stored_bytes_per_sec / disk,
-        bound: None,
+        target_bound: None,
     });
     Ok(figures)
 }
 
-/// Returns the row, reduced to the event rates of Meridian and JetStream.
+/// Returns the benchmark `BENCHMARK_NAME` with only its Meridian and JetStream cases and its event rate targets.
 fn rate_benchmark() -> Result<Benchmark, BenchError> {
-    let row = rows::all_benchmarks().into_iter().find(|row| row.name == BENCHMARK_NAME);
-    let mut row = row.ok_or_else(|| BenchError::other(format!("there is no row {BENCHMARK_NAME}")))?;
-    row.retain(|case| case.system == MERIDIAN || matches!(case.system, System::JetStream(_)));
-    row.targets.retain(|figure| figure.metric == Metric::EventRate);
-    Ok(row)
+    let benchmark = rows::all_benchmarks().into_iter().find(|benchmark| benchmark.name == BENCHMARK_NAME);
+    let mut benchmark =
+        benchmark.ok_or_else(|| BenchError::other(format!("there is no row {BENCHMARK_NAME}")))?;
+    benchmark.retain(|case| {
+        case.system == MERIDIAN_SYSTEM || matches!(case.system, SystemUnderTest::JetStream(_))
+    });
+    benchmark.targets.retain(|figure| figure.metric == Metric::EventRate);
+    Ok(benchmark)
 }
 
-async fn measure_case(bench: &BenchRunner<'_>, case: &Case) -> Result<TurnResult, BenchError> {
+async fn measure_case(bench: &BenchRunner<'_>, case: &Case) -> Result<CaseMeasurement, BenchError> {
     let Workload::Publish(load) = case.workload else {
         return Err(BenchError::other(format!("{} of {BENCHMARK_NAME} publishes nothing", case.name)));
     };
-    let mut cluster = bench.start(case, &site::loopback(case.topology)).await?;
+    let mut cluster = bench.start(case, &site::loopback_sites(case.topology)).await?;
     cluster.set_retention_bytes(RETENTION_BYTES)?;
     cluster.create_stream(STREAM).await?;
     cluster.start_mirroring(STREAM).await?;
@@ -129,22 +139,23 @@ async fn measure_case(bench: &BenchRunner<'_>, case: &Case) -> Result<TurnResult
     let files_before = scan_volumes(&cluster).await?;
     let outcome = bench.measure_publish(&cluster, case.topology, load, (STREAM, total_events)).await?;
     let files_after = scan_volumes(&cluster).await?;
-    cluster.verify(STREAM, total_events + outcome.events).await?;
+    cluster.verify_convergence(STREAM, total_events + outcome.events).await?;
     cluster.shutdown().await?;
-    let mut turn = TurnResult { events_per_sec: outcome.sustained_rate(), files_started: 0, files_reused: 0 };
+    let mut turn_result =
+        CaseMeasurement { events_per_sec: outcome.sustained_rate(), files_started: 0, files_reused: 0 };
     for (files_before, files_after) in files_before.iter().zip(&files_after) {
-        let reused = files_after.files_reused.saturating_sub(files_before.files_reused);
-        if reused == 0 {
+        let reused_file_count = files_after.files_reused.saturating_sub(files_before.files_reused);
+        if reused_file_count == 0 {
             return Err(BenchError::other("a region wrote to no file that had been emptied before"));
         }
-        turn.files_started += files_after.active_file_seq - files_before.active_file_seq;
-        turn.files_reused += reused;
+        turn_result.files_started += files_after.active_file_seq - files_before.active_file_seq;
+        turn_result.files_reused += reused_file_count;
     }
-    Ok(turn)
+    Ok(turn_result)
 }
 
-/// Publishes until the system is warm, retention is in a steady state and each Meridian region has enough recycled
-/// files. Returns the stream's total event count.
+/// Publishes until the cluster is warm, retention is in a steady state and each Meridian region has enough recycled
+/// volume files for the load. Returns the stream's total event count.
 async fn fill_recycle_pool(
     bench: &BenchRunner<'_>,
     cluster: &Cluster,
@@ -164,9 +175,11 @@ async fn fill_recycle_pool(
             bench.wait_until_idle(cluster).await?;
             return Ok(total_events);
         }
-        // Enough files for the whole load plus one second.
-        let seconds = (bench.timings.warm_up + bench.timings.measured_period).as_secs_f64() + 1.0;
-        let files_needed = (rate * VALUE_BYTES as f64 * seconds / VOLUME_FILE_BYTES).ceil() as u64;
+        // Compute how many recycled files are needed to store the events of the whole load, with a margin of one
+        // second.
+        let load_duration_secs =
+            (bench.timings.warm_up_period + bench.timings.measured_period).as_secs_f64() + 1.0;
+        let files_needed = (rate * VALUE_BYTES as f64 * load_duration_secs / VOLUME_FILE_BYTES).ceil() as u64;
         let (slow_load, started) =
             (PublishLoad { target_rate: Some(SLOW_EVENTS_PER_SEC), ..load }, Instant::now());
         while started.elapsed() < RECYCLE_TIMEOUT {
@@ -185,18 +198,19 @@ async fn scan_volumes(cluster: &Cluster) -> Result<Vec<VolumeFiles>, BenchError>
     let Cluster::Meridian(meridian) = cluster else { return Ok(Vec::new()) };
     let mut volumes = Vec::new();
     for node in meridian.all_nodes() {
-        let recycled = node.metric(REUSED_FILES_METRIC).await? as u64;
-        volumes.push(VolumeFiles::scan(&node.data_dir().join("volume"), recycled)?);
+        let recycled_file_count = node.fetch_metric(REUSED_FILES_METRIC).await? as u64;
+        volumes.push(VolumeFiles::scan(&node.data_dir().join("volume"), recycled_file_count)?);
     }
     Ok(volumes)
 }
 
 impl VolumeFiles {
-    /// `recycled` is the total number of recycled files, both reused and waiting.
+    /// Counts the volume's files in `dir`. `recycled` is the total number of recycled files, both those already reused
+    /// and those awaiting reuse.
     fn scan(dir: &Path, recycled: u64) -> Result<Self, BenchError> {
         let (mut active_file_seq, mut files_awaiting_reuse) = (0_u64, 0);
-        for entry in std::fs::read_dir(dir).map_err(io("read the volume's directory"))? {
-            let name = entry.map_err(io("read the volume's directory"))?.file_name();
+        for entry in std::fs::read_dir(dir).map_err(wrap_io_error("read the volume's directory"))? {
+            let name = entry.map_err(wrap_io_error("read the volume's directory"))?.file_name();
             let name = name.to_string_lossy();
             let number = name.strip_prefix("volume-").and_then(|name| name.strip_suffix(".rounds"));
             active_file_seq = active_file_seq
@@ -214,16 +228,16 @@ impl VolumeFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Bound;
+    use crate::plan::TargetBound;
 
     #[test]
-    fn row_keeps_only_jetstream_rate_targets() {
+    fn rate_benchmark_targets_only_jetstream_baselines() {
         let row = rate_benchmark().unwrap();
-        let baseline_case: Vec<_> =
+        let baselines_and_bounds: Vec<_> =
             row.targets.iter().map(|figure| (figure.baseline_case, figure.bound)).collect();
-        let sixfold_target = |name| (Some(name), Bound::AtLeast(6.0));
-        assert_eq!(baseline_case, ["jetstream-lazy", "jetstream-lazy-batched"].map(sixfold_target));
-        assert_eq!((row.cases.len(), row.cases[0].system), (3, MERIDIAN));
+        let sixfold_target = |name| (Some(name), TargetBound::AtLeast(6.0));
+        assert_eq!(baselines_and_bounds, ["jetstream-lazy", "jetstream-lazy-batched"].map(sixfold_target));
+        assert_eq!((row.cases.len(), row.cases[0].system), (3, MERIDIAN_SYSTEM));
     }
 
     #[test]

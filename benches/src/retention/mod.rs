@@ -1,6 +1,6 @@
-//! Measures the cost of retention against the raw disk, the same node without retention, or JetStream.
+//! Measures the cost of retention, compared with the raw disk, with the same node without retention, or with JetStream.
 //!
-//! Only stored events are counted, and every cluster is stopped afterwards.
+//! The benchmarks count only events that were stored, and stop every cluster that they start.
 
 mod idle;
 mod mirror;
@@ -10,16 +10,16 @@ mod turnover;
 
 use std::path::{Path, PathBuf};
 
-use crate::error::{BenchError, io};
+use crate::error::{BenchError, wrap_io_error};
 use crate::figures::{Figure, FigureSet, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::meridian::MeridianCluster;
-use crate::plan::{Security, Sync, System, Topology};
+use crate::plan::{JetStreamSyncMode, SecurityMode, SystemUnderTest, Topology};
 use crate::site::Site;
 
 const MIRROR_BENCHMARK: &str = "mirror";
 const BENCHMARK_NAMES: [&str; 5] = ["turnover", "settling", MIRROR_BENCHMARK, "idle", "start"];
-/// Counts the volume files that were recycled, whether already reused or still waiting.
+/// The metric that counts recycled volume files, including those that are still waiting to be reused.
 const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
 const MIN_FILE_MIB: f64 = 16.0;
@@ -30,7 +30,7 @@ fn storage_settings(scale: WorkloadScale) -> String {
         return String::new();
     }
     let (file_mib, interval_ms) =
-        ((64.0 * scale.0).max(MIN_FILE_MIB) as u64, scale.duration(10.0).as_millis());
+        ((64.0 * scale.0).max(MIN_FILE_MIB) as u64, scale.scaled_duration(10.0).as_millis());
     format!("\n[storage]\nfile_bytes = \"{file_mib}MiB\"\nretention_check_every = \"{interval_ms}ms\"\n")
 }
 
@@ -39,12 +39,13 @@ fn storage_settings(scale: WorkloadScale) -> String {
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let needs_peer = only.is_empty() || only.iter().any(|name| name == MIRROR_BENCHMARK);
-    let peers: &[System] = if needs_peer { &[System::JetStream(Sync::Lazy)] } else { &[] };
-    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, peers, dir).await?;
+    let needs_baseline_system = only.is_empty() || only.iter().any(|name| name == MIRROR_BENCHMARK);
+    let peer_systems: &[SystemUnderTest] =
+        if needs_baseline_system { &[SystemUnderTest::JetStream(JetStreamSyncMode::Lazy)] } else { &[] };
+    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, peer_systems, dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
-        let (bench, scale) = (figures.bench(), figures.scale);
+        let (bench, scale) = (figures.bench_runner(), figures.scale);
         let new_figures = match name {
             "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
             "settling" => Box::pin(settling::measure(&bench, scale)).await?,
@@ -59,11 +60,11 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 
 /// Starts a single-node cluster.
 async fn start_cluster(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<MeridianCluster, BenchError> {
-    let (sites, dir) = ([Site::loopback("us")], bench.dir.to_path_buf());
+    let (sites, dir) = ([Site::loopback_sites("us")], bench.dir.to_path_buf());
     let settings = storage_settings(scale);
     MeridianCluster::start_with(
-        bench.tools.meridian(),
-        Security::Off,
+        bench.binaries.meridian_path(),
+        SecurityMode::Off,
         Topology::SingleNode,
         &sites,
         dir,
@@ -76,8 +77,10 @@ async fn start_cluster(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<
 fn volume_bytes(data: &Path) -> Result<u64, BenchError> {
     use std::os::unix::fs::MetadataExt as _;
     let mut bytes = 0;
-    for entry in std::fs::read_dir(data.join("volume")).map_err(io("read the volume's directory"))? {
-        let entry = entry.map_err(io("read the volume's directory"))?;
+    for entry in
+        std::fs::read_dir(data.join("volume")).map_err(wrap_io_error("read the volume's directory"))?
+    {
+        let entry = entry.map_err(wrap_io_error("read the volume's directory"))?;
         // Skip a file that is deleted concurrently.
         if entry.file_name().to_string_lossy().ends_with(".rounds")
             && let Ok(metadata) = entry.metadata()

@@ -1,29 +1,32 @@
-//! Compares ack latency while a deleted stream's files are being settled (compacted) with the same load just before.
+//! Measures how compaction affects ack latency. The same load runs just before a stream is deleted, and again while the
+//! files that held the stream are compacted.
 
 use std::time::Instant;
 
 use tokio::time::sleep;
 
 use super::{Figure, WorkloadScale, start_cluster};
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::PublishStats;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{Bound, PublishLoad, VALUE_BYTES};
+use crate::plan::{PublishLoad, TargetBound, VALUE_BYTES};
 use crate::text::format_quantiles;
 
 const RETAINED_STREAM: &str = "kept";
 const DELETED_STREAM: &str = "deleted";
 const PACED_STREAM: &str = "paced";
-/// Size of each of the retained and deleted streams.
+/// The amount of data, in GiB, written to each of two streams: the one that is retained and the one that is deleted.
 const STORED_GIB: f64 = 4.0;
-/// The two streams are filled alternately, so that every file holds much of both.
-const INTERLEAVED_FILLS: u64 = 256;
-const EVENTS_PER_SEC: u64 = 2_000;
+/// Number of times that each of the two streams is written to. The writes alternate, so that every volume file holds
+/// data of both streams.
+const INTERLEAVED_FILL_ROUNDS: u64 = 256;
+const PUBLISHED_EVENTS_PER_SEC: u64 = 2_000;
 const DEAD_BYTES_METRIC: &str = "meridian_volume_dead_bytes";
-/// Settling is finished when less than one file's worth of dead bytes remains.
-const DONE_THRESHOLD_BYTES: f64 = 64e6;
+/// Compaction counts as finished when fewer dead bytes than this remain. The value is about the size of one volume
+/// file.
+const COMPACTED_MAX_DEAD_BYTES: f64 = 64e6;
 const SETTLED_FILES_METRIC: &str = "meridian_settled_files_total";
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
@@ -31,45 +34,52 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     for stream in [RETAINED_STREAM, DELETED_STREAM, PACED_STREAM] {
         cluster.create_stream(stream).await?;
     }
-    let events = scale.bytes(STORED_GIB) / VALUE_BYTES as u64;
-    let fills = scale.count(INTERLEAVED_FILLS);
-    for _ in 0..fills {
+    let events = scale.scale_gib_to_bytes(STORED_GIB) / VALUE_BYTES as u64;
+    let fill_count = scale.scale_count(INTERLEAVED_FILL_ROUNDS);
+    for _ in 0..fill_count {
         for stream in [RETAINED_STREAM, DELETED_STREAM] {
-            bench.fill(&cluster, stream, (events / fills).max(1)).await?;
+            bench.fill_stream(&cluster, stream, (events / fill_count).max(1)).await?;
         }
     }
     bench.wait_until_idle(&cluster).await?;
-    let load = PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) };
+    let load = PublishLoad { reader_count: 0, ..PublishLoad::paced(PUBLISHED_EVENTS_PER_SEC) };
     let baseline_acks = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
 
-    let meridian = cluster.meridian()?;
-    meridian.regions()[0].client.admin().delete_stream(DELETED_STREAM).await?;
+    let meridian_cluster = cluster.as_meridian()?;
+    meridian_cluster.regions()[0].client.admin().delete_stream(DELETED_STREAM).await?;
     let started = Instant::now();
-    while meridian.first_node().metric(SETTLED_FILES_METRIC).await? < 1.0 {
-        if started.elapsed() > DEFAULT_TIMEOUT {
+    while meridian_cluster.first_node().fetch_metric(SETTLED_FILES_METRIC).await? < 1.0 {
+        if started.elapsed() > DEFAULT_STEP_TIMEOUT {
             return Err(BenchError::other("a deleted stream's files are not settled"));
         }
-        sleep(scale.duration(1.0) / 10).await;
+        sleep(scale.scaled_duration(1.0) / 10).await;
     }
-    let settled_before = meridian.first_node().metric(SETTLED_FILES_METRIC).await?;
-    let settling_acks = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
-    let meridian = cluster.meridian()?;
-    let settled_files = meridian.first_node().metric(SETTLED_FILES_METRIC).await? - settled_before;
-    let dead_bytes = meridian.first_node().metric(DEAD_BYTES_METRIC).await?;
+    let settled_files_before = meridian_cluster.first_node().fetch_metric(SETTLED_FILES_METRIC).await?;
+    let acks_while_settling = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let meridian_cluster = cluster.as_meridian()?;
+    let compacted_files =
+        meridian_cluster.first_node().fetch_metric(SETTLED_FILES_METRIC).await? - settled_files_before;
+    let dead_bytes = meridian_cluster.first_node().fetch_metric(DEAD_BYTES_METRIC).await?;
     cluster.shutdown().await?;
 
-    let ack_quantiles = |published: &PublishStats| {
+    let compute_ack_quantiles = |published: &PublishStats| {
         published.ack_latency.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))
     };
-    let (baseline_acks, settling_acks) = (ack_quantiles(&baseline_acks)?, ack_quantiles(&settling_acks)?);
+    let (baseline_acks, acks_while_settling) =
+        (compute_ack_quantiles(&baseline_acks)?, compute_ack_quantiles(&acks_while_settling)?);
     // If few dead bytes remain, settling finished before the load did.
-    let note =
-        if dead_bytes > DONE_THRESHOLD_BYTES { "to its end" } else { "NOT to its end: take larger sizes" };
+    let coverage_note = if dead_bytes > COMPACTED_MAX_DEAD_BYTES {
+        "to its end"
+    } else {
+        "NOT to its end: take larger sizes"
+    };
     Ok(vec![Figure {
-        label: format!("p99 of an acknowledgement while {settled_files} files are settled, {note}"),
-        measured_text: format!("{} ms", format_quantiles(&settling_acks)),
+        label: format!(
+            "p99 of an acknowledgement while {compacted_files} files are settled, {coverage_note}"
+        ),
+        measured_text: format!("{} ms", format_quantiles(&acks_while_settling)),
         baseline_text: format!("{} ms", format_quantiles(&baseline_acks)),
-        checked_value: settling_acks.p99 as f64 / baseline_acks.p99.max(1) as f64,
-        bound: Some(Bound::AtMost(1.2)),
+        checked_value: acks_while_settling.p99 as f64 / baseline_acks.p99.max(1) as f64,
+        target_bound: Some(TargetBound::AtMost(1.2)),
     }])
 }

@@ -6,48 +6,50 @@ use meridian_sdk::v1::StreamSettings;
 use tokio::time::sleep;
 
 use super::{Figure, REUSED_FILES_METRIC, WorkloadScale, start_cluster, volume_bytes};
-use crate::DEFAULT_TIMEOUT;
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::disk_baseline;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{BatchMode, Bound, PARTITIONS, PublishLoad, VALUE_BYTES};
+use crate::plan::{BatchMode, PARTITIONS_PER_STREAM, PublishLoad, TargetBound, VALUE_BYTES};
 use crate::text::format_mib;
 use crate::usage::disk_bytes_written;
 
 const STREAM: &str = "turned-over";
-const LIVE_GIB: f64 = 1.0;
-const TURNOVERS: u64 = 10;
+const RETAINED_DATA_GIB: f64 = 1.0;
+const TURNOVER_COUNT: u64 = 10;
 const BATCH_BYTES: usize = 1_000_000;
 /// Time for which a released file stays on disk for readers.
-const RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const FILE_RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    let disk = disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe).await?;
+    let disk = disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe_duration).await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
-    let live_bytes = scale.bytes(LIVE_GIB);
+    let live_bytes = scale.scale_gib_to_bytes(RETAINED_DATA_GIB);
     let settings = StreamSettings {
-        partitions: PARTITIONS,
-        retention_bytes: Some(live_bytes / u64::from(PARTITIONS)),
+        partitions: PARTITIONS_PER_STREAM,
+        retention_bytes: Some(live_bytes / u64::from(PARTITIONS_PER_STREAM)),
         ..StreamSettings::default()
     };
-    cluster.meridian()?.regions()[0].client.admin().create_stream(STREAM, settings).await?;
-    let node = cluster.meridian()?.first_node().node_process();
-    let written_before = disk_bytes_written(node.pid)?;
-    let events = TURNOVERS * live_bytes / VALUE_BYTES as u64;
+    cluster.as_meridian()?.regions()[0].client.admin().create_stream(STREAM, settings).await?;
+    let node = cluster.as_meridian()?.first_node().node_process();
+    let initial_written_bytes = disk_bytes_written(node.pid)?;
+    let events = TURNOVER_COUNT * live_bytes / VALUE_BYTES as u64;
     let load = PublishLoad {
         max_events: Some(events),
-        ..PublishLoad::max_rate(BatchMode::SizedBatches(BATCH_BYTES), None)
+        ..PublishLoad::at_full_speed(BatchMode::SizedBatches(BATCH_BYTES), None)
     };
-    let published = bench.send_load(&cluster, STREAM, load, bench.timings).await?;
-    let published_bytes = (published.total_acked * VALUE_BYTES as u64) as f64;
-    let bytes_per_sec = published_bytes / published.last_ack_time.as_secs_f64();
+    let load_outcome = bench.send_load(&cluster, STREAM, load, bench.timings).await?;
+    let published_bytes = (load_outcome.total_acked * VALUE_BYTES as u64) as f64;
+    let bytes_per_sec = published_bytes / load_outcome.last_ack_time.as_secs_f64();
 
-    // Wait until the volume has not shrunk for three retention checks and their grace periods.
-    let meridian = cluster.meridian()?;
-    let (quiet_period, started) = ((scale.duration(10.0) + RELEASE_GRACE_PERIOD) * 3, Instant::now());
+    // Wait until the volume stops shrinking: its size must not drop during three retention checks, each followed by
+    // the grace period for releasing files.
+    let meridian = cluster.as_meridian()?;
+    let (quiet_period, started) =
+        ((scale.scaled_duration(10.0) + FILE_RELEASE_GRACE_PERIOD) * 3, Instant::now());
     let (mut disk_bytes, mut last_shrink) = (u64::MAX, Instant::now());
-    while last_shrink.elapsed() < quiet_period && started.elapsed() < 10 * DEFAULT_TIMEOUT {
+    while last_shrink.elapsed() < quiet_period && started.elapsed() < 10 * DEFAULT_STEP_TIMEOUT {
         sleep(quiet_period / 30).await;
         let current_bytes = volume_bytes(&meridian.first_node().data_dir())?;
         if current_bytes < disk_bytes {
@@ -55,24 +57,35 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         }
     }
     let disk_bytes = volume_bytes(&meridian.first_node().data_dir())?;
-    let written_bytes = (disk_bytes_written(node.pid)? - written_before) as f64;
+    let written_bytes = (disk_bytes_written(node.pid)? - initial_written_bytes) as f64;
     let lanes = meridian.regions()[0].client.admin().list_lanes(STREAM).await?;
     let live_bytes: u64 = lanes.iter().map(|lane| lane.bytes).sum();
-    let reused_files = meridian.first_node().metric(REUSED_FILES_METRIC).await?;
+    let reused_file_count = meridian.first_node().fetch_metric(REUSED_FILES_METRIC).await?;
     cluster.shutdown().await?;
 
-    let figure = |label: &str, ours: f64, baseline: f64, bound| Figure {
+    let build_figure = |label: &str, ours: f64, baseline: f64, bound| Figure {
         label: label.to_owned(),
         measured_text: format!("{} MiB", format_mib(ours)),
         baseline_text: format!("{} MiB", format_mib(baseline)),
         checked_value: ours / baseline.max(1.0),
-        bound: Some(bound),
+        target_bound: Some(bound),
     };
-    let rate_label =
-        format!("published a second, beside what the disk writes and syncs; {reused_files} files reused");
+    let rate_label = format!(
+        "published a second, beside what the disk writes and syncs; {reused_file_count} files reused"
+    );
     Ok(vec![
-        figure("volume, beside its live bytes", disk_bytes as f64, live_bytes as f64, Bound::AtMost(1.3)),
-        figure("written, beside what was published", written_bytes, published_bytes, Bound::AtMost(2.0)),
-        figure(&rate_label, bytes_per_sec, disk.bytes, Bound::AtLeast(0.6)),
+        build_figure(
+            "volume, beside its live bytes",
+            disk_bytes as f64,
+            live_bytes as f64,
+            TargetBound::AtMost(1.3),
+        ),
+        build_figure(
+            "written, beside what was published",
+            written_bytes,
+            published_bytes,
+            TargetBound::AtMost(2.0),
+        ),
+        build_figure(&rate_label, bytes_per_sec, disk.bytes, TargetBound::AtLeast(0.6)),
     ])
 }

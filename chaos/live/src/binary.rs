@@ -9,35 +9,36 @@ use crate::error::{ChaosError, Context as _};
 ///
 /// # Errors
 /// Fails if it is missing and cannot be built.
-pub fn meridian() -> Result<PathBuf, ChaosError> {
+pub fn find_or_build_meridian() -> Result<PathBuf, ChaosError> {
     if let Some(path) = std::env::var_os("MERIDIAN_BIN") {
         return Ok(path.into());
     }
     let current_exe = std::env::current_exe().context("this program's own path")?;
     // The executable is TARGET/PROFILE/NAME, or TARGET/PROFILE/deps/NAME-HASH for a test.
     let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    let dir = dir.ok_or_else(|| ChaosError::tool("this executable is not in a build directory"))?;
+    let dir = dir.ok_or_else(|| ChaosError::tool_failure("this executable is not in a build directory"))?;
     let binary = dir.join("meridian");
     if !binary.exists() {
-        build(dir)?;
+        build_meridian_binary(dir)?;
     }
     Ok(binary)
 }
 
-fn build(dir: &Path) -> Result<(), ChaosError> {
+fn build_meridian_binary(dir: &Path) -> Result<(), ChaosError> {
     let profile = dir.file_name().and_then(|name| name.to_str()).unwrap_or("debug");
     let profile = if profile == "debug" { "dev" } else { profile };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
         .args(["build", "--quiet", "--locked", "--bin", "meridian", "--profile", profile])
-        // The second package selects the dependency features of a workspace build, so that nothing is rebuilt.
+        // Also build `meridian-workspace-hack`, so that dependencies get the same features as in a workspace build and
+        // are not recompiled.
         .args(["-p", "meridian-cli", "-p", "meridian-workspace-hack"])
         .status()
         .context("cargo build")?;
     if status.success() {
         Ok(())
     } else {
-        Err(ChaosError::tool(format!("the binary cannot be built ({status})")))
+        Err(ChaosError::tool_failure(format!("the binary cannot be built ({status})")))
     }
 }
 
@@ -46,10 +47,10 @@ fn build(dir: &Path) -> Result<(), ChaosError> {
 /// # Errors
 /// Fails if there is no binary.
 pub fn pin_binary(dir: &Path) -> Result<PathBuf, ChaosError> {
-    let (binary, link) = (meridian()?, dir.join("meridian"));
+    let (binary, link) = (find_or_build_meridian()?, dir.join("meridian"));
     match std::fs::hard_link(&binary, &link) {
         Ok(()) => Ok(link),
-        // Linking fails across file systems, so use the original.
+        // A hard link cannot cross file systems, so use the original binary.
         Err(_) => Ok(binary),
     }
 }

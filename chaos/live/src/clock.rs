@@ -45,7 +45,7 @@ impl FakeClock {
     }
 
     /// Returns the environment variables that make a process use this clock.
-    pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
+    pub fn env_vars(&self) -> Vec<(&'static str, PathBuf)> {
         vec![
             ("LD_PRELOAD", self.libfaketime_path.clone()),
             ("FAKETIME_TIMESTAMP_FILE", self.offset_file.clone()),

@@ -1,4 +1,5 @@
-//! The error type of the chaos harness. Its three variants are all that the runner needs to distinguish.
+//! The error type of the chaos harness. It distinguishes a skipped scenario, a failure of the harness and a violated
+//! guarantee.
 
 use std::fmt;
 use std::io;
@@ -6,7 +7,8 @@ use std::io;
 /// An error that ends a scenario early.
 #[derive(Debug, thiserror::Error)]
 pub enum ChaosError {
-    /// The host lacks root, a program or a kernel feature. Skips are always reported.
+    /// The scenario was skipped, because the host lacks root access, a program or a kernel feature. A skip is always
+    /// reported.
     #[error("{0}")]
     Skip(String),
     /// The harness itself failed, which says nothing about Meridian.
@@ -18,7 +20,7 @@ pub enum ChaosError {
 }
 
 impl ChaosError {
-    pub fn tool(message: impl fmt::Display) -> Self {
+    pub fn tool_failure(message: impl fmt::Display) -> Self {
         Self::Tool(message.to_string())
     }
 

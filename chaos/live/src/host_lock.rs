@@ -20,7 +20,7 @@ pub struct HostLock {
 
 impl HostLock {
     /// Acquires the lock and removes the namespaces, mounts, loop devices and directories of an interrupted run. That
-    /// run's nodes have already exited, because they watch a pipe to it.
+    /// run's nodes have already exited, because each node exits when its pipe to the run's process closes.
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without root. Also fails if a leftover cannot be removed.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::print_line;
-use meridian_chaos_live::runner::{RunLog, RunStatus, run_once, table};
+use meridian_chaos_live::runner::{RunLog, RunStatus, render_results_table, run_once};
 use meridian_chaos_live::scenario::{RunOptions, Scenario, all_scenarios};
 use rand::RngExt as _;
 
@@ -72,7 +72,7 @@ fn select_scenarios(names: &[String]) -> Result<Vec<Scenario>, ChaosError> {
     if let Some(unknown) =
         names.iter().find(|name| !scenarios.iter().any(|scenario| scenario.name.starts_with(*name)))
     {
-        return Err(ChaosError::tool(format!("unknown scenario {unknown}; see `list`")));
+        return Err(ChaosError::tool_failure(format!("unknown scenario {unknown}; see `list`")));
     }
     let is_selected =
         |scenario: &Scenario| names.is_empty() || names.iter().any(|name| scenario.name.starts_with(name));
@@ -85,7 +85,7 @@ fn run(
     mut run_log: RunLog,
     repetitions: u32,
     seed: Option<u64>,
-    short: bool,
+    is_short_run: bool,
 ) -> Result<bool, ChaosError> {
     if (1..=repetitions)
         .all(|repetition| scenarios.iter().all(|scenario| run_log.contains(scenario.name, repetition)))
@@ -103,7 +103,7 @@ fn run(
                 "== {} (run {repetition} of {repetitions}, MERIDIAN_SEED={seed})",
                 scenario.name
             ));
-            let result = run_once(scenario, RunOptions { seed, short }, repetition);
+            let result = run_once(scenario, RunOptions { seed, is_short_run }, repetition);
             match &result.ended {
                 RunStatus::Ok => print_line(&format!("   OK after {:.0} s", result.seconds)),
                 RunStatus::Failed(message) => {
@@ -114,6 +114,6 @@ fn run(
             run_log.add(result)?;
         }
     }
-    print_line(&format!("\n{}", table(&run_log.completed_runs)));
+    print_line(&format!("\n{}", render_results_table(&run_log.completed_runs)));
     Ok(!run_log.completed_runs.iter().any(|run| matches!(run.ended, RunStatus::Failed(_))))
 }

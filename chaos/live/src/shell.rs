@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use crate::error::{ChaosError, Context as _};
 
-/// Searched instead of `PATH`, which may lack the sbin directories.
-const SEARCH_DIRS: [&str; 6] =
+/// The directories in which to look for programs. `PATH` is not used, because it may lack the sbin directories.
+const PROGRAM_SEARCH_DIRS: [&str; 6] =
     ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];
 
 /// Returns the path of a program, if it is installed.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    SEARCH_DIRS.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.exists())
+    PROGRAM_SEARCH_DIRS.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.exists())
 }
 
 /// Runs a program to completion and returns its stdout.
@@ -26,7 +26,7 @@ pub fn run(name: &str, arguments: &[&str]) -> Result<String, ChaosError> {
 /// Like [`run`], but writes `input` to the program's stdin.
 ///
 /// # Errors
-/// See [`run`].
+/// The program is not installed, cannot be started or exits with a failure status.
 pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String, ChaosError> {
     let path = find_program(name).ok_or_else(|| ChaosError::Skip(format!("this machine has no `{name}`")))?;
     let command_line = || format!("{name} {}", arguments.join(" "));

@@ -13,7 +13,7 @@ pub fn print_line(line: &str) {
 ///
 /// # Panics
 /// Panics on any other error, and on a skip when `CI=true`.
-pub fn or_skip<T>(test: &str, result: Result<T, ChaosError>) -> Option<T> {
+pub fn unwrap_or_skip<T>(test: &str, result: Result<T, ChaosError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
         Err(ChaosError::Skip(reason)) => {

@@ -11,7 +11,7 @@ pub struct Coverage {
 
 impl Coverage {
     /// Increments a counter.
-    pub fn hit(&mut self, name: impl Into<Cow<'static, str>>) {
+    pub fn record_hit(&mut self, name: impl Into<Cow<'static, str>>) {
         self.add(name, 1);
     }
 

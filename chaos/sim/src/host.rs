@@ -21,7 +21,7 @@ pub struct FollowerFeed {
     pub epoch: LeaderEpoch,
     pub next_seq: Seq,
     /// Last committed seq sent to the follower.
-    pub sent_committed: Seq,
+    pub last_sent_committed_seq: Seq,
     /// Connection to the follower. Replication to the follower stops when the connection closes.
     pub connection_id: u64,
     /// Whether a send is already scheduled.
@@ -35,7 +35,8 @@ pub enum PendingRequest {
     Publish { client: usize, batch_id: u64, publish: Box<Publish> },
     /// A linearizable read, with the highest seq acknowledged before it started.
     Read { acked_seq: Seq },
-    /// A mirror fetch beyond the source's log end. The source rejects it only after a majority confirms its leadership.
+    /// A mirror's fetch that starts beyond the source's log end. Before rejecting the fetch, the source waits for a
+    /// majority to confirm that the source is still the leader.
     Confirm { connection: u64, from: Seq, chain_hash_before: ChainHash },
 }
 
@@ -57,22 +58,22 @@ pub struct ShardHost {
     pub pending_fences: Vec<(LeaderEpoch, NodeId)>,
     pub pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub follower_feeds: BTreeMap<NodeId, FollowerFeed>,
-    /// The replica set with which this replica was last elected leader.
+    /// The shard's replica set at the time when this replica was last elected leader.
     pub replica_set: Option<ReplicaSet>,
-    /// The last observed leader epoch, and the flushed seq that the leader counted for each node in it.
-    pub counted_flushes: (LeaderEpoch, BTreeMap<NodeId, Seq>),
-    /// Committed seq up to which the checkers have run.
-    pub checked_committed: Seq,
+    /// The last observed leader epoch, and the seq up to which that epoch's leader considered each node's log flushed.
+    pub leader_counted_flushed_seqs: (LeaderEpoch, BTreeMap<NodeId, Seq>),
+    /// The last committed seq that the invariant checkers have checked.
+    pub checked_through_seq: Seq,
     /// Whether this mirror's next progress report to its cross-region link is scheduled.
-    pub report_scheduled: bool,
+    pub is_progress_report_scheduled: bool,
     /// Whether the replica is waiting for placement to report the shard's latest leader epoch.
     pub querying_placement: bool,
-    /// For a past incarnation's shard, the seq from which unapplied frames are discarded.
+    /// The seq from which unapplied frames are discarded. Applies only to a shard from before the region was restored.
     pub discard_from: Option<Seq>,
     /// Applied seq that recovery found in the volume.
-    pub recovered_applied: Seq,
-    /// Frames buffered until the checkpoint before them can be applied.
-    pub skip_buffer: CheckpointQueue,
+    pub recovered_applied_seq: Seq,
+    /// Mirrored frames that follow a checkpoint, buffered until that checkpoint can be applied.
+    pub checkpoint_queue: CheckpointQueue,
     pub skip_scheduled: bool,
     /// Whether any frames were deleted or skipped on this replica.
     pub has_dropped_frames: bool,
@@ -83,10 +84,10 @@ pub struct ShardHost {
 impl ShardHost {
     /// Queues a write of the applied seq to the volume, if the seq has advanced.
     pub fn queue_applied_mark(&mut self, shard: ShardId) {
-        let through = self.replica.marks().applied;
-        if through > self.written_applied_seq {
-            self.written_applied_seq = through;
-            self.unsubmitted_entries.push(Entry::Applied { shard, through });
+        let applied_seq = self.replica.log_positions().applied;
+        if applied_seq > self.written_applied_seq {
+            self.written_applied_seq = applied_seq;
+            self.unsubmitted_entries.push(Entry::Applied { shard, through: applied_seq });
         }
     }
 

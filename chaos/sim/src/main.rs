@@ -19,7 +19,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs one history for each seed in a range.
+    /// Runs one simulation for each seed in a range.
     Run {
         /// The number of seeds to run.
         #[arg(long, default_value_t = 1000)]
@@ -37,7 +37,7 @@ enum Command {
         #[arg(long)]
         mutant: Option<String>,
     },
-    /// Replays one history and prints its result.
+    /// Replays the simulation of one seed and prints its result.
     Replay {
         /// The seed of the history.
         seed: u64,
@@ -194,9 +194,9 @@ fn run_mutants(max_seeds: u64, first_seed: u64, jobs: usize, only_mutant: Option
     for mutant in
         Mutant::ALL.into_iter().filter(|mutant| only_mutant.is_none_or(|only_mutant| only_mutant == *mutant))
     {
-        let result = mutants::find_catching_seed(mutant, first_seed, max_seeds, jobs);
+        let result = mutants::find_seed_exposing_mutant(mutant, first_seed, max_seeds, jobs);
         let (invariant, seeds_tried, other_violations) =
-            (mutants::violated_invariant(mutant), result.seeds_tried, result.other_violations);
+            (mutants::violated_invariant(mutant), result.seeds_tried, result.seeds_failing_other_checkers);
         mutant_count += 1;
         match result.caught_by {
             Some((seed, violation)) => {

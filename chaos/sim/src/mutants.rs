@@ -1,5 +1,5 @@
-//! Tests the checkers: enables each bug in `meridian_types::mutant` in turn, until the checker of the invariant that it
-//! violates catches it.
+//! Tests the invariant checkers. Enables each deliberate bug in `meridian_types::mutant` in turn, and runs seeds until
+//! the checker of the violated invariant reports the bug.
 
 use meridian_types::mutant::Mutant;
 
@@ -10,11 +10,11 @@ use crate::run;
 #[derive(Clone, Debug)]
 pub struct MutantResult {
     pub mutant: Mutant,
-    /// The first seed in which the expected checker caught the mutant, with the violation. The seed passes without the
-    /// mutant.
+    /// The first seed with which the expected checker caught the mutant (an injected bug), and the violation that it
+    /// reported. The same seed passes without the mutant.
     pub caught_by: Option<(u64, Violation)>,
     /// Number of earlier seeds in which another checker failed first. One bug often violates several invariants.
-    pub other_violations: usize,
+    pub seeds_failing_other_checkers: usize,
     pub seeds_tried: u64,
 }
 
@@ -60,27 +60,33 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
 }
 
 /// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant.
-pub fn find_catching_seed(mutant: Mutant, first_seed: u64, max_seeds: u64, jobs: usize) -> MutantResult {
-    let mut first_catch: Option<(u64, Violation)> = None;
-    let mut other_violations = Vec::new();
+pub fn find_seed_exposing_mutant(
+    mutant: Mutant,
+    first_seed: u64,
+    max_seeds: u64,
+    jobs: usize,
+) -> MutantResult {
+    let mut first_catching_run: Option<(u64, Violation)> = None;
+    let mut seeds_failing_other_checkers = Vec::new();
     run::run_histories(first_seed..first_seed + max_seeds, jobs, Some(mutant), |outcome| {
         match outcome.violation {
             Some(violation) if violation.invariant != violated_invariant(mutant) => {
-                other_violations.push(outcome.seed)
+                seeds_failing_other_checkers.push(outcome.seed)
             }
             Some(violation)
-                if first_catch.as_ref().is_none_or(|(seed, _)| outcome.seed < *seed)
+                if first_catching_run.as_ref().is_none_or(|(seed, _)| outcome.seed < *seed)
                     // A seed that also fails without the mutant proves nothing.
                     && run::run_history(outcome.seed, None, false).violation.is_none() =>
             {
-                first_catch = Some((outcome.seed, violation));
+                first_catching_run = Some((outcome.seed, violation));
             }
             _ => {}
         }
-        first_catch.is_none()
+        first_catching_run.is_none()
     });
-    let catching_seed = first_catch.as_ref().map_or(u64::MAX, |(seed, _)| *seed);
-    let seeds_tried = if first_catch.is_some() { catching_seed - first_seed + 1 } else { max_seeds };
-    let other_violations = other_violations.into_iter().filter(|seed| *seed < catching_seed).count();
-    MutantResult { mutant, caught_by: first_catch, other_violations, seeds_tried }
+    let catching_seed = first_catching_run.as_ref().map_or(u64::MAX, |(seed, _)| *seed);
+    let seeds_tried = if first_catching_run.is_some() { catching_seed - first_seed + 1 } else { max_seeds };
+    let seeds_failing_other_checkers =
+        seeds_failing_other_checkers.into_iter().filter(|seed| *seed < catching_seed).count();
+    MutantResult { mutant, caught_by: first_catching_run, seeds_failing_other_checkers, seeds_tried }
 }

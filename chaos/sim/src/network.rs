@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::NodeId;
 
-/// Tracks the cuts and connections between nodes.
+/// The simulated network: which nodes can reach each other, and the connections between them.
 #[derive(Debug, Default)]
 pub struct Network {
     /// Number of overlapping faults that block each direction between two nodes.
-    cut_counts: BTreeMap<(NodeId, NodeId), u32>,
+    blocking_fault_counts: BTreeMap<(NodeId, NodeId), u32>,
     /// Current connection ID of each pair, lower node first.
     connection_ids: BTreeMap<(NodeId, NodeId), u64>,
     last_connection_id: u64,
-    /// Arrival time of the last ordered message in each direction.
+    /// The arrival time of the last message that must stay in order, keyed by sender, receiver and whether reordering
+    /// was enabled.
     last_arrivals_us: BTreeMap<(NodeId, NodeId, bool), u64>,
     /// Pairs of nodes whose connection was reset and has not reopened.
     pub disconnected_pairs: BTreeSet<(NodeId, NodeId)>,
@@ -26,7 +27,7 @@ pub fn ordered_pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
 impl Network {
     /// Returns whether messages from `from` reach `to`.
     pub fn is_open(&self, from: NodeId, to: NodeId) -> bool {
-        from == to || !self.cut_counts.contains_key(&(from, to))
+        from == to || !self.blocking_fault_counts.contains_key(&(from, to))
     }
 
     /// Returns whether messages pass in both directions between `a` and `b`.
@@ -40,7 +41,7 @@ impl Network {
     }
 
     /// Closes a pair's connection and returns the ID of its replacement.
-    pub fn reset(&mut self, a: NodeId, b: NodeId) -> u64 {
+    pub fn reset_connection(&mut self, a: NodeId, b: NodeId) -> u64 {
         self.last_connection_id += 1;
         self.connection_ids.insert(ordered_pair(a, b), self.last_connection_id);
         self.last_arrivals_us.retain(|&(from, to, _), _| ordered_pair(from, to) != ordered_pair(a, b));
@@ -48,24 +49,24 @@ impl Network {
     }
 
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
-        *self.cut_counts.entry((from, to)).or_default() += 1;
+        *self.blocking_fault_counts.entry((from, to)).or_default() += 1;
     }
 
     pub fn heal(&mut self, from: NodeId, to: NodeId) {
-        if let Some(count) = self.cut_counts.get_mut(&(from, to)) {
+        if let Some(count) = self.blocking_fault_counts.get_mut(&(from, to)) {
             *count -= 1;
             if *count == 0 {
-                self.cut_counts.remove(&(from, to));
+                self.blocking_fault_counts.remove(&(from, to));
             }
         }
     }
 
     pub fn heal_all(&mut self) -> Vec<(NodeId, NodeId)> {
-        std::mem::take(&mut self.cut_counts).into_keys().collect()
+        std::mem::take(&mut self.blocking_fault_counts).into_keys().collect()
     }
 
-    /// Returns a message's arrival time: `earliest`, or later if needed to preserve order. With `reorder`, control
-    /// messages may overtake each other, while replication uses its own ordered stream.
+    /// Returns a message's arrival time: `earliest`, or later if needed to preserve the order of messages from `from`
+    /// to `to`. If `reorder` is set, only replication messages keep their order.
     pub fn arrival_time(
         &mut self,
         from: NodeId,
@@ -77,8 +78,8 @@ impl Network {
         if reorder && !is_replication {
             return earliest;
         }
-        let last_arrival = self.last_arrivals_us.entry((from, to, reorder)).or_default();
-        *last_arrival = (*last_arrival).max(earliest);
-        *last_arrival
+        let last_arrival_us = self.last_arrivals_us.entry((from, to, reorder)).or_default();
+        *last_arrival_us = (*last_arrival_us).max(earliest);
+        *last_arrival_us
     }
 }

@@ -13,7 +13,7 @@ use meridian_shard::{
 };
 use meridian_storage::index::{FrameEffects, Index, IndexError, MemoryKeyValue};
 use meridian_storage::{
-    Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameKind, FrameLocation, Recovered, RecoveredShard,
+    Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameKind, FrameLocation, RecoveredShard, RecoveredVolume,
     ReplayPoint, SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::mutant::{self, Mutant};
@@ -26,7 +26,7 @@ use uuid::Uuid;
 use crate::check::Checkers;
 use crate::check::stored::StoredLog;
 use crate::host::{ShardHost, UnappliedFrame};
-use crate::settler::Settler;
+use crate::settler::SimCompactor;
 use crate::write_queue::WriteQueue;
 
 /// Number of idempotent producers that a shard caches. Small, so that lookups reach the index.
@@ -46,17 +46,17 @@ pub struct Node {
     pub stored_logs: BTreeMap<ShardId, StoredLog>,
     /// The node's view of its region's placement, after `placement_applied` commands.
     pub placement: Placement,
-    pub placement_applied: usize,
-    /// The node's view of the catalog, after `catalog_applied` commands.
+    pub applied_placement_commands: usize,
+    /// The node's copy of the catalog, to which the first `catalog_applied` commands have been applied.
     pub catalog: Catalog,
-    pub catalog_applied: usize,
+    pub applied_catalog_entries: usize,
     /// Origin under which the node's process writes.
     pub origin: Origin,
     pub placement_group: usize,
     pub process: Option<Process>,
     /// Like `stored_logs`, but including the entries that were being written when the process stopped.
-    pub in_flight_logs: BTreeMap<ShardId, StoredLog>,
-    /// Time until which the process is paused.
+    pub logs_with_unfinished_writes: BTreeMap<ShardId, StoredLog>,
+    /// The simulated time, in microseconds, until which the process is paused.
     pub frozen_until_us: u64,
     /// Whether the disk has no space for another file.
     pub disk_full: bool,
@@ -70,17 +70,17 @@ pub struct Node {
 /// The state of a node that is lost when its process stops.
 pub struct Process {
     pub generation: u64,
-    pub boot: Boot,
+    pub boot_number: Boot,
     pub volume: Volume,
     pub index: Arc<Index>,
     pub reader: Reader,
     pub hosts: BTreeMap<ShardId, ShardHost>,
     pub write_queue: WriteQueue,
-    pub round_scheduled: bool,
+    pub is_write_round_scheduled: bool,
     /// Progress of volume file compaction, used when retention is enabled.
-    pub settler: Settler,
+    pub compaction_progress: SimCompactor,
     /// An entry being written straight to the volume, bypassing `write_queue`.
-    pub direct_write: Option<Entry>,
+    pub direct_write_entry: Option<Entry>,
     pub last_request_id: u64,
     /// Incoming links, by source region index.
     pub links: BTreeMap<usize, MirrorLink>,
@@ -91,9 +91,10 @@ pub struct Process {
     /// process.
     pub heartbeats: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
     /// Delivery time of the latest sync notification, which keeps notifications in order.
-    pub last_sync_notified_us: u64,
-    /// Whether damage hides part of the volume, so that a shard with no recovered frames may have had some.
-    pub has_hidden_data: bool,
+    pub last_sync_notification_us: u64,
+    /// Whether damage made part of the volume unreadable. If so, a shard that appears empty after recovery may have
+    /// lost frames.
+    pub damage_hides_entries: bool,
 }
 
 /// The receiving end of a cross-region link, on the mirror's node.
@@ -116,10 +117,15 @@ pub struct SourceSession {
 
 impl Node {
     /// Creates a node with an empty disk.
-    pub fn new(id: NodeId, region: usize, seed: u64, (catalog, catalog_applied): (Catalog, usize)) -> Self {
+    pub fn new(
+        id: NodeId,
+        region: usize,
+        seed: u64,
+        (catalog, applied_catalog_entries): (Catalog, usize),
+    ) -> Self {
         let disk = SimDisk::new(seed ^ (u64::from(id.0) << 40));
         let uuid = disk_uuid(id);
-        DiskIdentity::format_with(&disk, CLUSTER_UUID, id, uuid, [7; 16])
+        DiskIdentity::format_with_secret(&disk, CLUSTER_UUID, id, uuid, [7; 16])
             .expect("an empty disk can be formatted");
         Self {
             id,
@@ -129,11 +135,11 @@ impl Node {
             boot_count: 0,
             clock_skew_ms: 0,
             stored_logs: BTreeMap::new(),
-            in_flight_logs: BTreeMap::new(),
+            logs_with_unfinished_writes: BTreeMap::new(),
             placement: Placement::default(),
-            placement_applied: 0,
+            applied_placement_commands: 0,
             catalog,
-            catalog_applied,
+            applied_catalog_entries,
             origin: Origin::default(),
             placement_group: 0,
             process: None,
@@ -148,10 +154,11 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Starts a process the way the production shard host opens. `shards` lists the shards that every node opens.
+    /// Starts the node's simulated process, following the same steps as the production shard host. `shards` lists the
+    /// shards that every node opens.
     ///
     /// # Errors
-    /// The reason why startup failed. On an undamaged disk this is a violation.
+    /// The reason why startup failed. A failure on an undamaged disk is an invariant violation.
     pub(crate) fn start(
         &mut self,
         generation: u64,
@@ -162,34 +169,36 @@ impl Node {
         self.boot_count += 1;
         let local_origin = self.origin;
         let index = Arc::new(Index::open(self.index_store.clone()).map_err(|e| e.to_string())?);
-        let applied = |shard| index.applied_mark(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
+        let applied_seq_of =
+            |shard| index.applied_mark(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         // Replay a damaged disk in full, because damage in skipped files is only detected on read and the simulation
         // does not read everything.
         let replay_point =
             ReplayPoint::load(&index).map_err(|e| e.to_string())?.filter(|_| !self.bits_flipped);
-        let (volume, recovered) = Volume::open_at(disk, config, replay_point.as_ref(), &applied)
-            .map_err(|e: VolumeError| e.to_string())?;
+        let (volume, recovered) =
+            Volume::open_from_replay_point(disk, config, replay_point.as_ref(), &applied_seq_of)
+                .map_err(|e: VolumeError| e.to_string())?;
         self.last_synced_round = volume.next_round() - 1;
         let reader = Reader::new(index.clone(), volume.reader());
         let mut process = Process {
             generation,
-            boot: Boot(self.boot_count),
+            boot_number: Boot(self.boot_count),
             volume,
             index,
             reader,
             hosts: BTreeMap::new(),
             write_queue: WriteQueue::default(),
-            round_scheduled: false,
-            settler: Settler::default(),
-            direct_write: None,
+            is_write_round_scheduled: false,
+            compaction_progress: SimCompactor::default(),
+            direct_write_entry: None,
             last_request_id: 0,
             links: BTreeMap::new(),
             sessions: BTreeMap::new(),
             durable_marks: DurableMarks::default(),
             heartbeats: BTreeMap::new(),
-            last_sync_notified_us: 0,
-            has_hidden_data: recovered.has_hidden_entries,
+            last_sync_notification_us: 0,
+            damage_hides_entries: recovered.has_hidden_entries,
         };
         let mut shard_ids: Vec<ShardId> =
             recovered.shards.keys().chain(recovered.promises.keys()).chain(shards).copied().collect();
@@ -220,7 +229,7 @@ impl Node {
 
 /// The result of recovery at startup.
 pub struct StartupReport {
-    pub recovered: Recovered,
+    pub recovered: RecoveredVolume,
     pub replayed_frames: u64,
 }
 
@@ -232,7 +241,7 @@ pub fn disk_uuid(id: NodeId) -> DiskUuid {
 impl Process {
     /// Returns a shard's host, creating an empty one if needed.
     pub fn ensure_host(&mut self, local_node: NodeId, id: ShardId, local_origin: Origin) -> &mut ShardHost {
-        let (boot, has_hidden_data) = (self.boot, self.has_hidden_data);
+        let (boot, has_hidden_data) = (self.boot_number, self.damage_hides_entries);
         self.hosts.entry(id).or_insert_with(|| {
             let mut replica = Replica::recover(
                 id,
@@ -243,9 +252,9 @@ impl Process {
                 MAX_CACHED_PRODUCERS,
             );
             if let Some(from) = OpenPlan::new(None, Seq::ZERO, has_hidden_data, false).doubt_from {
-                replica.set_doubt(from);
+                replica.mark_in_doubt_from(from);
             }
-            new_host(id, local_origin, replica)
+            new_shard_host(id, local_origin, replica)
         })
     }
 
@@ -254,14 +263,15 @@ impl Process {
         local_node: NodeId,
         id: ShardId,
         local_origin: Origin,
-        recovered: &Recovered,
+        recovered: &RecoveredVolume,
         (stored_log, checkers): (Option<&StoredLog>, &Checkers),
     ) -> Result<(ShardHost, u64), String> {
         let error = |e: &dyn std::fmt::Display| format!("shard {id}: {e}");
         let promised_epoch = recovered.promises.get(&id).map_or(LeaderEpoch(0), |promise| promise.epoch);
-        let mut host =
-            self.host_from_index(local_node, id, local_origin, promised_epoch).map_err(|e| error(&e))?;
-        let applied_seq = host.replica.marks().applied;
+        let mut host = self
+            .build_host_from_index(local_node, id, local_origin, promised_epoch)
+            .map_err(|e| error(&e))?;
+        let applied_seq = host.replica.log_positions().applied;
         let recovered_shard = recovered.shards.get(&id).cloned().map(|recovered_shard| {
             match mutant::is(Mutant::MarkForgotten) {
                 true => RecoveredShard { applied_seq: Seq::ZERO, ..recovered_shard },
@@ -287,29 +297,29 @@ impl Process {
             self.read_applied_log(id, applied_seq, &open_plan, (stored_log, checkers))?;
         let mut replayed_frames = 0;
         for (seq, location) in std::mem::take(&mut open_plan.frames_to_replay) {
-            let frame = self.volume.reader().read_expecting(location, id, seq).map_err(|e| error(&e))?;
+            let frame = self.volume.reader().read_expected_frame(location, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
-                // Apply all earlier frames first, as production startup does, because they had been applied when the
-                // checkpoint was accepted.
+                // Apply all frames before the checkpoint first, because they were already applied when the replica
+                // accepted the checkpoint. Production startup does the same.
                 let earlier_effects: Vec<FrameEffects> =
                     host.unapplied_frames.drain(..).map(|frame| frame.effects).collect();
                 self.index.apply(id, &earlier_effects).map_err(|e| error(&e))?;
                 let dropped_run = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
                 self.index.skip_dropped_run(id, &dropped_run, location).map_err(|e| error(&e))?;
                 checkers.retention.check_checkpoint(
-                    &checkers.reference,
+                    &checkers.reference_log,
                     &format!("node {local_node}"),
                     id,
                     &dropped_run,
                 )?;
                 let mut log = std::mem::take(&mut host.log);
-                log.extend_from_slice(checkers.reference.frames_between(
+                log.extend_from_slice(checkers.reference_log.frames_between(
                     id,
                     dropped_run.first_seq(),
                     dropped_run.last_seq(),
                 ));
                 let reopened_host = self
-                    .host_from_index(local_node, id, local_origin, promised_epoch)
+                    .build_host_from_index(local_node, id, local_origin, promised_epoch)
                     .map_err(|e| error(&e))?;
                 host = ShardHost {
                     log,
@@ -333,13 +343,13 @@ impl Process {
             replayed_frames += 1;
         }
         if let Some(from) = open_plan.doubt_from {
-            host.replica.set_doubt(from);
+            host.replica.mark_in_doubt_from(from);
         }
         host.discard_from = open_plan.discard_from;
         if open_plan.promise_maybe_lost {
             host.replica.set_promise_maybe_lost();
         }
-        host.recovered_applied =
+        host.recovered_applied_seq =
             recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq);
         for range in open_plan.damaged_seqs.iter() {
             self.reader.quarantine().add(id, range);
@@ -352,7 +362,7 @@ impl Process {
         let locations: BTreeMap<Seq, FrameLocation> =
             self.index.locations(id, Seq(1), usize::MAX)?.into_iter().collect();
         for (lane, state) in self.index.all_lanes()?.into_iter().filter(|(_, state)| state.shard == id) {
-            for frame in self.index.read_lane(lane, state.start, usize::MAX)? {
+            for frame in self.index.read_lane(lane, state.start_offset, usize::MAX)? {
                 if locations.get(&frame.seq) != Some(&frame.location) {
                     let message = format!(
                         "{lane} offers {} at {:?}, which its log has not",
@@ -365,39 +375,41 @@ impl Process {
         Ok(())
     }
 
-    /// Builds a shard's host from the index alone.
-    fn host_from_index(
+    /// Builds a shard's `ShardHost` from the applied state in the index, without replaying the volume.
+    fn build_host_from_index(
         &self,
         local_node: NodeId,
         id: ShardId,
         local_origin: Origin,
         promised_epoch: LeaderEpoch,
     ) -> Result<ShardHost, IndexError> {
-        let applied = self.index.applied_mark(id)?;
+        let applied_mark = self.index.applied_mark(id)?;
         let mut lane_ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
         let mut totals = ShardTotals::default();
         for (lane, state) in self.index.all_lanes()? {
             if state.shard == id {
                 lane_ends.insert((lane.stream, lane.partition), state.end);
                 totals.events += state.total_events;
-                totals.bytes += state.total_bytes;
+                totals.payload_bytes += state.total_bytes;
             }
         }
-        let recovery = RecoveredState { applied, next_offsets: lane_ends, promised_epoch };
+        let recovered_state = RecoveredState { applied_mark, next_offsets: lane_ends, promised_epoch };
         let replica = Replica::recover(
             id,
             local_node,
-            self.boot,
+            self.boot_number,
             shard_kind(id, local_origin),
-            recovery,
+            recovered_state,
             MAX_CACHED_PRODUCERS,
         );
-        let applied_hlc = applied.map_or(Hlc::ZERO, |mark| mark.hlc);
-        Ok(ShardHost { totals, applied_hlc, ..new_host(id, local_origin, replica) })
+        let applied_hlc = applied_mark.map_or(Hlc::ZERO, |mark| mark.hlc);
+        Ok(ShardHost { totals, applied_hlc, ..new_shard_host(id, local_origin, replica) })
     }
 
-    /// Reads the applied part of a log for the checkers, and returns whether any frames were deleted. Only frames that
-    /// recovery found damaged may be unreadable. Damaged and deleted frames are filled in from the checkers' models.
+    /// Reads the applied frames of a shard's log for the checkers. Returns the frames, and whether any were deleted.
+    ///
+    /// Damaged and deleted frames are filled in from the checkers' models. An unreadable frame is an error unless
+    /// recovery found it damaged.
     fn read_applied_log(
         &self,
         id: ShardId,
@@ -405,7 +417,8 @@ impl Process {
         open_plan: &OpenPlan,
         (stored_log, checkers): (Option<&StoredLog>, &Checkers),
     ) -> Result<(Vec<Frame>, bool), String> {
-        // Use a separate reader, so that damage found here stays unknown to the process.
+        // Use a separate reader, so that this check does not alert the simulated process to any corruption that the
+        // check finds.
         let reader = Reader::new(self.index.clone(), self.volume.reader());
         let (mut applied_frames, mut has_dropped, mut from) = (Vec::new(), false, Seq(1));
         while from <= applied {
@@ -424,14 +437,14 @@ impl Process {
                 if frame.header.kind == FrameKind::Checkpoint {
                     let dropped_run = DroppedRun::from_checkpoint(&frame)?;
                     checkers.retention.check_checkpoint(
-                        &checkers.reference,
+                        &checkers.reference_log,
                         "this node",
                         id,
                         &dropped_run,
                     )?;
                     has_dropped = true;
                     let first_seq = Seq(applied_frames.len() as u64 + 1);
-                    applied_frames.extend_from_slice(checkers.reference.frames_between(
+                    applied_frames.extend_from_slice(checkers.reference_log.frames_between(
                         id,
                         first_seq,
                         dropped_run.last_seq(),
@@ -445,7 +458,7 @@ impl Process {
     }
 
     /// Moves the replica's pending entries to the write queue.
-    pub fn submit(&mut self, shard: ShardId) {
+    pub fn submit_pending_entries(&mut self, shard: ShardId) {
         let Some(host) = self.hosts.get_mut(&shard) else { return };
         if !host.unsubmitted_entries.is_empty() {
             host.queue_applied_mark(shard);
@@ -463,7 +476,7 @@ impl Process {
     /// frames.
     pub fn log_from(&self, shard: ShardId, from: Seq, max_frames: usize) -> Vec<Frame> {
         let Some(host) = self.hosts.get(&shard) else { return Vec::new() };
-        if !host.has_dropped_frames || from > host.replica.marks().applied {
+        if !host.has_dropped_frames || from > host.replica.log_positions().applied {
             return host.log_from(from, max_frames);
         }
         // A read that hits damage returns nothing and is retried later.
@@ -494,8 +507,8 @@ fn shard_kind(id: ShardId, local_origin: Origin) -> ShardKind {
     if id.origin == local_origin { ShardKind::Origin } else { ShardKind::Mirror }
 }
 
-fn new_host(id: ShardId, local_origin: Origin, replica: Replica) -> ShardHost {
-    let (committed, applied) = (replica.marks().committed, replica.marks().applied);
+fn new_shard_host(id: ShardId, local_origin: Origin, replica: Replica) -> ShardHost {
+    let (committed, applied) = (replica.log_positions().committed, replica.log_positions().applied);
     ShardHost {
         kind: shard_kind(id, local_origin),
         replica,
@@ -511,14 +524,14 @@ fn new_host(id: ShardId, local_origin: Origin, replica: Replica) -> ShardHost {
         pending_requests: BTreeMap::new(),
         follower_feeds: BTreeMap::new(),
         replica_set: None,
-        counted_flushes: Default::default(),
-        checked_committed: committed,
-        report_scheduled: false,
+        leader_counted_flushed_seqs: Default::default(),
+        checked_through_seq: committed,
+        is_progress_report_scheduled: false,
         querying_placement: false,
         discard_from: None,
-        recovered_applied: Seq::ZERO,
+        recovered_applied_seq: Seq::ZERO,
         is_past_incarnation: false,
-        skip_buffer: CheckpointQueue::default(),
+        checkpoint_queue: CheckpointQueue::default(),
         skip_scheduled: false,
         has_dropped_frames: false,
         last_skipped_seq: Seq::ZERO,

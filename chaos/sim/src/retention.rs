@@ -1,4 +1,4 @@
-//! The retention settings of a history, chosen at random for each region.
+//! The retention settings of a simulation run, chosen at random for each region.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub struct Retention {
     /// Policy of each region, by region index.
     policies: Vec<LaneRetention>,
     /// Interval between retention passes, in µs.
-    pub interval_us: u64,
+    pub pass_interval_us: u64,
     /// Time for which a released file stays readable, in µs.
     pub grace_period_us: u64,
 }
@@ -23,15 +23,15 @@ impl Retention {
     /// choices.
     pub fn random(seed: u64, regions: usize) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
-        let policies = |_| LaneRetention {
+        let random_policy = |_| LaneRetention {
             max_age: [None, None, Some(300), Some(2_000)][rng.random_range(0..4)].map(Duration::from_millis),
             retained_bytes: [None, Some(500), Some(2_000), Some(8_000)][rng.random_range(0..4)],
             ..LaneRetention::default()
         };
-        let policies = (0..regions).map(policies).collect();
-        let interval_us = [100_000, 400_000, 1_200_000][rng.random_range(0..3)];
+        let policies = (0..regions).map(random_policy).collect();
+        let check_interval_us = [100_000, 400_000, 1_200_000][rng.random_range(0..3)];
         let grace_period_us = [1_000, 300_000][rng.random_range(0..2)];
-        Self { policies, interval_us, grace_period_us }
+        Self { policies, pass_interval_us: check_interval_us, grace_period_us }
     }
 
     pub fn policy(&self, region: usize) -> LaneRetention {

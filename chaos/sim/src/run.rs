@@ -1,4 +1,4 @@
-//! Runs one history on the current thread, or many in parallel.
+//! Runs the simulation for one seed on the current thread, or for many seeds in parallel.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -67,7 +67,7 @@ fn install_panic_hook() {
     });
 }
 
-/// Simulates one seed, with the bug `mutant` injected into the production code if given.
+/// Runs the simulation for one seed. If `mutant` is set, that deliberate bug is enabled in the production code.
 pub fn run_history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> RunOutcome {
     install_panic_hook();
     PANIC_MESSAGE.set(Some(String::new()));
@@ -103,7 +103,8 @@ fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     mutant::with(mutant, work)
 }
 
-/// Runs the cores unmodified, because builds without debug assertions have no mutants.
+/// Runs `work` without a mutant (a deliberately injected bug), because mutants exist only in builds with debug
+/// assertions.
 #[cfg(not(debug_assertions))]
 fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     assert!(mutant.is_none_or(mutant::is), "this build has no mutants");
@@ -114,14 +115,14 @@ fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
 /// start more.
 pub fn run_histories(
     seeds: std::ops::Range<u64>,
-    jobs: usize,
+    thread_count: usize,
     mutant: Option<Mutant>,
     on_outcome: impl FnMut(RunOutcome) -> bool + Send,
 ) {
     let (next_seed, keep_running) = (AtomicU64::new(seeds.start), AtomicBool::new(true));
     let on_outcome = Mutex::new(on_outcome);
     std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
+        for _ in 0..thread_count.max(1) {
             scope.spawn(|| {
                 while keep_running.load(Ordering::Relaxed) {
                     let seed = next_seed.fetch_add(1, Ordering::Relaxed);

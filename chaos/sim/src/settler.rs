@@ -1,5 +1,5 @@
-//! Settles the files of a process's volume in the same order as the production retention thread, but one step at a
-//! time.
+//! Compacts the volume files of a simulated process in the same order as the production retention thread, but one step
+//! at a time.
 
 use meridian_storage::compaction::{Compaction, CompactionError, CompactionStep};
 use meridian_storage::index::{CompactionResult, Index};
@@ -7,11 +7,11 @@ use meridian_storage::{Entry, FrameLocation, Volume};
 use meridian_types::ShardId;
 
 /// Maximum bytes rewritten in one compaction step.
-const MAX_STEP_BYTES: usize = 6_000;
+const MAX_COMPACTION_STEP_BYTES: usize = 6_000;
 
 /// Moves live frames out of files, so that the files can be released.
 #[derive(Debug, Default)]
-pub struct Settler {
+pub struct SimCompactor {
     /// Volume files still to be compacted in this retention pass.
     pub pending_files: Vec<u64>,
     /// The number of the file being compacted, and its compaction plan.
@@ -22,12 +22,13 @@ pub struct Settler {
     pub settled_files: Vec<(u64, u64)>,
 }
 
-impl Settler {
-    /// Returns the next entries to write, or `None` if nothing is left to settle.
+impl SimCompactor {
+    /// Returns the next entries that compaction must rewrite, with their shard, or `None` if no file is left to
+    /// compact.
     ///
     /// # Errors
-    /// A file cannot be settled. It is left unchanged.
-    pub fn next_entries(
+    /// A file cannot be compacted. The file is left unchanged.
+    pub fn next_compaction_entries(
         &mut self,
         index: &Index,
         volume: &Volume,
@@ -35,7 +36,7 @@ impl Settler {
         let reader = volume.reader();
         loop {
             if let Some((file, mut compaction)) = self.current_compaction.take() {
-                if let Some(mut step) = compaction.next_step(&reader, MAX_STEP_BYTES)? {
+                if let Some(mut step) = compaction.next_step(&reader, MAX_COMPACTION_STEP_BYTES)? {
                     let shard_entries = (step.shard, std::mem::take(&mut step.entries));
                     (self.current_compaction, self.current_step) = (Some((file, compaction)), Some(step));
                     return Ok(Some(shard_entries));

@@ -1,5 +1,6 @@
-//! The random configuration of a history. Each seed chooses its own topology, delays and probabilities, and disables
-//! some faults entirely (Groce et al., "Swarm Testing", 2012), so that rare schedules are common in some seeds.
+//! The random configuration of a simulation run. Each seed chooses its own topology, delays and probabilities, and
+//! disables some faults entirely (Groce et al., "Swarm Testing", 2012). Event orders that are otherwise rare therefore
+//! become common in some runs.
 
 use std::time::Duration;
 
@@ -12,29 +13,29 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 pub struct FaultWeights {
     pub crash: u32,
     pub crash_leader: u32,
-    pub crash_many: u32,
+    pub crash_many_nodes: u32,
     pub power_loss: u32,
     pub power_loss_all: u32,
-    pub fsync_error: u32,
+    pub fsync_error_weight: u32,
     pub cut_one_way: u32,
     pub isolate_node: u32,
-    pub network_split: u32,
+    pub network_split_weight: u32,
     pub connection_reset: u32,
     pub clock_jump: u32,
     pub depose_placement_leader: u32,
     pub slow_disk: u32,
     pub freeze_process: u32,
-    pub wan_cut: u32,
+    pub cut_wan_link: u32,
     pub drain_node: u32,
     pub move_replica: u32,
-    pub join_node: u32,
-    pub remove_node: u32,
+    pub join_node_weight: u32,
+    pub remove_node_weight: u32,
     pub set_replication: u32,
     pub disk_full: u32,
     pub region_lost: u32,
     pub long_wan_cut: u32,
     pub bit_flip: u32,
-    pub lose_disks: u32,
+    pub disk_loss: u32,
 }
 
 /// The randomly chosen topology, delays and fault weights of one simulation run.
@@ -74,7 +75,7 @@ pub struct SwarmConfig {
     /// Average interval between index flushes.
     pub index_flush_interval_us: u64,
     /// Chance, in per cent, of a fault on a node just after it promises a leader epoch or becomes leader.
-    pub targeted_fault_percent: u32,
+    pub election_fault_percent: u32,
 }
 
 impl SwarmConfig {
@@ -89,29 +90,29 @@ impl SwarmConfig {
         let all_weights: [&mut u32; 25] = [
             &mut fault_weights.crash,
             &mut fault_weights.crash_leader,
-            &mut fault_weights.crash_many,
+            &mut fault_weights.crash_many_nodes,
             &mut fault_weights.power_loss,
             &mut fault_weights.power_loss_all,
-            &mut fault_weights.fsync_error,
+            &mut fault_weights.fsync_error_weight,
             &mut fault_weights.cut_one_way,
             &mut fault_weights.isolate_node,
-            &mut fault_weights.network_split,
+            &mut fault_weights.network_split_weight,
             &mut fault_weights.connection_reset,
             &mut fault_weights.clock_jump,
             &mut fault_weights.depose_placement_leader,
             &mut fault_weights.slow_disk,
             &mut fault_weights.freeze_process,
-            &mut fault_weights.wan_cut,
+            &mut fault_weights.cut_wan_link,
             &mut fault_weights.drain_node,
             &mut fault_weights.move_replica,
-            &mut fault_weights.join_node,
-            &mut fault_weights.remove_node,
+            &mut fault_weights.join_node_weight,
+            &mut fault_weights.remove_node_weight,
             &mut fault_weights.set_replication,
             &mut fault_weights.disk_full,
             &mut fault_weights.region_lost,
             &mut fault_weights.long_wan_cut,
             &mut fault_weights.bit_flip,
-            &mut fault_weights.lose_disks,
+            &mut fault_weights.disk_loss,
         ];
         for weight in all_weights {
             *weight = [0, 0, 1, 2, 6][rng.random_range(0..5)];
@@ -121,17 +122,18 @@ impl SwarmConfig {
         // Keep region loss, long WAN cuts and disk loss rare, because they last long and would crowd out other faults.
         fault_weights.region_lost = fault_weights.region_lost.min(1);
         fault_weights.long_wan_cut = fault_weights.long_wan_cut.min(1);
-        fault_weights.lose_disks = fault_weights.lose_disks.min(1);
-        let millis = |from: u64, to: u64, rng: &mut Rng| Duration::from_millis(rng.random_range(from..=to));
+        fault_weights.disk_loss = fault_weights.disk_loss.min(1);
+        let random_duration =
+            |from: u64, to: u64, rng: &mut Rng| Duration::from_millis(rng.random_range(from..=to));
         let driver = driver::Config {
-            heartbeat_timeout: millis(300, 1_000, rng),
-            startup_grace: millis(100, 500, rng),
-            takeover_timeout: millis(500, 1_000, rng),
-            longer_log_wait: millis(50, 1_000, rng),
-            preferred_leader_wait: millis(0, 50, rng),
-            fence_retry_interval: millis(50, 150, rng),
-            dead_member_grace: millis(1_500, 4_000, rng),
-            dead_learner_grace: millis(1_000, 2_000, rng),
+            heartbeat_timeout: random_duration(300, 1_000, rng),
+            startup_grace: random_duration(100, 500, rng),
+            takeover_timeout: random_duration(500, 1_000, rng),
+            longer_log_wait: random_duration(50, 1_000, rng),
+            preferred_leader_wait: random_duration(0, 50, rng),
+            fence_retry_interval: random_duration(50, 150, rng),
+            dead_member_grace: random_duration(1_500, 4_000, rng),
+            dead_learner_timeout: random_duration(1_000, 2_000, rng),
             max_takeover_timeout: Duration::from_secs(8),
             ..driver::Config::default()
         };
@@ -161,7 +163,7 @@ impl SwarmConfig {
             driver,
             link_credit_bytes: [2_000, 30_000][rng.random_range(0..2)],
             index_flush_interval_us: [100_000, 1_000_000, 8_000_000][rng.random_range(0..3)],
-            targeted_fault_percent: [0, 0, 10, 40][rng.random_range(0..4)],
+            election_fault_percent: [0, 0, 10, 40][rng.random_range(0..4)],
         }
     }
 }

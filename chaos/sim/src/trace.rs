@@ -1,10 +1,12 @@
-//! The line-by-line trace of a history. It is always hashed, and stored only on request.
+//! The line-by-line trace of a simulation run. The lines are always hashed, so that runs can be compared, but are
+//! stored only on request.
 
 use std::fmt::{self, Write as _};
 
 use xxhash_rust::xxh3::Xxh3;
 
-/// The trace of a history. The hash covers every byte, so two runs with the same hash behaved identically.
+/// The log of one simulation run, with a running hash. The hash covers every byte of the log, so two runs with the same
+/// hash behaved identically.
 pub struct Trace {
     hasher: Xxh3,
     line_buffer: String,

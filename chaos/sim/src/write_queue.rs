@@ -8,7 +8,7 @@ use meridian_types::{LeaderEpoch, Seq, ShardId};
 
 /// The notification that a shard receives once its whole submission is synced.
 #[derive(Clone, Debug)]
-pub enum Completion {
+pub enum WriteCompletion {
     Frames(Vec<(LogPoint, FrameLocation)>),
     Truncation(LogPoint),
     Promise(LeaderEpoch),
@@ -23,10 +23,10 @@ pub enum Completion {
 pub struct Submission {
     shard: ShardId,
     entries: Vec<Entry>,
-    completion: Completion,
+    completion: WriteCompletion,
     next_entry_index: usize,
     synced_count: usize,
-    is_skipped: Vec<bool>,
+    is_entry_skipped: Vec<bool>,
     locations: Vec<Option<FrameLocation>>,
 }
 
@@ -43,46 +43,46 @@ pub struct WriteQueue {
 
 impl WriteQueue {
     pub fn append(&mut self, shard: ShardId, entries: Vec<Entry>) {
-        self.push(shard, entries, Completion::Frames(Vec::new()));
+        self.push(shard, entries, WriteCompletion::Frames(Vec::new()));
     }
 
     pub fn truncate(&mut self, shard: ShardId, after: LogPoint) {
         self.push(
             shard,
             vec![Entry::Truncation { shard, from: after.seq.next() }],
-            Completion::Truncation(after),
+            WriteCompletion::Truncation(after),
         );
     }
 
     pub fn discard(&mut self, shard: ShardId, from: Seq) {
-        self.push(shard, vec![Entry::Truncation { shard, from }], Completion::Discarded);
+        self.push(shard, vec![Entry::Truncation { shard, from }], WriteCompletion::Discarded);
     }
 
     pub fn write_promise(&mut self, promise: meridian_storage::Promise) {
-        self.push(promise.shard, vec![Entry::Promise(promise)], Completion::Promise(promise.epoch));
+        self.push(promise.shard, vec![Entry::Promise(promise)], WriteCompletion::Promise(promise.epoch));
     }
 
     pub fn write_doubt(&mut self, shard: ShardId, from: Option<Seq>) {
-        self.push(shard, vec![Entry::Doubt { shard, from }], Completion::Doubt(from));
+        self.push(shard, vec![Entry::Doubt { shard, from }], WriteCompletion::Doubt(from));
     }
 
-    pub fn repair(&mut self, shard: ShardId, verified_frames: VerifiedFrames) {
-        self.push(shard, verified_frames.entries(), Completion::Repaired(verified_frames, Vec::new()));
+    pub fn queue_repair(&mut self, shard: ShardId, verified_frames: VerifiedFrames) {
+        self.push(shard, verified_frames.entries(), WriteCompletion::Repaired(verified_frames, Vec::new()));
     }
 
-    pub fn settle(&mut self, shard: ShardId, entries: Vec<Entry>) {
-        self.push(shard, entries, Completion::Settled(Vec::new()));
+    pub fn enqueue_compaction_write(&mut self, shard: ShardId, entries: Vec<Entry>) {
+        self.push(shard, entries, WriteCompletion::Settled(Vec::new()));
     }
 
-    fn push(&mut self, shard: ShardId, entries: Vec<Entry>, completion: Completion) {
-        let (is_skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
+    fn push(&mut self, shard: ShardId, entries: Vec<Entry>, completion: WriteCompletion) {
+        let (is_entry_skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
         self.incoming.push_back(Submission {
             shard,
             entries,
             completion,
             next_entry_index: 0,
             synced_count: 0,
-            is_skipped,
+            is_entry_skipped,
             locations,
         });
     }
@@ -94,10 +94,12 @@ impl WriteQueue {
 
     /// Returns whether no write is in progress and nothing is queued for `shard`.
     pub fn is_idle_for(&self, shard: ShardId) -> bool {
-        let lacks_shard = |queue: &VecDeque<Submission>| {
+        let has_nothing_for_shard = |queue: &VecDeque<Submission>| {
             queue.iter().all(|queued_submission| queued_submission.shard != shard)
         };
-        self.current_round.is_none() && lacks_shard(&self.incoming) && lacks_shard(&self.pending)
+        self.current_round.is_none()
+            && has_nothing_for_shard(&self.incoming)
+            && has_nothing_for_shard(&self.pending)
     }
 
     pub fn is_writing(&self) -> bool {
@@ -123,7 +125,7 @@ impl WriteQueue {
         let (mut round, mut round_bytes) = (Vec::new(), 0);
         'all: for submission in &mut self.pending {
             while let Some(entry) = submission.entries.get(submission.next_entry_index) {
-                if !submission.is_skipped[submission.next_entry_index] {
+                if !submission.is_entry_skipped[submission.next_entry_index] {
                     round_bytes += entry.encoded_len();
                     if !round.is_empty() && round_bytes > max_bytes {
                         break 'all;
@@ -144,12 +146,12 @@ impl WriteQueue {
     }
 
     /// Marks the current write round as synced and returns the completed submissions.
-    pub fn finish_round(&mut self, locations: Vec<Option<FrameLocation>>) -> Vec<(ShardId, Completion)> {
+    pub fn finish_round(&mut self, locations: Vec<Option<FrameLocation>>) -> Vec<(ShardId, WriteCompletion)> {
         self.current_round = None;
         let mut locations = locations.into_iter();
         for submission in &mut self.pending {
             for index in submission.synced_count..submission.next_entry_index {
-                if !submission.is_skipped[index] {
+                if !submission.is_entry_skipped[index] {
                     submission.locations[index] = locations.next().flatten();
                 }
             }
@@ -163,19 +165,19 @@ impl WriteQueue {
             queued_submission.next_entry_index == queued_submission.entries.len()
         }) {
             let completion = match finished_submission.completion {
-                Completion::Frames(_) => {
+                WriteCompletion::Frames(_) => {
                     let entry_locations =
                         finished_submission.entries.iter().zip(finished_submission.locations);
-                    Completion::Frames(
+                    WriteCompletion::Frames(
                         entry_locations
                             .filter_map(|(entry, location)| Some((log_point(entry)?, location?)))
                             .collect(),
                     )
                 }
-                Completion::Repaired(verified_frames, _) => {
-                    Completion::Repaired(verified_frames, finished_submission.locations)
+                WriteCompletion::Repaired(verified_frames, _) => {
+                    WriteCompletion::Repaired(verified_frames, finished_submission.locations)
                 }
-                Completion::Settled(_) => Completion::Settled(finished_submission.locations),
+                WriteCompletion::Settled(_) => WriteCompletion::Settled(finished_submission.locations),
                 other => other,
             };
             completions.push((finished_submission.shard, completion));
@@ -192,7 +194,7 @@ impl Submission {
                 && frame.header.shard_id() == shard
                 && frame.header.seq >= from
             {
-                self.is_skipped[index] = true;
+                self.is_entry_skipped[index] = true;
                 skipped_count += 1;
             }
         }

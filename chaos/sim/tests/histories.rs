@@ -9,17 +9,17 @@ use meridian_sim::{mutants, run};
 use meridian_types::mutant::Mutant;
 
 /// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
-fn seeds(base_count: u64) -> Range<u64> {
-    let env_number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
-    match env_number("MERIDIAN_SEED") {
+fn seeds_to_run(base_count: u64) -> Range<u64> {
+    let read_env_number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
+    match read_env_number("MERIDIAN_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..base_count * env_number("MERIDIAN_SEEDS").unwrap_or(1),
+        None => 0..base_count * read_env_number("MERIDIAN_SEEDS").unwrap_or(1),
     }
 }
 
 #[test]
 fn same_seed_gives_identical_trace() {
-    for seed in seeds(12) {
+    for seed in seeds_to_run(12) {
         let (first_run, second_run) =
             (run::run_history(seed, None, true), run::run_history(seed, None, true));
         assert!(first_run.trace_lines == second_run.trace_lines, "seed {seed}");
@@ -40,7 +40,7 @@ fn same_seed_gives_identical_trace() {
 
 #[test]
 fn invariants_hold_and_coverage_is_complete() {
-    let seeds = seeds(400);
+    let seeds = seeds_to_run(400);
     let is_full_run = seeds.end - seeds.start >= 400;
     let mut coverage = Coverage::default();
     run::run_histories(seeds, 2, None, |outcome| {
@@ -58,10 +58,10 @@ fn invariants_hold_and_coverage_is_complete() {
 #[test]
 fn checkers_catch_mutants() {
     // These mutants take hundreds of seeds or more to catch, so only `make sim-mutants` runs them.
-    let rarely_caught = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
-    for mutant in Mutant::ALL.into_iter().filter(|mutant| !rarely_caught.contains(mutant)) {
+    let rarely_caught_mutants = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
+    for mutant in Mutant::ALL.into_iter().filter(|mutant| !rarely_caught_mutants.contains(mutant)) {
         let (result, invariant) =
-            (mutants::find_catching_seed(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
+            (mutants::find_seed_exposing_mutant(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
         assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
     }
 }

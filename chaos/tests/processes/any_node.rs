@@ -26,16 +26,16 @@ const STREAM: &str = "any-node";
 /// More partitions than shards, so that every node has to fetch some lanes from other nodes.
 const PARTITIONS: u32 = 24;
 const EVENTS_PER_SEC: u32 = 400;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A small flow-control window, so that the serving node has to poll every replica repeatedly.
-const CREDIT_BYTES: u64 = 64 * 1024;
+const SMALL_CREDIT_BYTES: u64 = 64 * 1024;
 
 fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().expect("a runtime")
 }
 
-fn one_region() -> ClusterSetup<'static> {
+fn one_region_setup() -> ClusterSetup<'static> {
     ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }
 }
 
@@ -56,10 +56,11 @@ type ValuesByPartition = BTreeMap<u32, Vec<String>>;
 struct ReaderProgress {
     event_count: u64,
     /// Event count at the latest mark, if that mark said the reader was caught up.
-    caught_up_at_count: Option<u64>,
+    event_count_when_current: Option<u64>,
 }
 
-/// A subscription on one node from the start of the stream. Only the test may end it.
+/// A subscription that reads from the start of the stream through one node. The node must keep the subscription open
+/// until the test ends it.
 struct Subscriber {
     progress: watch::Receiver<ReaderProgress>,
     task: JoinHandle<ValuesByPartition>,
@@ -79,10 +80,11 @@ impl Subscriber {
         self.progress.borrow().clone()
     }
 
-    /// Waits until the reader has received `events` events and is caught up, and returns their values.
+    /// Waits until the subscriber has received the expected number of `events` and has caught up, and returns the
+    /// values that it received.
     fn finish(self, runtime: &Runtime, events: u64) -> ValuesByPartition {
         self.expected_events.send_replace(Some(events));
-        let result = runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.task).await });
+        let result = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, self.task).await });
         let progress = self.progress.borrow().clone();
         result
             .unwrap_or_else(|_| panic!("timed out at {progress:?} of {events} events"))
@@ -100,7 +102,7 @@ async fn run_subscription(
     let start = v1::SubscribeStart {
         stream: stream_ref(),
         from: Some(From::Earliest(v1::Earliest {})),
-        credit_bytes: CREDIT_BYTES,
+        credit_bytes: SMALL_CREDIT_BYTES,
         ..v1::SubscribeStart::default()
     };
     let wrap_request = |request| v1::SubscribeRequest { request: Some(request) };
@@ -109,15 +111,16 @@ async fn run_subscription(
     let mut responses = response.unwrap_or_else(|status| panic!("{node}: {status}")).into_inner();
     let (mut lanes, mut progress) = (ValuesByPartition::new(), ReaderProgress::default());
     loop {
-        let total = *expected_count.borrow();
-        if total.is_some_and(|total| {
-            progress.event_count >= total && progress.caught_up_at_count == Some(progress.event_count)
+        let expected_total = *expected_count.borrow();
+        if expected_total.is_some_and(|expected_total| {
+            progress.event_count >= expected_total
+                && progress.event_count_when_current == Some(progress.event_count)
         }) {
             return lanes;
         }
         let message = tokio::select! {
             message = responses.message() => message,
-            _ = expected_count.changed(), if total.is_none() => continue,
+            _ = expected_count.changed(), if expected_total.is_none() => continue,
         };
         let message = message.unwrap_or_else(|status| panic!("{node} ended a subscription: {status:?}"));
         match message
@@ -143,9 +146,12 @@ async fn run_subscription(
             }
             Response::Mark(mark) => {
                 let cursor = Cursor::from_bytes(&mark.cursor).expect("a cursor");
-                let marked_events: u64 = cursor.lanes().map(|(_, next)| next.0).sum();
-                assert_eq!(marked_events, progress.event_count, "{node}: a mark is behind what it marks");
-                progress.caught_up_at_count = mark.caught_up.then_some(progress.event_count);
+                let events_before_mark: u64 = cursor.lanes().map(|(_, next)| next.0).sum();
+                assert_eq!(
+                    events_before_mark, progress.event_count,
+                    "{node}: a mark is behind what it marks"
+                );
+                progress.event_count_when_current = mark.caught_up.then_some(progress.event_count);
             }
             other => panic!("{node} sent a gap or an unexpected response: {other:?}"),
         }
@@ -175,7 +181,7 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesBy
     let mut first_node_result: Option<(v1::ListLanesResponse, Vec<v1::DigestLaneResponse>)> = None;
     for node in cluster.node_names() {
         let channel = connect_channel(runtime, cluster.endpoint(&node));
-        let listing = wait_until(&format!("{node} lists everything"), TIMEOUT, || {
+        let listing = wait_until(&format!("{node} lists everything"), WAIT_TIMEOUT, || {
             // Retry the listing, because a follower applies events shortly after its leader acknowledges them.
             let listing = list_lanes(runtime, &channel).map_err(|status| format!("{status:?}"))?;
             let ends: BTreeMap<u32, u64> = listing
@@ -222,55 +228,57 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesBy
 fn assert_latest_on_all_nodes(runtime: &Runtime, cluster: &TestCluster, lanes: &ValuesByPartition) {
     for node in cluster.node_names() {
         let mut client = EventServiceClient::new(connect_channel(runtime, cluster.endpoint(&node)));
-        let latest = runtime.block_on(client.latest(v1::LatestRequest { stream: stream_ref() }));
-        let latest = latest.unwrap_or_else(|status| panic!("{node}: {status:?}")).into_inner();
-        let cursor = Cursor::from_bytes(&latest.cursor).expect("a cursor");
-        let ends: BTreeMap<u32, u64> =
+        let latest_response = runtime.block_on(client.latest(v1::LatestRequest { stream: stream_ref() }));
+        let latest_response =
+            latest_response.unwrap_or_else(|status| panic!("{node}: {status:?}")).into_inner();
+        let cursor = Cursor::from_bytes(&latest_response.cursor).expect("a cursor");
+        let end_offsets: BTreeMap<u32, u64> =
             cursor.lanes().map(|(lane, next)| (lane.partition.0, next.0)).collect();
-        let acked: BTreeMap<u32, u64> =
+        let acked_counts: BTreeMap<u32, u64> =
             lanes.iter().map(|(partition, lane)| (*partition, lane.len() as u64)).collect();
-        assert_eq!(ends, acked, "{node}");
+        assert_eq!(end_offsets, acked_counts, "{node}");
     }
 }
 
-/// Waits for a new acknowledgement and for the reader to advance. Returns how long that took.
+/// Waits until `load` gets a new acknowledgement and `subscriber` receives a new event. Returns the time spent waiting.
 fn wait_for_progress(
     runtime: &Runtime,
     description: &str,
     load: &mut LoadGenerator,
     subscriber: &Subscriber,
 ) -> Duration {
-    let started = Instant::now();
+    let started_at = Instant::now();
     let events_before = subscriber.progress().event_count;
     let _ = load.wait_for_ack(runtime);
-    wait_until(description, TIMEOUT, || {
+    wait_until(description, WAIT_TIMEOUT, || {
         let events = subscriber.progress().event_count;
         if events > events_before { Ok(()) } else { Err(format!("{events} events")) }
     });
-    started.elapsed()
+    started_at.elapsed()
 }
 
 fn shards_on_node(cluster: &TestCluster, node: &str) -> Vec<ShardRow> {
     let id = cluster.node_id(node);
-    cluster.shards("us").into_iter().filter(|row| row.involves(id)).collect()
+    cluster.shards("us").into_iter().filter(|row| row.involves_node(id)).collect()
 }
 
 #[test]
 fn every_node_serves_all_lanes_during_moves_and_kills() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region(), 5);
-    let rows = cluster.wait_settled_shards("us");
-    assert!(rows.iter().all(|row| row.members.len() == 3), "nobody has all: {rows:?}");
+    let mut cluster = TestCluster::start_with(one_region_setup(), 5);
+    let shard_rows = cluster.wait_settled_shards("us");
+    assert!(shard_rows.iter().all(|row| row.members.len() == 3), "nobody has all: {shard_rows:?}");
     cluster.create_stream(STREAM, PARTITIONS);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     let _ = load.wait_for_ack(&runtime);
 
     // Drain the fifth node while it serves a subscription.
-    let drained_reader = Subscriber::start(&runtime, &cluster, "us-5");
-    let _ = wait_for_progress(&runtime, "the subscription at us-5 begins", &mut load, &drained_reader);
+    let drained_node_subscriber = Subscriber::start(&runtime, &cluster, "us-5");
+    let _ =
+        wait_for_progress(&runtime, "the subscription at us-5 begins", &mut load, &drained_node_subscriber);
     let drained_id = cluster.node_id("us-5").to_string();
-    let _ = cluster.cli(&["node", "drain", &drained_id]).ok();
-    wait_until("us-5 is empty", TIMEOUT, || {
+    let _ = cluster.run_cli(&["node", "drain", &drained_id]).assert_success();
+    wait_until("us-5 is empty", WAIT_TIMEOUT, || {
         let remaining_shards = shards_on_node(&cluster, "us-5");
         if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
@@ -278,7 +286,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         &runtime,
         "the subscription continues while us-5 holds nothing",
         &mut load,
-        &drained_reader,
+        &drained_node_subscriber,
     );
     // Open more subscriptions, on the drained node and on three others. The following faults must interrupt none of
     // them.
@@ -286,41 +294,53 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         .map(|node| (node.to_owned(), Subscriber::start(&runtime, &cluster, node)))
         .into();
 
-    // Kill a node that leads some of the shards that are read through other nodes.
+    // Kill a node that leads some shards, which the subscription reads through other nodes.
     cluster.kill9("us-2");
-    let kill_delay =
-        wait_for_progress(&runtime, "the subscription continues without us-2", &mut load, &drained_reader);
+    let stall_after_kill = wait_for_progress(
+        &runtime,
+        "the subscription continues without us-2",
+        &mut load,
+        &drained_node_subscriber,
+    );
     cluster.start_node("us-2");
-    let rows = cluster.wait_settled_shards("us");
-    let _ = wait_for_progress(&runtime, "the subscription continues with us-2", &mut load, &drained_reader);
+    let shard_rows = cluster.wait_settled_shards("us");
+    let _ = wait_for_progress(
+        &runtime,
+        "the subscription continues with us-2",
+        &mut load,
+        &drained_node_subscriber,
+    );
 
     // Move a shard's replica away from its leader.
     let id = |node: &str| cluster.node_id(node);
-    let row = rows.iter().find(|row| row.leader.is_some_and(|leader| leader != id("us-5")));
+    let row = shard_rows.iter().find(|row| row.leader.is_some_and(|leader| leader != id("us-5")));
     let row = row.expect("a shard has a leader").clone();
     let from = row.leader.expect("the shard has a leader");
-    let to = ["us-1", "us-2", "us-3", "us-4"].map(id).into_iter().find(|node| !row.members.contains(node));
-    let to = to.expect("one of the four nodes has no replica");
-    let (shard, from_text, to_text) = (row.name(), from.to_string(), to.to_string());
-    let _ = cluster.cli(&["shard", "move", "--shard", &shard, "--from", &from_text, "--to", &to_text]).ok();
-    wait_until("the replica is moved", TIMEOUT, || {
+    let target_node =
+        ["us-1", "us-2", "us-3", "us-4"].map(id).into_iter().find(|node| !row.members.contains(node));
+    let target_node = target_node.expect("one of the four nodes has no replica");
+    let (shard, from_text, to_text) = (row.name(), from.to_string(), target_node.to_string());
+    let _ = cluster
+        .run_cli(&["shard", "move", "--shard", &shard, "--from", &from_text, "--to", &to_text])
+        .assert_success();
+    wait_until("the replica is moved", WAIT_TIMEOUT, || {
         let row =
             cluster.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
-        let is_moved = row.members.contains(&to) && !row.involves(from) && !row.changing;
+        let is_moved = row.members.contains(&target_node) && !row.involves_node(from) && !row.changing;
         if is_moved { Ok(()) } else { Err(format!("{row:?}")) }
     });
-    let move_delay = wait_for_progress(
+    let resume_time_after_move = wait_for_progress(
         &runtime,
         "the subscription continues after a leader change",
         &mut load,
-        &drained_reader,
+        &drained_node_subscriber,
     );
 
-    let acked = load.finish(&runtime);
-    let (lanes, events) = (values_by_partition(&acked), acked.len() as u64);
+    let acked_events = load.finish(&runtime);
+    let (lanes, events) = (values_by_partition(&acked_events), acked_events.len() as u64);
     assert_latest_on_all_nodes(&runtime, &cluster, &lanes);
     assert!(lanes.len() > 16, "not all of 64 keys are in few partitions: {}", lanes.len());
-    assert!(drained_reader.finish(&runtime, events) == lanes, "the long reader at us-5 got others");
+    assert!(drained_node_subscriber.finish(&runtime, events) == lanes, "the long reader at us-5 got others");
     for (node, subscriber) in other_readers {
         assert!(subscriber.finish(&runtime, events) == lanes, "the reader at {node} got others");
     }
@@ -331,21 +351,21 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     }
     assert_nodes_agree(&runtime, &cluster, &lanes);
     print_line(&format!(
-        "any_node: {events} events at each of 5 nodes; a reader at one without replicas had its next event {kill_delay:.2?} after \
-         a kill, {move_delay:.2?} after a move"
+        "any_node: {events} events at each of 5 nodes; a reader at one without replicas had its next event {stall_after_kill:.2?} after \
+         a kill, {resume_time_after_move:.2?} after a move"
     ));
 }
 
 #[test]
 fn reader_waits_for_unavailable_lane() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region(), 4);
+    let mut cluster = TestCluster::start_with(one_region_setup(), 4);
     let _ = cluster.wait_settled_shards("us");
-    let _ = cluster.cli(&["region", "set-replication", "1", "--region", "us"]).ok();
-    wait_until("each shard has one replica", TIMEOUT, || {
-        let rows = cluster.shards("us");
-        let unsettled = rows.iter().find(|row| row.members.len() != 1 || row.changing);
-        unsettled.map_or(Ok(()), |row| Err(format!("{row:?}")))
+    let _ = cluster.run_cli(&["region", "set-replication", "1", "--region", "us"]).assert_success();
+    wait_until("each shard has one replica", WAIT_TIMEOUT, || {
+        let shard_rows = cluster.shards("us");
+        let unsettled_shard = shard_rows.iter().find(|row| row.members.len() != 1 || row.changing);
+        unsettled_shard.map_or(Ok(()), |row| Err(format!("{row:?}")))
     });
     cluster.create_stream(STREAM, PARTITIONS);
     let load = LoadGenerator::start(
@@ -356,7 +376,7 @@ fn reader_waits_for_unavailable_lane() {
         4 * EVENTS_PER_SEC,
         numbered_events().take(3000),
     );
-    let acked = load.finish_all(&runtime);
+    let acked = load.wait_until_all_acked(&runtime);
     let (lanes, events) = (values_by_partition(&acked), acked.len() as u64);
     for node in cluster.node_names() {
         let subscriber = Subscriber::start(&runtime, &cluster, &node);
@@ -365,60 +385,61 @@ fn reader_waits_for_unavailable_lane() {
     assert_nodes_agree(&runtime, &cluster, &lanes);
 
     // Kill the only replica of some lanes.
-    let rows = cluster.wait_settled_shards("us");
+    let shard_rows = cluster.wait_settled_shards("us");
     let queried_node = "us-1";
-    let holder = rows
+    let replica_node_id = shard_rows
         .iter()
         .map(|row| row.members[0])
         .find(|id| *id != cluster.node_id(queried_node))
         .expect("another node holds a shard");
-    let victim = cluster.node_name(holder);
+    let victim = cluster.node_name(replica_node_id);
     cluster.kill9(&victim);
     let subscriber = Subscriber::start(&runtime, &cluster, queried_node);
     let channel = connect_channel(&runtime, cluster.endpoint(queried_node));
     let status = list_lanes(&runtime, &channel).expect_err("a part of the lanes is no answer");
     let error = ApiError::from_status(&status).expect("a Meridian API error");
     assert_eq!(error.reason, Reason::ShardUnreachable, "{error}");
-    assert!(error.message.contains(&format!("stored on node {holder}")), "{error}");
+    assert!(error.message.contains(&format!("stored on node {replica_node_id}")), "{error}");
     assert!(error.retry_after.is_some(), "{error}");
-    let partial_count = wait_until("the reader has what is there", TIMEOUT, || {
+    let partial_event_count = wait_until("the reader has what is there", WAIT_TIMEOUT, || {
         let progress = subscriber.progress();
         assert_eq!(
-            progress.caught_up_at_count, None,
+            progress.event_count_when_current, None,
             "the reader was wrongly reported as caught up: {progress:?}"
         );
         if progress.event_count > 0 { Ok(progress.event_count) } else { Err(format!("{progress:?}")) }
     });
-    // Wait longer than a caught-up mark would take to arrive.
+    // Check that the subscriber is not told that it has caught up. Keep checking for longer than such a mark would
+    // take to arrive.
     let wait_start = Instant::now();
-    wait_until("some time passes", TIMEOUT, || {
+    wait_until("some time passes", WAIT_TIMEOUT, || {
         let progress = subscriber.progress();
         assert!(
-            progress.caught_up_at_count.is_none() && progress.event_count < events,
+            progress.event_count_when_current.is_none() && progress.event_count < events,
             "{progress:?} of {events}"
         );
         if wait_start.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     cluster.start_node(&victim);
-    let started = Instant::now();
+    let started_at = Instant::now();
     assert!(subscriber.finish(&runtime, events) == lanes, "it got others");
     print_line(&format!(
-        "any_node: {events} events of single replicas; {partial_count} while one was gone, all {:.2?} after it was ready again",
-        started.elapsed()
+        "any_node: {events} events of single replicas; {partial_event_count} while one was gone, all {:.2?} after it was ready again",
+        started_at.elapsed()
     ));
 }
 
 /// Returns the number of events that a node delivers before its first caught-up mark.
 async fn count_until_caught_up(channel: Channel) -> u64 {
-    let start = v1::SubscribeStart {
+    let start_request = v1::SubscribeStart {
         stream: stream_ref(),
         from: Some(From::Earliest(v1::Earliest {})),
         credit_bytes: 64 << 20,
         ..v1::SubscribeStart::default()
     };
     let (requests, request_receiver) = mpsc::channel(1);
-    let start = v1::SubscribeRequest { request: Some(Request::Start(start)) };
-    requests.send(start).await.expect("the request channel is open");
+    let start_request = v1::SubscribeRequest { request: Some(Request::Start(start_request)) };
+    requests.send(start_request).await.expect("the request channel is open");
     let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(request_receiver)).await;
     let mut responses = response.expect("the node is ready").into_inner();
     let mut events = 0;
@@ -440,7 +461,7 @@ async fn count_until_caught_up(channel: Channel) -> u64 {
 #[test]
 fn restarted_node_serves_missed_events_once_ready() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region(), 3);
+    let mut cluster = TestCluster::start_with(one_region_setup(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let _ = cluster.wait_settled_shards("us");
     let mut published_count = 0;
@@ -451,8 +472,8 @@ fn restarted_node_serves_missed_events_once_ready() {
         cluster.publish("us", STREAM, &lines, &[]);
         published_count += lines.len() as u64;
         cluster.start_node(&node);
-        let delivered =
+        let delivered_count =
             runtime.block_on(count_until_caught_up(connect_channel(&runtime, cluster.endpoint(&node))));
-        assert_eq!(delivered, published_count, "{node}");
+        assert_eq!(delivered_count, published_count, "{node}");
     }
 }

@@ -30,9 +30,9 @@ const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of flooding connections. Each has `PUBLISHES_IN_FLIGHT` publishes of 4 MiB outstanding, 1 GiB in total.
 const FLOOD_CONNECTIONS: usize = 32;
 const PUBLISHES_IN_FLIGHT: usize = 8;
-const STALLED_READERS: usize = 8;
+const STALLED_READER_COUNT: usize = 8;
 
-fn set_small_limits(table: &mut toml::Table) {
+fn set_small_memory_limits(table: &mut toml::Table) {
     let limits: toml::Table = r#"
         publish_bytes_in_flight = "16MiB"
         delivery_bytes_in_flight = "16MiB"
@@ -50,7 +50,7 @@ fn set_small_limits(table: &mut toml::Table) {
 }
 
 fn connect(endpoint: &str) -> EventServiceClient<Channel> {
-    // A small window lets the node notice a stalled reader quickly.
+    // A small HTTP/2 flow-control window lets the node notice a stalled reader quickly.
     let endpoint =
         Endpoint::from_shared(endpoint.to_owned()).expect("an endpoint").initial_stream_window_size(65_535);
     EventServiceClient::new(endpoint.connect_lazy()).max_encoding_message_size(16 * MIB)
@@ -68,7 +68,7 @@ fn memory_bytes(pid: u32, field: &str) -> u64 {
 }
 
 /// Returns a metric's value, or 0 for a labelled series that does not exist yet.
-fn metric(cluster: &TestCluster, name: &str) -> u64 {
+fn read_metric(cluster: &TestCluster, name: &str) -> u64 {
     let (status, text) = get(cluster.admin_url("us"), "/metrics").expect("metrics");
     assert_eq!(status, 200);
     match text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')) {
@@ -89,7 +89,11 @@ struct FloodResult {
 }
 
 /// Sends concurrent 4 MiB publishes until the deadline, without backing off.
-async fn flood(endpoint: String, next_event_number: Arc<AtomicU64>, deadline: Instant) -> FloodResult {
+async fn flood_with_publishes(
+    endpoint: String,
+    next_event_number: Arc<AtomicU64>,
+    deadline: Instant,
+) -> FloodResult {
     let mut tasks = Vec::new();
     let client = connect(&endpoint);
     let payload = Bytes::from(vec![b'x'; MIB - 1024]);
@@ -97,13 +101,13 @@ async fn flood(endpoint: String, next_event_number: Arc<AtomicU64>, deadline: In
         let (mut client, payload, next_event_number) =
             (client.clone(), payload.clone(), next_event_number.clone());
         tasks.push(tokio::spawn(async move {
-            let mut flood = FloodResult::default();
+            let mut flood_result = FloodResult::default();
             while Instant::now() < deadline {
-                let first_number = next_event_number.fetch_add(4, Ordering::Relaxed);
-                let events = (first_number..first_number + 4).map(|number| v1::Event {
+                let first_event_number = next_event_number.fetch_add(4, Ordering::Relaxed);
+                let events = (first_event_number..first_event_number + 4).map(|number| v1::Event {
                     key: Some(Bytes::from(number.to_string())),
                     value: Some(payload.clone()),
-                    partition: Some((first_number / 4 % 4) as u32),
+                    partition: Some((first_event_number / 4 % 4) as u32),
                     ..v1::Event::default()
                 });
                 let request = v1::PublishRequest {
@@ -113,12 +117,12 @@ async fn flood(endpoint: String, next_event_number: Arc<AtomicU64>, deadline: In
                 };
                 match client.publish(request).await {
                     Ok(response) => {
-                        for (number, result) in (first_number..).zip(response.into_inner().results) {
+                        for (number, result) in (first_event_number..).zip(response.into_inner().results) {
                             let Some(v1::event_result::Result::Position(position)) = result.result else {
                                 panic!("{result:?}")
                             };
                             let partition = position.lane.expect("a lane").partition;
-                            let lane = flood.acked_events.entry(partition).or_default();
+                            let lane = flood_result.acked_events.entry(partition).or_default();
                             assert!(lane.insert(position.offset, number).is_none(), "an offset given twice");
                         }
                     }
@@ -127,11 +131,11 @@ async fn flood(endpoint: String, next_event_number: Arc<AtomicU64>, deadline: In
                         assert_eq!(error.reason, Reason::Overloaded, "{error}");
                         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
                         assert!(error.retry_after.is_some_and(|wait| wait > Duration::ZERO), "{error:?}");
-                        flood.rejected_publishes += 1;
+                        flood_result.rejected_publishes += 1;
                     }
                 }
             }
-            flood
+            flood_result
         }));
     }
     let mut combined_result = FloodResult::default();
@@ -158,12 +162,12 @@ async fn open_stalled_reader(endpoint: &str) -> tonic::Streaming<v1::SubscribeRe
 }
 
 /// The request and response streams of a `PublishBatches` call.
-struct BatchCall {
+struct PublishBatchesCall {
     requests: mpsc::Sender<v1::PublishBatchesRequest>,
     responses: tonic::Streaming<v1::PublishBatchesResponse>,
 }
 
-impl BatchCall {
+impl PublishBatchesCall {
     async fn open(endpoint: &str) -> Self {
         let (requests, outgoing) = mpsc::channel(16);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
@@ -175,7 +179,7 @@ impl BatchCall {
 /// Sends batches without reading responses until the node closes the call. On timeout, the error is the number of
 /// batches sent.
 async fn publish_without_reading(
-    BatchCall { requests, responses }: BatchCall,
+    PublishBatchesCall { requests, responses }: PublishBatchesCall,
     deadline: Instant,
 ) -> Result<(), u64> {
     let mut builder = BatchBuilder::new(Codec::None);
@@ -225,10 +229,10 @@ impl http_body::Body for PartialBody {
 async fn send_partial_messages(endpoint: String, deadline: Instant) -> u64 {
     let mut aborted_count = 0;
     let endpoint = Endpoint::from_shared(endpoint).expect("an endpoint");
-    let mut prefix = vec![0];
-    prefix.extend_from_slice(&(8 * MIB as u32).to_be_bytes());
-    prefix.resize(100_000, 7);
-    let prefix = Bytes::from(prefix);
+    let mut partial_message = vec![0];
+    partial_message.extend_from_slice(&(8 * MIB as u32).to_be_bytes());
+    partial_message.resize(100_000, 7);
+    let partial_message = Bytes::from(partial_message);
     while Instant::now() < deadline {
         // The node may reject connections during the flood.
         let Ok(mut channel) = endpoint.connect().await else {
@@ -238,14 +242,15 @@ async fn send_partial_messages(endpoint: String, deadline: Instant) -> u64 {
         let request = http::Request::post("/meridian.v1.EventService/Publish")
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(tonic::body::Body::new(PartialBody(Some(prefix.clone()))))
+            .body(tonic::body::Body::new(PartialBody(Some(partial_message.clone()))))
             .expect("a request");
         if std::future::poll_fn(|context| channel.poll_ready(context)).await.is_err() {
             continue;
         }
         if let Ok(Ok(response)) = tokio::time::timeout_at(deadline.into(), channel.call(request)).await {
-            let code = response.headers().get("grpc-status").and_then(|code| code.to_str().ok());
-            assert_eq!(code, Some("8"), "RESOURCE_EXHAUSTED: {:?}", response.headers());
+            let grpc_status =
+                response.headers().get("grpc-status").and_then(|grpc_status| grpc_status.to_str().ok());
+            assert_eq!(grpc_status, Some("8"), "RESOURCE_EXHAUSTED: {:?}", response.headers());
             aborted_count += 1;
         }
     }
@@ -260,7 +265,7 @@ impl MemorySampler {
     fn start(pid: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_flag = stop.clone();
-        let sampler = std::thread::spawn(move || {
+        let sampler_thread = std::thread::spawn(move || {
             let mut peak_bytes = 0;
             while !stop_flag.load(Ordering::Relaxed) {
                 peak_bytes = memory_bytes(pid, "VmRSS").max(peak_bytes);
@@ -268,7 +273,7 @@ impl MemorySampler {
             }
             peak_bytes
         });
-        Self(stop, Some(sampler))
+        Self(stop, Some(sampler_thread))
     }
 
     fn peak_bytes(mut self) -> u64 {
@@ -282,29 +287,29 @@ fn memory_stays_bounded_under_abusive_clients() {
     let cluster = TestCluster::start(ClusterSetup {
         regions: &["us"],
         wan_rtts: "",
-        edit_settings: Some(set_small_limits),
+        edit_settings: Some(set_small_memory_limits),
     });
     cluster.create_stream(STREAM, 5);
-    let bound_bytes = metric(&cluster, "meridian_memory_bound_bytes");
+    let bound_bytes = read_metric(&cluster, "meridian_memory_bound_bytes");
     let pid = cluster.pid("us");
-    let idle_bytes = memory_bytes(pid, "VmRSS");
+    let idle_rss_bytes = memory_bytes(pid, "VmRSS");
     assert!(
-        bound_bytes > 0 && idle_bytes < bound_bytes / 2,
+        bound_bytes > 0 && idle_rss_bytes < bound_bytes / 2,
         "{} MiB of {} when idle",
-        idle_bytes >> 20,
+        idle_rss_bytes >> 20,
         bound_bytes >> 20
     );
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     let sampler = MemorySampler::start(pid);
-    let flood = runtime.block_on(run_abusive_clients(cluster.endpoint("us").to_owned()));
+    let flood_result = runtime.block_on(run_abusive_clients(cluster.endpoint("us").to_owned()));
     let (peak_bytes, high_water_bytes) = (sampler.peak_bytes(), memory_bytes(pid, "VmHWM"));
-    let acked_count: usize = flood.acked_events.values().map(BTreeMap::len).sum();
+    let acked_count: usize = flood_result.acked_events.values().map(BTreeMap::len).sum();
     print_line(&format!(
         "backpressure: {acked_count} events of 1 MiB taken, {} publishes refused; memory {} MiB idle, {} MiB at most, {} MiB allowed",
-        flood.rejected_publishes,
-        idle_bytes >> 20,
+        flood_result.rejected_publishes,
+        idle_rss_bytes >> 20,
         high_water_bytes >> 20,
         bound_bytes >> 20
     ));
@@ -314,19 +319,21 @@ fn memory_stays_bounded_under_abusive_clients() {
         high_water_bytes >> 20,
         bound_bytes >> 20
     );
-    assert!(flood.rejected_publishes > 0, "nobody had to wait: the flood was none");
+    assert!(flood_result.rejected_publishes > 0, "nobody had to wait: the flood was none");
     assert!(acked_count > 0, "nothing was taken");
 
     // All memory is released, and other clients are served immediately.
     meridian_chaos::wait_until("all room is given back", Duration::from_secs(30), || {
-        let (bytes, readers) =
-            (metric(&cluster, "meridian_request_bytes_in_hand"), metric(&cluster, "meridian_subscribers"));
+        let (bytes, readers) = (
+            read_metric(&cluster, "meridian_request_bytes_in_hand"),
+            read_metric(&cluster, "meridian_subscribers"),
+        );
         if (bytes, readers) == (0, 0) { Ok(()) } else { Err(format!("{bytes} bytes, {readers} readers")) }
     });
     runtime.block_on(assert_publishing_works(cluster.endpoint("us")));
     let slow_reader_metric = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
-    assert!(metric(&cluster, slow_reader_metric) > 0, "nobody was cut off");
-    runtime.block_on(assert_acked_events_stored(cluster.endpoint("us"), &flood));
+    assert!(read_metric(&cluster, slow_reader_metric) > 0, "nobody was cut off");
+    runtime.block_on(assert_acked_events_stored(cluster.endpoint("us"), &flood_result));
     let high_water_bytes = memory_bytes(pid, "VmHWM");
     assert!(
         high_water_bytes <= bound_bytes,
@@ -349,13 +356,13 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
     publisher.flush().await.expect("the flush succeeds");
     drop(publisher);
     let mut stalled_readers = Vec::new();
-    for _ in 0..STALLED_READERS {
+    for _ in 0..STALLED_READER_COUNT {
         stalled_readers.push(open_stalled_reader(&endpoint).await);
     }
     // Open the `PublishBatches` calls before the flood uses up all request slots.
     let mut batch_calls = Vec::new();
     for _ in 0..4 {
-        batch_calls.push(BatchCall::open(&endpoint).await);
+        batch_calls.push(PublishBatchesCall::open(&endpoint).await);
     }
     let deadline = Instant::now() + FLOOD_DURATION;
     let non_reading_publishers: Vec<JoinHandle<Result<(), u64>>> = batch_calls
@@ -364,49 +371,50 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
             tokio::spawn(publish_without_reading(batch_calls, deadline + 20 * SLOW_READER_TIMEOUT))
         })
         .collect();
-    let partial_sender = tokio::spawn(send_partial_messages(endpoint.clone(), deadline));
+    let partial_message_task = tokio::spawn(send_partial_messages(endpoint.clone(), deadline));
     let next_event_number = Arc::new(AtomicU64::new(0));
-    let floods: Vec<JoinHandle<FloodResult>> = (0..FLOOD_CONNECTIONS)
-        .map(|_| tokio::spawn(flood(endpoint.clone(), next_event_number.clone(), deadline)))
+    let flood_tasks: Vec<JoinHandle<FloodResult>> = (0..FLOOD_CONNECTIONS)
+        .map(|_| tokio::spawn(flood_with_publishes(endpoint.clone(), next_event_number.clone(), deadline)))
         .collect();
     let mut combined_result = FloodResult::default();
-    for flood in floods {
-        let task_result = flood.await.expect("a flooder");
-        combined_result.rejected_publishes += task_result.rejected_publishes;
-        for (partition, lane) in task_result.acked_events {
+    for flood in flood_tasks {
+        let flood_result = flood.await.expect("a flooder");
+        combined_result.rejected_publishes += flood_result.rejected_publishes;
+        for (partition, lane) in flood_result.acked_events {
             combined_result.acked_events.entry(partition).or_default().extend(lane);
         }
     }
     for non_reading_publishers in non_reading_publishers {
-        let cut_off = non_reading_publishers.await.expect("a publisher");
+        let publisher_outcome = non_reading_publishers.await.expect("a publisher");
         assert_eq!(
-            cut_off,
+            publisher_outcome,
             Ok(()),
             "one that never fetches an answer was never cut off, after so many batches"
         );
     }
-    let aborted_count = partial_sender.await.expect("a client");
+    let aborted_count = partial_message_task.await.expect("a client");
     print_line(&format!("backpressure: {aborted_count} messages that never came whole were given up"));
-    // The node must have disconnected each stalled reader by now. Any error is accepted.
+    // The node must have disconnected each stalled reader by now, so each subscription must end with an error, of any
+    // kind.
     for mut responses in stalled_readers {
         let drain_responses = async {
-            let mut bytes = 0;
+            let mut drained_bytes = 0;
             loop {
                 match responses.message().await {
                     Ok(Some(message)) => {
                         if let Some(v1::subscribe_response::Response::Batch(batch)) = message.response {
-                            bytes += batch.batch.len();
+                            drained_bytes += batch.batch.len();
                         }
                     }
                     Ok(None) => panic!("the subscription ended without an error"),
-                    Err(_) => break bytes,
+                    Err(_) => break drained_bytes,
                 }
             }
         };
-        let bytes = tokio::time::timeout(Duration::from_secs(20), drain_responses)
+        let drained_bytes = tokio::time::timeout(Duration::from_secs(20), drain_responses)
             .await
             .expect("the stalled reader was disconnected");
-        assert!(bytes < 32 * MIB, "{bytes}");
+        assert!(drained_bytes < 32 * MIB, "{drained_bytes}");
     }
     combined_result
 }
@@ -438,12 +446,12 @@ async fn assert_acked_events_stored(endpoint: &str, flood: &FloodResult) {
         match consumer.next().await.expect("it reads") {
             Item::Event(event) => {
                 let Some(key) = event.key else { continue };
-                let number: u64 = String::from_utf8_lossy(&key).parse().expect("a number");
-                assert!(seen_numbers.insert(number), "event {number} is there twice");
+                let event_number: u64 = String::from_utf8_lossy(&key).parse().expect("a number");
+                assert!(seen_numbers.insert(event_number), "event {event_number} is there twice");
                 if let Some(lane) = unread_events.get_mut(&event.lane.partition.0)
                     && let Some(expected) = lane.remove(&event.offset.0)
                 {
-                    assert_eq!(number, expected, "at {} {}", event.lane, event.offset);
+                    assert_eq!(event_number, expected, "at {} {}", event.lane, event.offset);
                 }
             }
             Item::Mark(mark) if mark.caught_up => break,

@@ -32,8 +32,9 @@ fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => panic!("{} cannot be read: {error}", path.display()),
         };
-        let hits = content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
-        locations.extend(hits.map(|(offset, _)| (path.clone(), offset as u64)));
+        let matching_windows =
+            content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
+        locations.extend(matching_windows.map(|(offset, _)| (path.clone(), offset as u64)));
     }
     locations
 }
@@ -74,18 +75,20 @@ fn assert_damage_reported(report: &VerifyReport) {
 }
 
 /// Returns the value of a node's metric.
-fn metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
+fn read_node_metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
     let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
-    let value = text.lines().find_map(|line| line.strip_prefix(&format!("meridian_{name} ")));
-    value.and_then(|value| value.trim().parse().ok()).unwrap_or_else(|| panic!("{name} of {node}: {text}"))
+    let value_text = text.lines().find_map(|line| line.strip_prefix(&format!("meridian_{name} ")));
+    value_text
+        .and_then(|value_text| value_text.trim().parse().ok())
+        .unwrap_or_else(|| panic!("{name} of {node}: {text}"))
 }
 
 /// Waits until a node has no damage left, and returns the number of frames that it repaired.
 fn wait_repaired(cluster: &TestCluster, node: &str) -> u64 {
     wait_until(&format!("what is damaged on {node} is repaired"), TIMEOUT, || {
         let [damaged_shards, quarantined_frames] =
-            ["damaged_shards", "quarantined_frames"].map(|name| metric(cluster, node, name));
-        match metric(cluster, node, "repaired_frames") {
+            ["damaged_shards", "quarantined_frames"].map(|name| read_node_metric(cluster, node, name));
+        match read_node_metric(cluster, node, "repaired_frames") {
             repaired if (damaged_shards, quarantined_frames) == (0, 0) => Ok(repaired),
             _ => Err(format!("{damaged_shards} damaged shards, {quarantined_frames} frames in quarantine")),
         }
@@ -98,7 +101,7 @@ fn lane_digests(runtime: &Runtime, cluster: &TestCluster, node: &str) -> BTreeMa
         .unwrap_or_else(|offset| panic!("{node} is damaged at offset {offset}"))
 }
 
-/// Like `lane_digests`, but returns the first damaged event offset as an error.
+/// Like `lane_digests`, but if a lane is corrupt, returns the offset of its first corrupt event as the error.
 fn digests_or_damage(
     runtime: &Runtime,
     cluster: &TestCluster,
@@ -110,7 +113,7 @@ fn digests_or_damage(
         Client::connect(vec![cluster.endpoint(node).to_owned()], options).expect("an endpoint")
     };
     let lanes = runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node is running");
-    let digest = |LaneExtent { lane, start, end, .. }: LaneExtent| {
+    let digest_of = |LaneExtent { lane, start, end, .. }: LaneExtent| {
         let digest = runtime.block_on(client.admin().digest(STREAM, lane, start, end));
         let digest = digest.expect("the digest request succeeds");
         match digest.damaged {
@@ -118,11 +121,11 @@ fn digests_or_damage(
             None => Ok((lane, (end.0, digest.blake3))),
         }
     };
-    lanes.into_iter().map(digest).collect()
+    lanes.into_iter().map(digest_of).collect()
 }
 
 /// Publishes `EVENTS_PER_PUBLISH` events in `us`, numbered from `first_number`.
-fn publish(cluster: &TestCluster, first_number: u64) {
+fn publish_numbered_events(cluster: &TestCluster, first_number: u64) {
     let lines: Vec<String> = (first_number..first_number + EVENTS_PER_PUBLISH).map(event_line).collect();
     // No compression, so that the bytes can be found. Small batches, so that the damage is confined to one of many
     // frames.
@@ -133,7 +136,7 @@ fn publish(cluster: &TestCluster, first_number: u64) {
 fn verify_locates_damage_and_another_region_repairs_it() {
     let mut cluster = TestCluster::start(ClusterSetup::default());
     cluster.create_stream(STREAM, 1);
-    publish(&cluster, 0);
+    publish_numbered_events(&cluster, 0);
     let eu_lines: Vec<String> = (0..10).map(event_line).collect();
     cluster.publish("eu", STREAM, &eu_lines, &[]);
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
@@ -150,7 +153,7 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     let repaired_location = event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER);
     assert_ne!(repaired_location, location);
     flip_bit(&repaired_location);
-    let output = cluster.cli(&["verify", STREAM]);
+    let output = cluster.run_cli(&["verify", STREAM]);
     assert_eq!(output.exit_code, Some(1));
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
@@ -167,8 +170,9 @@ fn verify_locates_damage_and_another_region_repairs_it() {
         assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
     }
 
-    // A single-replica mirror that loses its tail refetches it from the origin, whether or not it was indexed.
-    publish(&cluster, EVENTS_PER_PUBLISH);
+    // If a single-replica mirror loses the last frames of its log, it refetches them from the origin, whether or not
+    // those frames were already indexed.
+    publish_numbered_events(&cluster, EVENTS_PER_PUBLISH);
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS_PER_PUBLISH + 10);
     cluster.kill9("eu");
     flip_bit(&event_location(&cluster, "eu", 2 * EVENTS_PER_PUBLISH - 1));
@@ -201,12 +205,12 @@ fn pick_follower(cluster: &TestCluster) -> (String, String) {
 #[test]
 fn follower_damaged_while_down_is_repaired_locally() {
     let (mut cluster, runtime) = start_two_regions();
-    publish(&cluster, 0);
+    publish_numbered_events(&cluster, 0);
     let (victim, healthy_node) = pick_follower(&cluster);
     let intact_digests = lane_digests(&runtime, &cluster, &healthy_node);
 
-    // Stop gracefully, so that every frame is applied and the flip damages one frame without making the log's end
-    // uncertain.
+    // Stop gracefully, so that every frame is applied. The bit flip below then damages only one frame, and does not
+    // leave the replica unsure where its log ends.
     cluster.terminate(&victim);
     flip_bit(&event_location(&cluster, &victim, DAMAGED_EVENT_NUMBER));
     cluster.start_node(&victim);
@@ -224,7 +228,7 @@ fn former_replica_supplies_frames_for_repair() {
     let cluster =
         TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 2);
     cluster.create_stream(STREAM, 1);
-    publish(&cluster, 0);
+    publish_numbered_events(&cluster, 0);
     let nodes = cluster.nodes_of("us");
     let intact_digests = wait_until("both nodes hold it", TIMEOUT, || {
         let (first_digests, second_digests) =
@@ -237,12 +241,12 @@ fn former_replica_supplies_frames_for_repair() {
     });
     cluster.set_replication("us", 1);
     // Only one node receives the following events.
-    publish(&cluster, EVENTS_PER_PUBLISH);
+    publish_numbered_events(&cluster, EVENTS_PER_PUBLISH);
     let has_last_event = |node: &String| {
         !find_in_volume(cluster.node_dir(node), event_line(2 * EVENTS_PER_PUBLISH - 1).as_bytes()).is_empty()
     };
-    let holders: Vec<&String> = nodes.iter().filter(|node| has_last_event(node)).collect();
-    let [holder] = holders[..] else { panic!("one node holds the shard: {holders:?}") };
+    let replica_nodes: Vec<&String> = nodes.iter().filter(|node| has_last_event(node)).collect();
+    let [holder] = replica_nodes[..] else { panic!("one node holds the shard: {replica_nodes:?}") };
 
     flip_bit(&event_location(&cluster, holder, DAMAGED_EVENT_NUMBER));
     let report = digests_or_damage(&runtime, &cluster, holder);
@@ -261,11 +265,11 @@ fn former_replica_supplies_frames_for_repair() {
 fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
     let (mut cluster, runtime) = start_two_regions();
     let mut published_count = 0;
-    // Try several times, because the flip makes the log's end uncertain only if the index was not flushed before the
-    // kill.
+    // Try several times, because the flipped bit puts the replica in doubt only if the index was not flushed before
+    // the node was killed.
     for _ in 0..5 {
         let (victim, healthy_node) = pick_follower(&cluster);
-        publish(&cluster, published_count);
+        publish_numbered_events(&cluster, published_count);
         published_count += EVENTS_PER_PUBLISH;
         let intact_digests = wait_until("the replicas agree", TIMEOUT, || {
             let (first_digests, second_digests) =

@@ -11,23 +11,23 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "orders";
 /// A stream that requires two regions, whatever the publisher requests.
 const TWO_REGION_STREAM: &str = "payments";
-const SHORT_WAIT: Duration = Duration::from_millis(500);
+const SHORT_DURABILITY_WAIT: Duration = Duration::from_millis(500);
 /// The longest that a publisher may ask to wait for other regions.
-const MAX_WAIT: Duration = Duration::from_secs(30);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_DURABILITY_WAIT: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct UsClient {
+struct UsRegionClient {
     runtime: Runtime,
     client: Client,
 }
 
-impl UsClient {
+impl UsRegionClient {
     fn connect(cluster: &TestCluster) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(2).enable_all().build().expect("a runtime");
-        let guard = runtime.enter();
+        let runtime_guard = runtime.enter();
         let client = Client::connect(cluster.endpoints("us"), ClientOptions::default()).expect("endpoints");
-        drop(guard);
+        drop(runtime_guard);
         Self { runtime, client }
     }
 
@@ -59,20 +59,25 @@ fn events_become_durable_remotely_after_link_heals() {
     let proxy = PeerProxy::install(&mut cluster);
     cluster.create_stream(STREAM, 1);
     cluster.create_stream(TWO_REGION_STREAM, 1);
-    let _ = cluster.cli(&["stream", "update", TWO_REGION_STREAM, "--min-regions", "2"]).ok();
-    wait_until("us knows of the floor", TIMEOUT, || {
-        let row = cluster.cli(&["stream", "get", TWO_REGION_STREAM, "--region", "us", "--json"]);
-        let row: serde_json::Value = row.ok().json();
+    let _ = cluster.run_cli(&["stream", "update", TWO_REGION_STREAM, "--min-regions", "2"]).assert_success();
+    wait_until("us knows of the floor", CONVERGENCE_TIMEOUT, || {
+        let row = cluster.run_cli(&["stream", "get", TWO_REGION_STREAM, "--region", "us", "--json"]);
+        let row: serde_json::Value = row.assert_success().json();
         if row["min_regions"] == 2 { Ok(()) } else { Err(row.to_string()) }
     });
-    let us = UsClient::connect(&cluster);
-    let (long_wait_publisher, short_wait_publisher) =
-        (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
-    // These publishers request fewer regions than their stream requires.
-    let (strict_long_wait, strict_short_wait) =
-        (us.publisher(TWO_REGION_STREAM, 1, MAX_WAIT), us.publisher(TWO_REGION_STREAM, 1, SHORT_WAIT));
+    let us_client = UsRegionClient::connect(&cluster);
+    let (long_wait_publisher, short_wait_publisher) = (
+        us_client.publisher(STREAM, 2, MAX_DURABILITY_WAIT),
+        us_client.publisher(STREAM, 2, SHORT_DURABILITY_WAIT),
+    );
+    // These publishers ask for durability in one region, but their stream's stricter requirement of two regions
+    // applies.
+    let (strict_long_wait, strict_short_wait) = (
+        us_client.publisher(TWO_REGION_STREAM, 1, MAX_DURABILITY_WAIT),
+        us_client.publisher(TWO_REGION_STREAM, 1, SHORT_DURABILITY_WAIT),
+    );
     for publisher in [&long_wait_publisher, &strict_long_wait] {
-        let (ack, missing_regions) = us.publish(publisher);
+        let (ack, missing_regions) = us_client.publish(publisher);
         assert_eq!((ack.regions.to_vec(), missing_regions), (vec!["us".to_owned(), "eu".to_owned()], 0));
     }
 
@@ -80,34 +85,39 @@ fn events_become_durable_remotely_after_link_heals() {
     let started = Instant::now();
     let mut pending_acks = Vec::new();
     for (stream, publisher) in [(STREAM, &short_wait_publisher), (TWO_REGION_STREAM, &strict_short_wait)] {
-        let (ack, missing_regions) = us.publish(publisher);
+        let (ack, missing_regions) = us_client.publish(publisher);
         assert_eq!(
             (ack.regions.to_vec(), missing_regions, ack.offset.0),
             (vec!["us".to_owned()], 1, 1),
             "{stream}"
         );
-        assert_eq!(us.await_durable(stream, &ack, SHORT_WAIT), ["us"], "the time has passed");
+        assert_eq!(
+            us_client.await_durable(stream, &ack, SHORT_DURABILITY_WAIT),
+            ["us"],
+            "the time has passed"
+        );
         pending_acks.push((stream, ack));
     }
-    assert!(started.elapsed() >= 4 * SHORT_WAIT, "nobody waited: {:?}", started.elapsed());
-    // The command prints the same warning whether the publisher or the stream set the requirement.
+    assert!(started.elapsed() >= 4 * SHORT_DURABILITY_WAIT, "nobody waited: {:?}", started.elapsed());
+    // `meridian publish` prints the same warning whether the number of regions is required by `--regions` or by the
+    // stream's settings.
     let file = cluster.path("one.ndjson");
     std::fs::write(&file, "\"paid\"\n").expect("the input file can be written");
     let name = file.to_str().expect("the temporary path is UTF-8");
     for (stream, regions) in [(STREAM, "2"), (TWO_REGION_STREAM, "1")] {
         let wait_args = ["--regions", regions, "--regions-within", "500ms"];
         let file = ["publish", stream, "--region", "us", "--file", name];
-        let stderr = cluster.cli(&[&file[..], &wait_args[..]].concat()).ok().stderr;
+        let stderr = cluster.run_cli(&[&file[..], &wait_args[..]].concat()).assert_success().stderr;
         assert!(stderr.contains("1 event stored in this region, but not confirmed in 2 regions"), "{stderr}");
     }
 
-    proxy.heal();
+    proxy.heal_partition();
     for (stream, ack) in &pending_acks {
-        assert_eq!(us.await_durable(stream, ack, TIMEOUT), ["us", "eu"], "{stream}");
+        assert_eq!(us_client.await_durable(stream, ack, CONVERGENCE_TIMEOUT), ["us", "eu"], "{stream}");
     }
-    let (ack, missing_regions) = us.publish(&strict_long_wait);
+    let (ack, missing_regions) = us_client.publish(&strict_long_wait);
     assert_eq!((ack.regions.len(), missing_regions), (2, 0), "the floor holds for who asks for one region");
     for (stream, events) in [(STREAM, 3), (TWO_REGION_STREAM, 4)] {
-        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, events);
+        assert_eq!(cluster.wait_converged(stream, CONVERGENCE_TIMEOUT).events, events);
     }
 }

@@ -1,9 +1,9 @@
 //! Tests an origin that is rolled back to a state behind its mirrors and then diverges.
 //!
-//! The node is paused while its directory is copied, like a VM snapshot. It resumes and publishes events A, which are
-//! mirrored. Then the snapshot is restored. The link is FAULTED, with a reason, for the shards that hold A. Their
-//! mirrors append nothing more, even when the origin grows past its old end with other events B. Other shards and the
-//! other regions' links keep working.
+//! The node is paused while its directory is copied, like a VM snapshot. The node resumes and publishes a first set of
+//! events, which are mirrored. Then the snapshot is restored. The link reports FAULTED, with a reason, for the shards
+//! that held those events. The mirrors of those shards append nothing more, even when new events take the origin past
+//! its old end. Other shards and the other regions' links keep working.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,8 +16,8 @@ use serde_json::Value;
 
 use crate::support::tolerate_long_pauses;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-const SHARDS: u16 = 16;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const SHARD_COUNT: u16 = 16;
 
 fn json_lines(name: &str, count: u32) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"{name}":{number}}}"#)).collect()
@@ -29,9 +29,10 @@ fn create_two_streams(cluster: &TestCluster) -> (String, String) {
     for number in 0.. {
         let stream = format!("history-{number}");
         cluster.create_stream(&stream, 1);
-        let row: Value = cluster.cli(&["stream", "get", &stream, "--json"]).ok().json();
-        let id = StreamId(row["id"].as_u64().expect("the stream has an id"));
-        streams_by_shard.insert(shard_of(id, Partition(0), SHARDS), stream);
+        let stream_json: Value =
+            cluster.run_cli(&["stream", "get", &stream, "--json"]).assert_success().json();
+        let id = StreamId(stream_json["id"].as_u64().expect("the stream has an id"));
+        streams_by_shard.insert(shard_of(id, Partition(0), SHARD_COUNT), stream);
         if streams_by_shard.len() == 2 {
             break;
         }
@@ -42,7 +43,7 @@ fn create_two_streams(cluster: &TestCluster) -> (String, String) {
 
 /// Returns a link's state and the reasons for its faults.
 fn link_status(cluster: &TestCluster, origin: &str, region: &str) -> (String, Vec<String>) {
-    let lag: Value = cluster.cli(&["lag", "--json", "--timeout", "30s"]).ok().json();
+    let lag: Value = cluster.run_cli(&["lag", "--json", "--timeout", "30s"]).assert_success().json();
     let links = lag["links"].as_array().expect("links");
     let row = links.iter().find(|link| link["origin"] == origin && link["region"] == region);
     let row = row.unwrap_or_else(|| panic!("no link {origin} -> {region} in {lag}"));
@@ -51,8 +52,8 @@ fn link_status(cluster: &TestCluster, origin: &str, region: &str) -> (String, Ve
     (row["state"].as_str().unwrap_or_default().to_owned(), reasons.collect())
 }
 
-fn wait_faulted(cluster: &TestCluster, region: &str, reason: &str) {
-    wait_until(&format!("the link us -> {region} is faulted with {reason}"), TIMEOUT, || {
+fn wait_link_faulted(cluster: &TestCluster, region: &str, reason: &str) {
+    wait_until(&format!("the link us -> {region} is faulted with {reason}"), WAIT_TIMEOUT, || {
         let (state, reasons) = link_status(cluster, "us", region);
         let is_faulted = state == "faulted" && reasons == [reason];
         if is_faulted { Ok(()) } else { Err(format!("{state} {reasons:?}")) }
@@ -60,18 +61,18 @@ fn wait_faulted(cluster: &TestCluster, region: &str, reason: &str) {
 }
 
 /// Returns the end offset and a content hash of a stream in one region.
-fn mirror_state(cluster: &TestCluster, stream: &str, region: &str) -> (Option<u64>, u64) {
+fn mirror_end_and_hash(cluster: &TestCluster, stream: &str, region: &str) -> (Option<u64>, u64) {
     let (_, report) = cluster.verify(stream);
-    let mirror = report.lane_in(0, "us", region);
+    let mirror_lane = report.lane_in(0, "us", region);
     let values_hash = content_hash(cluster, stream, region);
-    (mirror.end, values_hash)
+    (mirror_lane.end, values_hash)
 }
 
 /// Returns a hash of the events that a region serves for a stream.
 fn content_hash(cluster: &TestCluster, stream: &str, region: &str) -> u64 {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
     let mut hash = DefaultHasher::new();
-    meridian_chaos::consume(cluster, region, stream, TIMEOUT, |row| {
+    meridian_chaos::consume(cluster, region, stream, WAIT_TIMEOUT, |row| {
         (row.origin, row.partition, row.offset, row.value).hash(&mut hash);
     });
     hash.finish()
@@ -84,8 +85,8 @@ fn copy_dir(from: &Path, to: &Path) {
 
 #[test]
 fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
-    // Prevent elections, because one during the snapshot would append an `EpochStart` frame to every shard, and
-    // restoring the snapshot would then fault them all.
+    // Prevent elections. An election during the snapshot would append an `EpochStart` frame to every shard, and
+    // restoring the snapshot would then cause a link fault on every shard.
     let mut cluster = TestCluster::start(ClusterSetup {
         edit_settings: Some(tolerate_long_pauses),
         ..ClusterSetup::default()
@@ -93,26 +94,27 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     let (affected_stream, unaffected_stream) = create_two_streams(&cluster);
     for stream in [&affected_stream, &unaffected_stream] {
         cluster.publish("us", stream, &json_lines("before", 50), &[]);
-        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, 50);
+        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).events, 50);
     }
 
     let dir = cluster.node_dir("us").to_owned();
-    let snapshot = cluster.path("us-old");
+    let snapshot_dir = cluster.path("us-old");
     cluster.pause("us");
-    copy_dir(&dir, &snapshot);
+    copy_dir(&dir, &snapshot_dir);
     cluster.resume("us");
-    // Use many small batches, so that the mirrors are ahead of the origin by more than its next epoch's first frame.
+    // Use many small batches, so that the mirrors stay ahead of the rolled-back origin even after the origin writes
+    // the first frame of its next epoch.
     cluster.publish("us", &affected_stream, &json_lines("A", 500), &["--batch-bytes", "512"]);
-    assert_eq!(cluster.wait_converged(&affected_stream, TIMEOUT).events, 550);
+    assert_eq!(cluster.wait_converged(&affected_stream, WAIT_TIMEOUT).events, 550);
     let mirrors_before: Vec<_> =
-        ["eu", "ap"].iter().map(|region| mirror_state(&cluster, &affected_stream, region)).collect();
+        ["eu", "ap"].iter().map(|region| mirror_end_and_hash(&cluster, &affected_stream, region)).collect();
 
     cluster.kill9("us");
     std::fs::rename(&dir, cluster.path("us-new")).expect("the directory can be renamed");
-    copy_dir(&snapshot, &dir);
+    copy_dir(&snapshot_dir, &dir);
     cluster.start_node("us");
     for region in ["eu", "ap"] {
-        wait_faulted(&cluster, region, "ORIGIN_SHORTER");
+        wait_link_faulted(&cluster, region, "ORIGIN_SHORTER");
     }
 
     // The diverged log grows past the end of the original.
@@ -121,16 +123,16 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     // reports its first fault.
     cluster.kill9("eu");
     cluster.start_node("eu");
-    wait_faulted(&cluster, "eu", "CHAIN_DIFFERS");
-    wait_faulted(&cluster, "ap", "ORIGIN_SHORTER");
+    wait_link_faulted(&cluster, "eu", "CHAIN_DIFFERS");
+    wait_link_faulted(&cluster, "ap", "ORIGIN_SHORTER");
 
     // Unaffected shards keep replicating, both from us and between the other regions.
     for (origin, count) in [("us", 100), ("eu", 150), ("ap", 200)] {
         cluster.publish(origin, &unaffected_stream, &json_lines(origin, count), &[]);
     }
-    assert_eq!(cluster.wait_converged(&unaffected_stream, TIMEOUT).events, 50 + 100 + 150 + 200);
+    assert_eq!(cluster.wait_converged(&unaffected_stream, WAIT_TIMEOUT).events, 50 + 100 + 150 + 200);
     for (origin, region) in [("eu", "us"), ("ap", "us"), ("eu", "ap"), ("ap", "eu")] {
-        wait_until(&format!("the link {origin} -> {region} is live"), TIMEOUT, || {
+        wait_until(&format!("the link {origin} -> {region} is live"), WAIT_TIMEOUT, || {
             let (state, reasons) = link_status(&cluster, origin, region);
             if state == "live" && reasons.is_empty() { Ok(()) } else { Err(format!("{state} {reasons:?}")) }
         });
@@ -138,12 +140,20 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
 
     // The mirrors have appended nothing, and `verify` reports where the logs diverge.
     for (region, mirrors_before) in ["eu", "ap"].iter().zip(mirrors_before) {
-        assert_eq!(mirror_state(&cluster, &affected_stream, region), mirrors_before, "{region} has appended");
+        assert_eq!(
+            mirror_end_and_hash(&cluster, &affected_stream, region),
+            mirrors_before,
+            "{region} has appended"
+        );
     }
     let (code, report) = cluster.verify(&affected_stream);
     assert_eq!(code, Some(1));
     for region in ["eu", "ap"] {
-        let mirror = report.lane_in(0, "us", region);
-        assert_eq!((mirror.status.as_str(), mirror.differs_at), ("differs", Some(50)), "{report:#?}");
+        let mirror_lane = report.lane_in(0, "us", region);
+        assert_eq!(
+            (mirror_lane.status.as_str(), mirror_lane.differs_at),
+            ("differs", Some(50)),
+            "{report:#?}"
+        );
     }
 }

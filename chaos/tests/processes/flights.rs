@@ -17,7 +17,7 @@ use meridian_chaos::{ClusterSetup, RunningCommand, Seed, TestCluster, print_line
 use meridian_sdk::{Client, ClientOptions};
 use rand::RngExt as _;
 
-use crate::support::airports::{Airport, PARTITIONS, load_airports, read_back};
+use crate::support::airports::{Airport, PARTITIONS, load_airports, read_and_check_lanes};
 
 const STREAM: &str = "flights";
 const TOTAL_FLIGHTS: u64 = 336_776;
@@ -55,7 +55,7 @@ fn every_region_returns_all_flights_after_kills() {
         .collect();
     kill_each_region_once(&mut cluster, &airports, &mut publishers, &mut rng);
     for (publisher, airport) in publishers.into_iter().zip(&airports) {
-        let summary: serde_json::Value = publisher.finish(PUBLISH_TIMEOUT).ok().json();
+        let summary: serde_json::Value = publisher.finish(PUBLISH_TIMEOUT).assert_success().json();
         assert_eq!(summary["events"], airport.lines.len(), "{summary}");
         assert_eq!(summary["not_published"], 0, "{summary}");
         assert_eq!(summary["unanswered"], 0, "{summary}");
@@ -71,10 +71,10 @@ fn every_region_returns_all_flights_after_kills() {
         assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
     }
 
-    let us_lanes = read_back(&cluster, "us", STREAM, &airports);
+    let us_lanes = read_and_check_lanes(&cluster, "us", STREAM, &airports);
     for region in ["eu", "ap"] {
         assert!(
-            read_back(&cluster, region, STREAM, &airports) == us_lanes,
+            read_and_check_lanes(&cluster, region, STREAM, &airports) == us_lanes,
             "{region} gives other lanes than us"
         );
     }
@@ -92,9 +92,9 @@ fn kill_each_region_once(
     let mut planned_kills: BTreeMap<&str, (u64, Duration)> = airports
         .iter()
         .map(|airport| {
-            let kill_fraction = rng.random_range(0.1..0.5);
+            let published_fraction_at_kill = rng.random_range(0.1..0.5);
             let downtime = Duration::from_millis(rng.random_range(100..2000));
-            (airport.region, ((airport.lines.len() as f64 * kill_fraction) as u64, downtime))
+            (airport.region, ((airport.lines.len() as f64 * published_fraction_at_kill) as u64, downtime))
         })
         .collect();
     let clients: BTreeMap<&str, Client> = airports

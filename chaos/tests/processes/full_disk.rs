@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_chaos::{ClusterSetup, TestCluster, get, print_line, skip, wait_until};
+use meridian_chaos::{ClusterSetup, TestCluster, get, print_line, report_skipped_test, wait_until};
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::{ApiError, Client, ClientOptions, ConsumerOptions, Item, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset};
@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 const STREAM: &str = "orders";
 const MIB: usize = 1 << 20;
 const DROPPED_EARLY_METRIC: &str = "meridian_dropped_early_events_total";
-const TIMEOUT: Duration = Duration::from_secs(120);
+const PUBLISH_RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A small tmpfs mount. It is lazily unmounted on drop.
 struct SmallDisk(PathBuf);
@@ -39,11 +39,11 @@ impl SmallDisk {
         self.0.join("somebody-elses")
     }
 
-    /// Fills the disk to the last byte from another process.
+    /// Fills the disk completely by running `dd`.
     fn fill(&self) {
-        let mut filler = Command::new("dd");
-        filler.args(["if=/dev/zero", "bs=1M"]).arg(format!("of={}", self.filler_path().display()));
-        let output = filler.output().expect("dd");
+        let mut fill_command = Command::new("dd");
+        fill_command.args(["if=/dev/zero", "bs=1M"]).arg(format!("of={}", self.filler_path().display()));
+        let output = fill_command.output().expect("dd");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(stderr.contains("No space left on device"), "{stderr}");
     }
@@ -69,7 +69,7 @@ fn connect(runtime: &Runtime, cluster: &TestCluster) -> EventServiceClient<Chann
 struct Fixture {
     disk: SmallDisk,
     client: EventServiceClient<Channel>,
-    /// Event numbers by stream and acknowledged offset.
+    /// For each stream, maps the offset of each acknowledged event to the event's number.
     acked_events: BTreeMap<&'static str, BTreeMap<u64, u64>>,
     lanes: BTreeMap<&'static str, Lane>,
     runtime: Runtime,
@@ -89,7 +89,7 @@ impl Fixture {
         let disk = match SmallDisk::mount(cluster.path("small"), mebibytes) {
             Ok(disk) => disk,
             Err(reason) => {
-                skip(test_name, &reason);
+                report_skipped_test(test_name, &reason);
                 return None;
             }
         };
@@ -103,13 +103,13 @@ impl Fixture {
         let data_dir = disk.0.to_str().expect("the temporary path is UTF-8").to_owned();
         cluster.edit_config("us", |table| {
             table["node"].as_table_mut().expect("a section").insert("data".to_owned(), data_dir.into());
-            let storage = format!(
+            let storage_toml = format!(
                 "file_bytes = \"16MiB\"\nstock = 1\nretention_check_every = \"200ms\"\nwhen_full = \"{when_full}\""
             );
-            table.insert("storage".to_owned(), storage.parse::<toml::Table>().expect("settings").into());
+            table.insert("storage".to_owned(), storage_toml.parse::<toml::Table>().expect("settings").into());
         });
         for region in regions {
-            let _ = cluster.run_with_config(&["format"], region).ok();
+            let _ = cluster.run_with_config(&["format"], region).assert_success();
             cluster.launch(region);
         }
         for region in regions {
@@ -129,8 +129,8 @@ impl Fixture {
     }
 
     fn create_stream(&self, stream: &str, options: &[&str]) {
-        let create = [&["stream", "create", stream, "--partitions", "1"][..], options].concat();
-        let _ = self.cluster.cli(&create).ok();
+        let create_args = [&["stream", "create", stream, "--partitions", "1"][..], options].concat();
+        let _ = self.cluster.run_cli(&create_args).assert_success();
     }
 
     /// Publishes an event of about 1 MiB.
@@ -172,11 +172,13 @@ impl Fixture {
 
     /// Retries a publish until it succeeds.
     fn publish_with_retry(&mut self, stream: &'static str) {
-        wait_until("publishing resumes", TIMEOUT, || self.publish(stream).map_err(|error| error.to_string()));
+        wait_until("publishing resumes", PUBLISH_RESUME_TIMEOUT, || {
+            self.publish(stream).map_err(|error| error.to_string())
+        });
     }
 
     /// Waits until publishing resumes, and prints how long that took.
-    fn wait_for_resume(&mut self, reason: &str) {
+    fn wait_for_publishing_to_resume(&mut self, reason: &str) {
         let started = Instant::now();
         self.publish_with_retry(STREAM);
         print_line(&format!("full disk: publishing resumes after {:.1?}: {reason}", started.elapsed()));
@@ -198,7 +200,8 @@ impl Fixture {
             loop {
                 match consumer.next().await.expect("it reads") {
                     Item::Event(event) => {
-                        // An event may be stored without an acknowledgement, if its publish timed out.
+                        // An event may be missing from `unread_events`: if its publish timed out, it may have been
+                        // stored without an acknowledgement.
                         if let Some(number) = unread_events.remove(&event.offset.0) {
                             assert_eq!(event.key.as_deref(), Some(number.to_string().as_bytes()));
                         }
@@ -217,8 +220,9 @@ impl Fixture {
         })
     }
 
-    /// Reads from the start. Returns the offset of the first event and the end of any gap reported before it.
-    fn first_event_and_gap(&self, stream: &str) -> (u64, u64) {
+    /// Reads `stream` from its start. Returns the offset of the first event, and the end offset of the gap before that
+    /// event, which is 0 if there is no gap.
+    fn first_offset_and_gap(&self, stream: &str) -> (u64, u64) {
         let endpoint = vec![self.cluster.endpoint("us").to_owned()];
         self.runtime.block_on(async {
             let client = Client::connect(endpoint, ClientOptions::default()).expect("a client");
@@ -237,7 +241,7 @@ impl Fixture {
         })
     }
 
-    fn metric(&self, name: &str) -> u64 {
+    fn read_metric(&self, name: &str) -> u64 {
         let (_, text) = get(self.cluster.admin_url("us"), "/metrics").expect("metrics");
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} in {text}"))
@@ -249,7 +253,8 @@ fn full_disk_rejects_publishes_until_space_is_freed() {
     let test_name = "full_disk_rejects_publishes_until_space_is_freed";
     let Some(mut fixture) = Fixture::start(test_name, 900, "refuse", &["us"]) else { return };
     fixture.create_stream(STREAM, &[]);
-    // Publish more than the space that must be free before the node accepts publishes again.
+    // Publish about 320 MiB, so that trimming these events later frees enough space for the node to accept publishes
+    // again.
     for _ in 0..320 {
         fixture.publish(STREAM).expect("the disk has space");
     }
@@ -259,14 +264,14 @@ fn full_disk_rejects_publishes_until_space_is_freed() {
     fixture.kill_and_start();
     assert_eq!(fixture.check_stored(STREAM), 1);
     fixture.disk.remove_filler();
-    fixture.wait_for_resume("the other program's file is gone");
+    fixture.wait_for_publishing_to_resume("the other program's file is gone");
 
     fixture.disk.fill();
     fixture.publish_until_rejected();
-    let _ = fixture.cluster.cli(&["stream", "trim", STREAM, "--before", "now", "--yes"]).ok();
-    fixture.wait_for_resume("something was trimmed, and no byte was free");
+    let _ = fixture.cluster.run_cli(&["stream", "trim", STREAM, "--before", "now", "--yes"]).assert_success();
+    fixture.wait_for_publishing_to_resume("something was trimmed, and no byte was free");
     assert!(fixture.check_stored(STREAM) > 320);
-    assert_eq!(fixture.metric(DROPPED_EARLY_METRIC), 0);
+    assert_eq!(fixture.read_metric(DROPPED_EARLY_METRIC), 0);
 }
 
 #[test]
@@ -277,7 +282,7 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
     fixture.create_stream(STREAM, &["--retention", "30d"]);
     fixture.create_stream(ARCHIVE_STREAM, &[]);
     let mut published_count = 0;
-    while fixture.metric(DROPPED_EARLY_METRIC) == 0 {
+    while fixture.read_metric(DROPPED_EARLY_METRIC) == 0 {
         assert!(published_count < 800, "more came than there is room for");
         if published_count % 100 == 0 {
             fixture.publish_with_retry(ARCHIVE_STREAM);
@@ -292,23 +297,23 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
         fixture.publish_with_retry(STREAM);
     }
     assert_eq!(
-        (fixture.first_event_and_gap(STREAM), fixture.check_stored(STREAM)),
+        (fixture.first_offset_and_gap(STREAM), fixture.check_stored(STREAM)),
         ((0, 0), 1),
         "eu has what is gone here"
     );
     let gaps: Vec<serde_json::Value> =
-        fixture.cluster.cli(&["gap", "list", "--json", "--region", "us"]).ok().json();
+        fixture.cluster.run_cli(&["gap", "list", "--json", "--region", "us"]).assert_success().json();
     assert!(gaps.iter().all(|gap| gap["dropped_early"] == true && gap["stream"] == STREAM), "{gaps:?}");
     assert_eq!(gaps.first().map(|gap| &gap["first"]), Some(&0.into()), "{gaps:?}");
     fixture.cluster.kill9("eu");
-    let first_available = fixture.check_stored(STREAM);
+    let first_available_offset = fixture.check_stored(STREAM);
     assert!(
-        fixture.metric(DROPPED_EARLY_METRIC) >= first_available && first_available > 1,
+        fixture.read_metric(DROPPED_EARLY_METRIC) >= first_available_offset && first_available_offset > 1,
         "they are counted"
     );
-    let (first_offset, gap_end) = fixture.first_event_and_gap(STREAM);
+    let (first_offset, gap_end) = fixture.first_offset_and_gap(STREAM);
     assert!(
-        first_offset >= first_available && gap_end == first_offset,
+        first_offset >= first_available_offset && gap_end == first_offset,
         "{gap_end} of {first_offset} events reported missing"
     );
     assert_eq!(fixture.check_stored(ARCHIVE_STREAM), 1, "what is kept for ever stays");

@@ -12,36 +12,37 @@ use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, ClientOptions};
 use serde_json::Value;
 
-/// Region ap retains all of `ARCHIVED_STREAM`, but no more of `EXPIRED_STREAM` than the origin. Region eu is configured
-/// to retain all of both.
+/// Region `ap` retains every event of `ARCHIVED_STREAM`, but only as much of `EXPIRED_STREAM` as the origin does.
+/// Region `eu` is configured to retain every event of both streams.
 const ARCHIVED_STREAM: &str = "kept";
 const EXPIRED_STREAM: &str = "gone";
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Retention per lane. Smaller than the final batch of events, so that all earlier events are deleted.
 const RETENTION_BYTES: u64 = 20 << 10;
-/// Event counts: before eu goes down, while it is down, and in the final batch.
+/// Number of events published before region `eu` goes down.
 const EVENTS_BEFORE_OUTAGE: u64 = 300;
 const EVENTS_DURING_OUTAGE: u64 = 700;
-const FINAL_EVENTS: u64 = 500;
-const TOTAL_EVENTS: u64 = EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE + FINAL_EVENTS;
+const EVENTS_AFTER_OUTAGE: u64 = 500;
+const TOTAL_EVENTS: u64 = EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE + EVENTS_AFTER_OUTAGE;
 
-fn fast_retention(table: &mut toml::Table) {
-    let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
-    let storage = storage.as_table_mut().expect("a section");
-    storage.insert("retention_check_every".to_owned(), "200ms".into());
-    storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-    // Hold no extra data for other regions, or events that eu has not read would be retained.
-    storage.insert("held_for_regions".to_owned(), "0B".into());
+fn configure_fast_retention(table: &mut toml::Table) {
+    let storage_section = table.entry("storage").or_insert_with(|| toml::Table::new().into());
+    let storage_section = storage_section.as_table_mut().expect("a section");
+    storage_section.insert("retention_check_every".to_owned(), "200ms".into());
+    storage_section.insert("dropped_leaves_within".to_owned(), "0s".into());
+    // Disable the retention hold for other regions, which would keep the expired events that `eu` has not mirrored.
+    storage_section.insert("held_for_regions".to_owned(), "0B".into());
 }
 
-/// Returns the text that starts each event published while eu is down, to search for on disk.
-fn marker(stream: &str) -> String {
+/// Returns the prefix of every event that is published while region `eu` is down. Tests search the disk for this
+/// prefix.
+fn outage_marker(stream: &str) -> String {
     format!(r#"{{"meanwhile":"{stream}""#)
 }
 
 fn event_line(stream: &str, number: u64) -> String {
     let prefix = if (EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE).contains(&number) {
-        marker(stream)
+        outage_marker(stream)
     } else {
         format!(r#"{{"stream":"{stream}""#)
     };
@@ -54,18 +55,19 @@ fn expected_events(stream: &str, numbers: impl Iterator<Item = u64>) -> BTreeMap
     numbers.map(|number| (number, event_line(stream, number))).collect()
 }
 
-/// Publishes without compression, so that the marker can be found on disk.
-fn publish(cluster: &TestCluster, stream: &str, numbers: Range<u64>) {
+/// Publishes the numbered events in region `us`. Compression is off, so that the test can search the files on disk for
+/// the events' text.
+fn publish_uncompressed(cluster: &TestCluster, stream: &str, numbers: Range<u64>) {
     let lines: Vec<String> = numbers.map(|number| event_line(stream, number)).collect();
     cluster.publish("us", stream, &lines, &["--codec", "none"]);
 }
 
-/// Lowers the retention of `streams` in all regions without an override. Uses the SDK, because the command line would
-/// first wait for eu.
+/// Lowers the default retention of `streams`, which applies in every region that has no override. Uses the SDK, because
+/// the command line would first wait for region `eu` to respond.
 fn lower_retention(cluster: &TestCluster, streams: &[&str]) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let options = ClientOptions { retry_for: TIMEOUT, ..ClientOptions::default() };
+        let options = ClientOptions { retry_for: WAIT_TIMEOUT, ..ClientOptions::default() };
         let admin = Client::connect(cluster.endpoints("us"), options).expect("endpoints").admin();
         for stream in streams {
             let stream_info = admin.get_stream(stream).await.expect("the stream exists");
@@ -78,11 +80,12 @@ fn lower_retention(cluster: &TestCluster, streams: &[&str]) {
     });
 }
 
-/// Returns whether a node's disk has events published while eu was down.
-fn has_marker(dir: &Path, stream: &str) -> bool {
-    let mut search = Command::new("grep");
-    search.args(["--recursive", "--quiet", "--fixed-strings", "--no-messages", &marker(stream)]);
-    let status = search.arg(dir.join("volume")).status().expect("a grep");
+/// Returns whether a node's volume contains the marker text of the events that were published to `stream` while `eu`
+/// was down.
+fn disk_has_marker_events(dir: &Path, stream: &str) -> bool {
+    let mut grep_command = Command::new("grep");
+    grep_command.args(["--recursive", "--quiet", "--fixed-strings", "--no-messages", &outage_marker(stream)]);
+    let status = grep_command.arg(dir.join("volume")).status().expect("a grep");
     // grep fails if a file is deleted during the search, so only exit code 1 means no match.
     status.code() != Some(1)
 }
@@ -93,9 +96,9 @@ fn read_events_and_gaps(
     region: &str,
     stream: &str,
 ) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
-    let consume =
+    let consume_args =
         ["consume", stream, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let stdout = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
+    let stdout = String::from_utf8(cluster.run_cli(&consume_args).assert_success().stdout).expect("UTF-8");
     let (mut events, mut gaps) = (BTreeMap::new(), Vec::new());
     for line in stdout.lines() {
         let row: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
@@ -117,7 +120,7 @@ fn wait_for_last_event(
     region: &str,
     stream: &str,
 ) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
-    wait_until(&format!("{region} has the end of {stream}"), TIMEOUT, || {
+    wait_until(&format!("{region} has the end of {stream}"), WAIT_TIMEOUT, || {
         let (events, gaps) = read_events_and_gaps(cluster, region, stream);
         if events.contains_key(&(TOTAL_EVENTS - 1)) {
             Ok((events, gaps))
@@ -128,8 +131,8 @@ fn wait_for_last_event(
 }
 
 /// Returns the only gap in `meridian gap list`, which must be in region eu and in the expired stream.
-fn listed_gap(cluster: &TestCluster) -> Range<u64> {
-    let gaps: Vec<Value> = cluster.cli(&["gap", "list", "--json"]).ok().json();
+fn only_listed_gap(cluster: &TestCluster) -> Range<u64> {
+    let gaps: Vec<Value> = cluster.run_cli(&["gap", "list", "--json"]).assert_success().json();
     let [gap] = &gaps[..] else { panic!("one gap is expected: {gaps:?}") };
     let fields = ["region", "stream", "origin"].map(|name| gap[name].as_str().unwrap_or_default());
     assert_eq!((fields, &gap["partition"]), (["eu", EXPIRED_STREAM, "us"], &0.into()), "{gap}");
@@ -140,26 +143,33 @@ fn listed_gap(cluster: &TestCluster) -> Range<u64> {
 
 #[test]
 fn returning_region_fetches_retained_events_and_lists_gaps() {
-    let mut cluster =
-        TestCluster::start(ClusterSetup { edit_settings: Some(fast_retention), ..ClusterSetup::default() });
+    let mut cluster = TestCluster::start(ClusterSetup {
+        edit_settings: Some(configure_fast_retention),
+        ..ClusterSetup::default()
+    });
     for (stream, retention_overrides) in
         [(ARCHIVED_STREAM, &["eu=all", "ap=all"][..]), (EXPIRED_STREAM, &["eu=all"][..])]
     {
-        let mut create = vec!["stream", "create", stream, "--partitions", "1", "--retention-bytes", "1GiB"];
+        let mut create_args =
+            vec!["stream", "create", stream, "--partitions", "1", "--retention-bytes", "1GiB"];
         for archive in retention_overrides {
-            create.extend(["--region-retention-bytes", *archive]);
+            create_args.extend(["--region-retention-bytes", *archive]);
         }
-        let _ = cluster.cli(&create).ok();
-        publish(&cluster, stream, 0..EVENTS_BEFORE_OUTAGE);
+        let _ = cluster.run_cli(&create_args).assert_success();
+        publish_uncompressed(&cluster, stream, 0..EVENTS_BEFORE_OUTAGE);
     }
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
-        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
+        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
     }
 
     cluster.kill9("eu");
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
-        publish(&cluster, stream, EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE);
-        publish(&cluster, stream, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
+        publish_uncompressed(
+            &cluster,
+            stream,
+            EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE,
+        );
+        publish_uncompressed(&cluster, stream, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
         assert_eq!(
             wait_for_last_event(&cluster, "ap", stream),
             (expected_events(stream, 0..TOTAL_EVENTS), vec![])
@@ -167,8 +177,12 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     }
     lower_retention(&cluster, &[ARCHIVED_STREAM, EXPIRED_STREAM]);
     for (region, stream) in [("us", ARCHIVED_STREAM), ("us", EXPIRED_STREAM), ("ap", EXPIRED_STREAM)] {
-        wait_until(&format!("{region} has dropped the beginning of {stream}"), TIMEOUT, || {
-            if has_marker(cluster.node_dir(region), stream) { Err("it is there".to_owned()) } else { Ok(()) }
+        wait_until(&format!("{region} has dropped the beginning of {stream}"), WAIT_TIMEOUT, || {
+            if disk_has_marker_events(cluster.node_dir(region), stream) {
+                Err("it is there".to_owned())
+            } else {
+                Ok(())
+            }
         });
     }
     // Restart us and ap, because they also cache recent events in memory.
@@ -194,14 +208,14 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
         expected_events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)),
         "all but {gap:?}"
     );
-    assert_eq!(listed_gap(&cluster), *gap);
+    assert_eq!(only_listed_gap(&cluster), *gap);
     let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
     let expected_line = format!("meridian_gap_events{{region=\"eu\"}} {}", gap.end - gap.start);
     assert!(metrics.lines().any(|line| line == expected_line), "{expected_line} in {metrics}");
 
     cluster.kill9("eu");
     cluster.start_node("eu");
-    assert_eq!(listed_gap(&cluster), *gap, "it is known after a restart");
+    assert_eq!(only_listed_gap(&cluster), *gap, "it is known after a restart");
     // Stop the other regions, so that readers cannot fetch missing events from them.
     cluster.kill9("us");
     cluster.kill9("ap");
@@ -214,23 +228,34 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
 
 #[test]
 fn gap_closes_when_region_with_events_returns() {
-    let mut cluster =
-        TestCluster::start(ClusterSetup { edit_settings: Some(fast_retention), ..ClusterSetup::default() });
-    let create = ["stream", "create", ARCHIVED_STREAM, "--partitions", "1", "--retention-bytes", "1GiB"];
+    let mut cluster = TestCluster::start(ClusterSetup {
+        edit_settings: Some(configure_fast_retention),
+        ..ClusterSetup::default()
+    });
+    let create_stream_args =
+        ["stream", "create", ARCHIVED_STREAM, "--partitions", "1", "--retention-bytes", "1GiB"];
     let retention_overrides = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
-    let _ = cluster.cli(&[&create[..], &retention_overrides].concat()).ok();
-    publish(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE_OUTAGE);
-    assert_eq!(cluster.wait_converged(ARCHIVED_STREAM, TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
+    let _ = cluster.run_cli(&[&create_stream_args[..], &retention_overrides].concat()).assert_success();
+    publish_uncompressed(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE_OUTAGE);
+    assert_eq!(cluster.wait_converged(ARCHIVED_STREAM, WAIT_TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
     cluster.kill9("eu");
-    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE);
-    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS);
+    publish_uncompressed(
+        &cluster,
+        ARCHIVED_STREAM,
+        EVENTS_BEFORE_OUTAGE..EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE,
+    );
+    publish_uncompressed(
+        &cluster,
+        ARCHIVED_STREAM,
+        EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE..TOTAL_EVENTS,
+    );
     assert_eq!(
         wait_for_last_event(&cluster, "ap", ARCHIVED_STREAM),
         (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![])
     );
     lower_retention(&cluster, &[ARCHIVED_STREAM]);
-    wait_until("us has dropped the beginning", TIMEOUT, || {
-        if has_marker(cluster.node_dir("us"), ARCHIVED_STREAM) {
+    wait_until("us has dropped the beginning", WAIT_TIMEOUT, || {
+        if disk_has_marker_events(cluster.node_dir("us"), ARCHIVED_STREAM) {
             Err("it is there".to_owned())
         } else {
             Ok(())
@@ -243,7 +268,7 @@ fn gap_closes_when_region_with_events_returns() {
     cluster.wait_ready("us");
 
     let list_gaps = |cluster: &TestCluster| -> Vec<Value> {
-        cluster.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json()
+        cluster.run_cli(&["gap", "list", "--json", "--region", "eu"]).assert_success().json()
     };
     let (_, reported_gaps) = wait_for_last_event(&cluster, "eu", ARCHIVED_STREAM);
     assert_eq!(
@@ -254,7 +279,7 @@ fn gap_closes_when_region_with_events_returns() {
     assert_eq!(list_gaps(&cluster)[0]["unasked"], serde_json::json!(["ap"]));
 
     cluster.start_node("ap");
-    wait_until("eu knows that ap has them", TIMEOUT, || {
+    wait_until("eu knows that ap has them", WAIT_TIMEOUT, || {
         let gaps = list_gaps(&cluster);
         if gaps[0]["held_by"] == serde_json::json!(["ap"]) { Ok(()) } else { Err(format!("{gaps:?}")) }
     });

@@ -14,8 +14,8 @@ const GROUP: &str = "billing";
 const PARTITIONS: u32 = 4;
 /// Number of events published to each partition in each phase of the test.
 const EVENTS_PER_STEP: u32 = 50;
-const QUIET_PERIOD: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const NO_EVENT_WAIT: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Records assignment callbacks in order: the member, the kind of callback and the partitions.
@@ -26,14 +26,14 @@ type CallbackEntry = (&'static str, &'static str, BTreeSet<u32>);
 
 impl CallbackLog {
     fn options(&self, member: &'static str) -> GroupOptions {
-        let callback = |kind: &'static str| {
+        let recording_callback = |kind: &'static str| {
             let callbacks = self.clone();
             move |partitions: &[Partition]| callbacks.record(member, kind, partitions)
         };
         GroupOptions::default()
-            .on_assigned(callback("gets"))
-            .on_revoked(callback("gives up"))
-            .on_lost(callback("has lost"))
+            .on_assigned(recording_callback("gets"))
+            .on_revoked(recording_callback("gives up"))
+            .on_lost(recording_callback("has lost"))
     }
 
     /// Records a callback. Consecutive callbacks of the same member and kind are merged.
@@ -55,8 +55,8 @@ impl CallbackLog {
     }
 
     /// Waits until the last entry assigns `count` partitions to `member`, and returns them.
-    async fn wait_assigned(&self, member: &'static str, count: usize) -> BTreeSet<u32> {
-        let assignment = async {
+    async fn wait_for_assignment(&self, member: &'static str, count: usize) -> BTreeSet<u32> {
+        let wait_for_assignment = async {
             loop {
                 match self.entries().pop() {
                     Some((last_member, "gets", partitions))
@@ -68,7 +68,7 @@ impl CallbackLog {
                 }
             }
         };
-        timeout(TIMEOUT, assignment)
+        timeout(WAIT_TIMEOUT, wait_for_assignment)
             .await
             .unwrap_or_else(|_| panic!("{member} was not assigned {count} partitions: {:?}", self.entries()))
     }
@@ -89,44 +89,44 @@ async fn publish(publisher: &Publisher, numbers: std::ops::Range<u32>) {
 }
 
 /// Handled event numbers of each partition, in order.
-type HandledNumbers = BTreeMap<u32, Vec<u32>>;
+type HandledEventNumbers = BTreeMap<u32, Vec<u32>>;
 
 /// Handles the next event. Returns false once the consumer is stopped.
-async fn handle_next_event(consumer: &mut GroupConsumer, handled: &Mutex<HandledNumbers>) -> bool {
+async fn handle_next_event(consumer: &mut GroupConsumer, handled: &Mutex<HandledEventNumbers>) -> bool {
     let Some(event) = consumer.next().await.expect("the consumer does not fail") else { return false };
     assert!(!event.may_be_repeated, "nobody went without a word: {event:?}");
     let value = event.value.as_deref().expect("a value");
-    let number = std::str::from_utf8(value).expect("text").parse().expect("a number");
+    let event_number = std::str::from_utf8(value).expect("text").parse().expect("a number");
     let mut handled = handled.lock().expect("the lock is not poisoned");
-    handled.entry(event.lane.partition.0).or_default().push(number);
+    handled.entry(event.lane.partition.0).or_default().push(event_number);
     true
 }
 
-fn expected_numbers(partitions: std::ops::Range<u32>, numbers: std::ops::Range<u32>) -> HandledNumbers {
+fn expected_numbers(partitions: std::ops::Range<u32>, numbers: std::ops::Range<u32>) -> HandledEventNumbers {
     partitions.map(|partition| (partition, numbers.clone().collect())).collect()
 }
 
 /// Waits until exactly the expected events have been handled, by any member.
-async fn wait_handled(handled: &Mutex<HandledNumbers>, expected: &HandledNumbers) {
-    let snapshot = || handled.lock().expect("the lock is not poisoned").clone();
-    let all_handled = async {
-        while snapshot() != *expected {
+async fn wait_until_handled(handled: &Mutex<HandledEventNumbers>, expected: &HandledEventNumbers) {
+    let snapshot_handled = || handled.lock().expect("the lock is not poisoned").clone();
+    let until_all_handled = async {
+        while snapshot_handled() != *expected {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(TIMEOUT, all_handled)
+    timeout(WAIT_TIMEOUT, until_all_handled)
         .await
-        .unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", snapshot()));
+        .unwrap_or_else(|_| panic!("timed out; handled so far: {:?}", snapshot_handled()));
 }
 
-async fn run_member(mut consumer: GroupConsumer, handled: Arc<Mutex<HandledNumbers>>) {
+async fn run_member(mut consumer: GroupConsumer, handled: Arc<Mutex<HandledEventNumbers>>) {
     while handle_next_event(&mut consumer, &handled).await {}
     consumer.close().await.expect("the final commit succeeds");
 }
 
 async fn pause_share_and_stop(client: Client) {
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("the stream exists");
-    let (callbacks, handled) = (CallbackLog::default(), Arc::new(Mutex::new(HandledNumbers::new())));
+    let (callbacks, handled) = (CallbackLog::default(), Arc::new(Mutex::new(HandledEventNumbers::new())));
     let join = async |member| {
         let join_future = client.group_consumer(STREAM, GROUP, callbacks.options(member));
         join_future.await.expect("the member joins the group")
@@ -146,7 +146,7 @@ async fn pause_share_and_stop(client: Client) {
     let mut expected = expected_numbers(1..PARTITIONS, 0..2 * EVENTS_PER_STEP);
     expected.extend(expected_numbers(0..1, 0..EVENTS_PER_STEP));
     assert_eq!(*handled.lock().expect("the lock is not poisoned"), expected);
-    assert!(timeout(QUIET_PERIOD, first_member.next()).await.is_err(), "nothing else comes");
+    assert!(timeout(NO_EVENT_WAIT, first_member.next()).await.is_err(), "nothing else comes");
     first_member.resume(&[Partition(0)]);
     for _ in 0..EVENTS_PER_STEP {
         assert!(handle_next_event(&mut first_member, &handled).await);
@@ -161,25 +161,25 @@ async fn pause_share_and_stop(client: Client) {
     let (stop_first, stop_second) = (first_member.stopper(), second_member.stopper());
     let first_member = tokio::spawn(run_member(first_member, Arc::clone(&handled)));
     let second_member = tokio::spawn(run_member(second_member, Arc::clone(&handled)));
-    let first_half = callbacks.wait_assigned("the second", PARTITIONS as usize / 2).await;
+    let moved_partitions = callbacks.wait_for_assignment("the second", PARTITIONS as usize / 2).await;
     publish(&publisher, 2 * EVENTS_PER_STEP..3 * EVENTS_PER_STEP).await;
-    wait_handled(&handled, &expected_numbers(0..PARTITIONS, 0..3 * EVENTS_PER_STEP)).await;
+    wait_until_handled(&handled, &expected_numbers(0..PARTITIONS, 0..3 * EVENTS_PER_STEP)).await;
     stop_first.stop();
     first_member.await.expect("the member stops cleanly");
-    let second_half = callbacks.wait_assigned("the second", PARTITIONS as usize / 2).await;
+    let second_member_partitions = callbacks.wait_for_assignment("the second", PARTITIONS as usize / 2).await;
     publish(&publisher, 3 * EVENTS_PER_STEP..4 * EVENTS_PER_STEP).await;
-    wait_handled(&handled, &expected_numbers(0..PARTITIONS, 0..4 * EVENTS_PER_STEP)).await;
+    wait_until_handled(&handled, &expected_numbers(0..PARTITIONS, 0..4 * EVENTS_PER_STEP)).await;
     stop_second.stop();
     second_member.await.expect("the member stops cleanly");
 
     let all_partitions: BTreeSet<u32> = (0..PARTITIONS).collect();
-    assert_eq!(&first_half | &second_half, all_partitions);
+    assert_eq!(&moved_partitions | &second_member_partitions, all_partitions);
     let expected_callbacks = [
         ("the first", "gets", all_partitions.clone()),
-        ("the first", "gives up", first_half.clone()),
-        ("the second", "gets", first_half),
-        ("the first", "gives up", second_half.clone()),
-        ("the second", "gets", second_half),
+        ("the first", "gives up", moved_partitions.clone()),
+        ("the second", "gets", moved_partitions),
+        ("the first", "gives up", second_member_partitions.clone()),
+        ("the second", "gets", second_member_partitions),
         ("the second", "gives up", all_partitions),
     ];
     assert_eq!(callbacks.entries(), expected_callbacks);

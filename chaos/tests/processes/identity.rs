@@ -6,10 +6,10 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{ClusterSetup, RunningCommand, TestCluster, get, meridian, wait_until};
+use meridian_chaos::{ClusterSetup, RunningCommand, TestCluster, get, meridian_binary_path, wait_until};
 
 const STREAM: &str = "kept";
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const BLOCK_BYTES: usize = 4096;
 
 fn start_cluster() -> TestCluster {
@@ -19,7 +19,7 @@ fn start_cluster() -> TestCluster {
         let lines: Vec<String> = (0..200).map(|number| format!(r#"{{"{region}":{number}}}"#)).collect();
         cluster.publish(&region, STREAM, &lines, &[]);
     }
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 600);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, 600);
     cluster
 }
 
@@ -125,7 +125,7 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     let second_start_output = cluster.expect_startup_failure(&cluster.config_path("us"));
     assert_contains_all(&second_start_output, &["in use by process"]);
     cluster.start_node("eu");
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 600);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, 600);
 }
 
 /// A node that lost its disk must not start a new log under its old ID, whether or not its peers are reachable.
@@ -140,9 +140,9 @@ fn rejects_wiped_node_with_known_id() {
     );
 
     // Format the node anyway. Its peers reject it, because they remember its old disk UUID.
-    let mut format_command = std::process::Command::new(meridian());
+    let mut format_command = std::process::Command::new(meridian_binary_path());
     format_command.arg("format").arg("--config").arg(cluster.config_path("us"));
-    let _ = RunningCommand::start(format_command).finish(TIMEOUT).ok();
+    let _ = RunningCommand::start(format_command).finish(WAIT_TIMEOUT).assert_success();
     assert_contains_all(
         &cluster.expect_startup_failure(&cluster.config_path("us")),
         &["PEER_REFUSED", "rejoin as a new node", "new id"],
@@ -157,9 +157,11 @@ fn rejects_wiped_node_with_known_id() {
         assert!(!cluster.is_ready("us"), "it serves alone:\n{}", cluster.log_tail("us"));
         std::thread::sleep(Duration::from_millis(100));
     }
-    wait_until("it waits, it has not ended", TIMEOUT, || match get(cluster.admin_url("us"), "/healthz") {
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("{error}:\n{}", cluster.log_tail("us"))),
+    wait_until("it waits, it has not ended", WAIT_TIMEOUT, || {
+        match get(cluster.admin_url("us"), "/healthz") {
+            Ok(_) => Ok(()),
+            Err(error) => Err(format!("{error}:\n{}", cluster.log_tail("us"))),
+        }
     });
     for command in [
         &["stream", "create", "second-history", "--region", "us", "--timeout", "2s"][..],
@@ -167,23 +169,24 @@ fn rejects_wiped_node_with_known_id() {
         &["consume", STREAM, "--region", "us", "--until-caught-up", "--timeout", "2s"],
     ] {
         let started = Instant::now();
-        let output = cluster.cli(command);
+        let output = cluster.run_cli(command);
         assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
         assert_eq!(output.exit_code, Some(4), "nobody answers {command:?}: {}", output.stderr);
     }
-    // The first peer that starts rejects the node, which exits.
+    // The wiped node exits as soon as the first peer starts and rejects it.
     cluster.start_node("eu");
     cluster.wait_exit("us");
     assert_contains_all(&cluster.log_tail("us"), &["rejoin as a new node", "new id"]);
 
-    // The other regions hold everything that was mirrored. The lost region is only reported as unreachable.
+    // The other regions still hold every event that was mirrored. Verification reports the lost region as unreachable,
+    // and finds no other problem.
     cluster.start_node("ap");
     let (code, report) = cluster.verify(STREAM);
     assert_eq!((code, report.events), (Some(1), 600), "{report:#?}");
     for lane in &report.lanes {
         for entry in &lane.copies {
-            let expected = if entry.region == "us" { "unreachable" } else { "ok" };
-            assert_eq!(entry.status, expected, "{lane:?}");
+            let expected_status = if entry.region == "us" { "unreachable" } else { "ok" };
+            assert_eq!(entry.status, expected_status, "{lane:?}");
         }
     }
 }
@@ -206,7 +209,7 @@ fn rejects_wiped_node_without_peers() {
     }
     for region in ["us", "eu"] {
         let mut event_count = 0;
-        meridian_chaos::consume(&cluster, region, STREAM, TIMEOUT, |_| event_count += 1);
+        meridian_chaos::consume(&cluster, region, STREAM, WAIT_TIMEOUT, |_| event_count += 1);
         assert_eq!(event_count, 600, "{region} still has everything");
     }
 }

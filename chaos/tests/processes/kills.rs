@@ -19,10 +19,10 @@ use tokio::task::JoinHandle;
 
 /// Number of kills unless `MERIDIAN_KILLS` is set. Each kill takes almost a second, including the restart and
 /// verification.
-const DEFAULT_KILLS: u32 = 30;
+const DEFAULT_KILL_COUNT: u32 = 30;
 /// Number of kills after which the publishers stop, all events are checked and a new stream is created.
 const KILLS_PER_ROUND: u32 = 15;
-const PARTITIONS: u32 = 4;
+const PARTITION_COUNT: u32 = 4;
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn use_small_files(table: &mut toml::Table) {
@@ -44,21 +44,21 @@ struct AckPosition {
 
 /// A task that publishes continuously until it is stopped.
 struct PublisherTask {
-    stop: Arc<AtomicBool>,
+    stop_flag: Arc<AtomicBool>,
     task: JoinHandle<Vec<(String, AckPosition)>>,
 }
 
 impl PublisherTask {
     fn start(runtime: &Runtime, endpoint: &str, region: &str, stream: &str) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::new(AtomicBool::new(false));
         let (endpoint, region, stream) = (endpoint.to_owned(), region.to_owned(), stream.to_owned());
-        let task = runtime.spawn(publish(endpoint, region, stream, Arc::clone(&stop)));
-        Self { stop, task }
+        let task = runtime.spawn(publish(endpoint, region, stream, Arc::clone(&should_stop)));
+        Self { stop_flag: should_stop, task }
     }
 
     /// Stops publishing and returns every event sent, in order, with its acknowledged position.
     fn finish(self, runtime: &Runtime) -> Vec<(String, AckPosition)> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
 }
@@ -81,9 +81,9 @@ async fn publish(
     let mut deliveries: Vec<(String, Delivery)> = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         for _ in 0..4 {
-            let number = deliveries.len();
-            let value = format!(r#"{{"region":"{region}","number":{number}}}"#);
-            let event = Event::new(value.clone()).with_key(format!("key-{}", number % 16));
+            let event_number = deliveries.len();
+            let value = format!(r#"{{"region":"{region}","number":{event_number}}}"#);
+            let event = Event::new(value.clone()).with_key(format!("key-{}", event_number % 16));
             let delivery = publisher.send(event).await.expect("the publisher accepts the event");
             deliveries.push((value, delivery));
         }
@@ -100,7 +100,7 @@ async fn publish(
 
 #[test]
 fn acknowledged_events_survive_kills_exactly_once() {
-    let total_kills: u32 = std::env::var("MERIDIAN_KILLS").map_or(DEFAULT_KILLS, |text| {
+    let total_kills: u32 = std::env::var("MERIDIAN_KILLS").map_or(DEFAULT_KILL_COUNT, |text| {
         text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number"))
     });
     let mut rng = Seed::for_test("kills").rng();
@@ -115,7 +115,7 @@ fn acknowledged_events_survive_kills_exactly_once() {
     let (mut kills_done, mut events, mut round) = (0, 0, 0);
     while kills_done < total_kills {
         let stream = format!("kills-{round}");
-        cluster.create_stream(&stream, PARTITIONS);
+        cluster.create_stream(&stream, PARTITION_COUNT);
         let publishers: BTreeMap<String, PublisherTask> = cluster
             .regions()
             .into_iter()
@@ -124,10 +124,10 @@ fn acknowledged_events_survive_kills_exactly_once() {
                 (region, publishers)
             })
             .collect();
-        let round_end_kills = total_kills.min(kills_done + KILLS_PER_ROUND);
-        while kills_done < round_end_kills {
+        let kills_by_round_end = total_kills.min(kills_done + KILLS_PER_ROUND);
+        while kills_done < kills_by_round_end {
             kills_done += kill_random_regions(&mut cluster, &mut rng);
-            let (_, report) = cluster.verify_with(&stream, &["--timeout", "60s"]);
+            let (_, report) = cluster.verify_with_options(&stream, &["--timeout", "60s"]);
             let mismatches = report.mismatches();
             assert!(mismatches.is_empty(), "after kill {kills_done}: {mismatches:#?}");
             for region in &report.regions {
@@ -143,10 +143,10 @@ fn acknowledged_events_survive_kills_exactly_once() {
 /// Kills one or two regions, restarts them, sometimes kills one again during startup, and waits until all are ready.
 /// Returns the number of kills.
 fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
-    let random_sleep = |rng: &mut StdRng, max_ms: u64| {
+    let sleep_randomly = |rng: &mut StdRng, max_ms: u64| {
         std::thread::sleep(Duration::from_millis(rng.random_range(0..max_ms)));
     };
-    random_sleep(rng, 400);
+    sleep_randomly(rng, 400);
     let regions = cluster.regions();
     let first_victim = rng.random_range(0..regions.len());
     let mut victims = vec![&regions[first_victim]];
@@ -158,12 +158,12 @@ fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
         cluster.kill9(victim);
         kill_count += 1;
     }
-    random_sleep(rng, 300);
+    sleep_randomly(rng, 300);
     for victim in &victims {
         cluster.launch(victim);
     }
     if rng.random_bool(0.2) {
-        random_sleep(rng, 300);
+        sleep_randomly(rng, 300);
         cluster.kill9(victims[0]);
         kill_count += 1;
         cluster.launch(victims[0]);

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const METERING_WINDOW: Duration = Duration::from_secs(1);
 /// Events per second in each region.
 const EVENTS_PER_SEC: u32 = 200;
@@ -35,43 +35,43 @@ price = 0.25
 "#;
 
 /// The month that the tests bill, and its end in Unix seconds.
-const BILLING_MONTH: (&str, i64) = ("2026-06", 1_782_864_000);
+const BILLING_MONTH_AND_END: (&str, i64) = ("2026-06", 1_782_864_000);
 /// 2026-06-15T12:00:00Z: no day or month ends during a test that starts then.
 const MID_MONTH_UNIX_SECS: i64 = 1_781_524_800;
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
 
 /// A fake wall clock for all nodes of a cluster.
-struct ClusterClock {
+struct FakeClusterClock {
     clock: FakeClock,
     /// Seconds by which this fake clock is ahead of the machine's clock.
     offset_secs: i64,
     _dir: TempDir,
 }
 
-impl ClusterClock {
+impl FakeClusterClock {
     /// Creates a running clock that starts at `unix_secs`.
     fn starting_at(unix_secs: i64) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let clock = FakeClock::new(&dir.path().join("clock")).expect("infra/setup.sh installs libfaketime");
         let mut cluster_clock = Self { clock, offset_secs: 0, _dir: dir };
-        cluster_clock.offset_secs = cluster_clock.offset_to(unix_secs);
+        cluster_clock.offset_secs = cluster_clock.clock_offset_secs_for(unix_secs);
         cluster_clock.clock.set_offset(cluster_clock.offset_secs).expect("a file");
         cluster_clock
     }
 
     /// Asks a child process for the time, because the test itself may run under libfaketime with another offset.
     fn now_ms(&self) -> u64 {
-        let date = Command::new("date").arg("+%s%3N").envs(self.clock.environment()).output();
-        String::from_utf8_lossy(&date.expect("date runs").stdout).trim().parse().expect("a number")
+        let date_output = Command::new("date").arg("+%s%3N").envs(self.clock.env_vars()).output();
+        String::from_utf8_lossy(&date_output.expect("date runs").stdout).trim().parse().expect("a number")
     }
 
     /// Returns the offset from the machine's clock that would make a fake clock show `unix_secs` now.
-    fn offset_to(&self, unix_secs: i64) -> i64 {
+    fn clock_offset_secs_for(&self, unix_secs: i64) -> i64 {
         self.offset_secs + unix_secs - (self.now_ms() / 1000).cast_signed()
     }
 
     fn start_cluster(&self, setup: ClusterSetup<'_>, nodes: u32) -> TestCluster {
-        TestCluster::start_with_environment(setup, nodes, self.clock.environment())
+        TestCluster::start_with_environment(setup, nodes, self.clock.env_vars())
     }
 }
 
@@ -88,10 +88,10 @@ impl MeteredCluster {
         let metered =
             Self { cluster, runtime: builder.worker_threads(1).enable_all().build().expect("a runtime") };
         let tenants = vec![v1::OrganisationTenant { name: "default".into(), ..Default::default() }];
-        let acme =
+        let acme_organisation =
             v1::Organisation { name: "acme".into(), tenants, rate_card: "list".into(), ..Default::default() };
-        // Retry until every node has reported its feature level.
-        wait_until("metering begins", TIMEOUT, || {
+        // Retry, because metering cannot start until every node has reported its feature level.
+        wait_until("metering begins", WAIT_TIMEOUT, || {
             metered
                 .with_admin("us", async |admin| admin.start_metering(METERING_WINDOW).await)
                 .map_err(error_text)
@@ -100,7 +100,7 @@ impl MeteredCluster {
             .with_admin("us", async |admin| admin.put_rate_card("list", RATE_CARD, false).await)
             .expect("a card");
         metered
-            .with_admin("us", async |admin| admin.put_organisation(acme, None).await)
+            .with_admin("us", async |admin| admin.put_organisation(acme_organisation, None).await)
             .expect("an organisation");
         metered.cluster.create_stream(STREAM, PARTITIONS);
         metered
@@ -131,27 +131,28 @@ impl MeteredCluster {
                 get(self.cluster.admin_url(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
             metrics.lines().any(|line| line.starts_with("meridian_usage_unsealed_seconds "))
         };
-        wait_until("a node is the clerk", TIMEOUT, || {
+        wait_until("a node is the clerk", WAIT_TIMEOUT, || {
             self.running_nodes(region).into_iter().find(is_usage_writer).ok_or("none".into())
         })
     }
 
     /// Returns the time up to which every region's usage is final, according to `region`.
     fn sealed_through(&self, region: &str) -> Result<u64, String> {
-        let metering = self.with_admin(region, async |admin| admin.metering().await).map_err(error_text)?;
-        metering.regions.iter().map(|region| region.through_ms).min().ok_or("no regions".to_owned())
+        let metering_status =
+            self.with_admin(region, async |admin| admin.metering().await).map_err(error_text)?;
+        metering_status.regions.iter().map(|region| region.through_ms).min().ok_or("no regions".to_owned())
     }
 
     /// Waits until every region's usage before `time_ms` is final.
     fn wait_sealed(&self, region: &str, time_ms: u64) {
-        wait_until("windows are sealed", TIMEOUT, || match self.sealed_through(region)? {
+        wait_until("windows are sealed", WAIT_TIMEOUT, || match self.sealed_through(region)? {
             through_ms if through_ms >= time_ms => Ok(()),
             through_ms => Err(format!("through {through_ms}, not {time_ms}")),
         });
     }
 
     /// Queries a region for a stream's usage of a meter, grouped by the region where it occurred.
-    fn usage(
+    fn query_usage_by_region(
         &self,
         queried_region: &str,
         month: &str,
@@ -165,20 +166,20 @@ impl MeteredCluster {
             .with_admin(queried_region, async |admin| admin.usage(request).await)
             .map_err(error_text)?
             .rows;
-        let region_quantity =
+        let parse_region_quantity =
             |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
-        Ok(rows.into_iter().filter_map(region_quantity).collect())
+        Ok(rows.into_iter().filter_map(parse_region_quantity).collect())
     }
 
     /// Returns the bytes in a stream's lanes, by origin region.
     fn log_bytes(&self, stream: &str) -> BTreeMap<String, u64> {
-        self.cluster.wait_converged(stream, TIMEOUT);
-        let mut bytes = BTreeMap::new();
+        self.cluster.wait_converged(stream, WAIT_TIMEOUT);
+        let mut bytes_by_origin = BTreeMap::new();
         for lane in self.with_admin("us", async |admin| admin.list_lanes(stream).await).expect("its lanes") {
-            *bytes.entry(lane.origin).or_default() += lane.bytes;
+            *bytes_by_origin.entry(lane.origin).or_default() += lane.bytes;
         }
-        bytes.retain(|_, bytes| *bytes > 0);
-        bytes
+        bytes_by_origin.retain(|_, bytes_by_origin| *bytes_by_origin > 0);
+        bytes_by_origin
     }
 
     fn wait_for_usage(
@@ -188,8 +189,8 @@ impl MeteredCluster {
         (stream, meter): (&str, &str),
         expected: &BTreeMap<String, u64>,
     ) {
-        wait_until(&format!("{queried_region} knows the {meter} of {stream}"), TIMEOUT, || {
-            let actual_usage = self.usage(queried_region, month, stream, meter)?;
+        wait_until(&format!("{queried_region} knows the {meter} of {stream}"), WAIT_TIMEOUT, || {
+            let actual_usage = self.query_usage_by_region(queried_region, month, stream, meter)?;
             if actual_usage == *expected {
                 Ok(())
             } else {
@@ -209,7 +210,7 @@ impl MeteredCluster {
     }
 
     fn assert_no_alarm(&self, region: &str, month: &str) {
-        wait_until("reconciliation has no alarm", TIMEOUT, || {
+        wait_until("reconciliation has no alarm", WAIT_TIMEOUT, || {
             let report = self
                 .with_admin(region, async |admin| admin.reconciliation(month).await)
                 .map_err(error_text)?;
@@ -225,7 +226,7 @@ impl MeteredCluster {
     /// Asserts that `region` recomputes an identical invoice and finds no unexplained differences. Returns the invoice.
     fn verify_invoice(&self, region: &str, month: &str) -> v1::Invoice {
         let invoice_ref = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
-        let invoice_check = wait_until("the invoice is replayed", TIMEOUT, || {
+        let invoice_check = wait_until("the invoice is replayed", WAIT_TIMEOUT, || {
             self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await)
                 .map_err(error_text)
         });
@@ -257,7 +258,8 @@ fn json_lines(count: usize) -> Vec<String> {
     (0..count).map(|number| format!(r#"{{"line":{number}}}"#)).collect()
 }
 
-/// Kills each region's usage writer and another leader in turn, while both regions publish and read.
+/// In each region, kills and restarts the node that runs the usage writer, and then another shard leader. Both regions
+/// publish and read throughout.
 fn kill_under_load(metered: &mut MeteredCluster) {
     let mut loads = ["us", "eu"].map(|region| metered.start_load(region));
     for region in ["us", "eu"] {
@@ -269,7 +271,7 @@ fn kill_under_load(metered: &mut MeteredCluster) {
         for victim in [usage_writer].into_iter().chain(other_leader) {
             metered.cluster.kill9(&victim);
             loads.iter_mut().for_each(|load| _ = load.wait_for_ack(&metered.runtime));
-            consume(&metered.cluster, region, STREAM, TIMEOUT, drop);
+            consume(&metered.cluster, region, STREAM, WAIT_TIMEOUT, drop);
             metered.cluster.start_node(&victim);
         }
     }
@@ -293,8 +295,9 @@ fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     let mut nodes = vec!["us-3".to_owned()];
     for old_node in lost_nodes {
         let (replacement, old_node) = (cluster.prepare_node("us"), cluster.node_id(old_node).to_string());
-        let _ = cluster.run_with_config(&["format"], &replacement).ok();
-        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old_node], &replacement).ok();
+        let _ = cluster.run_with_config(&["format"], &replacement).assert_success();
+        let _ =
+            cluster.run_with_config(&["node", "add", "--replaces", &old_node], &replacement).assert_success();
         cluster.launch(&replacement);
         nodes.insert(0, replacement);
     }
@@ -304,46 +307,52 @@ fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
 #[test]
 fn billing_matches_logs_after_kills_and_restore() {
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
-    let clock = ClusterClock::starting_at(MID_MONTH_UNIX_SECS);
-    let mut metered = MeteredCluster::start(clock.start_cluster(setup, 3));
-    metered.cluster.create_stream("read-once", 1);
-    metered.cluster.publish("us", "read-once", &json_lines(1), &[]);
-    kill_under_load(&mut metered);
+    let clock = FakeClusterClock::starting_at(MID_MONTH_UNIX_SECS);
+    let mut metered_cluster = MeteredCluster::start(clock.start_cluster(setup, 3));
+    metered_cluster.cluster.create_stream("read-once", 1);
+    metered_cluster.cluster.publish("us", "read-once", &json_lines(1), &[]);
+    kill_under_load(&mut metered_cluster);
     // Wait for mirroring first, because events held only on the lost disks would be billed but missing from the log.
-    let (bytes_before, read_once_bytes) = (metered.log_bytes(STREAM), metered.log_bytes("read-once"));
-    restore_after_a_read(&mut metered, "read-once");
+    let (bytes_before, read_once_bytes) =
+        (metered_cluster.log_bytes(STREAM), metered_cluster.log_bytes("read-once"));
+    restore_after_a_read(&mut metered_cluster, "read-once");
     for region in ["us", "eu"] {
-        let mut load = metered.start_load(region);
-        load.wait_for_ack(&metered.runtime);
-        load.finish(&metered.runtime);
+        let mut load = metered_cluster.start_load(region);
+        load.wait_for_ack(&metered_cluster.runtime);
+        load.finish(&metered_cluster.runtime);
     }
 
-    let ingress = metered.log_bytes(STREAM);
+    let ingress = metered_cluster.log_bytes(STREAM);
     assert!(
         ingress["us"] > bytes_before["us"] && ingress["eu"] > bytes_before["eu"],
         "{bytes_before:?}, then {ingress:?}"
     );
-    let transfer = [("us".to_owned(), ingress["eu"]), ("eu".to_owned(), ingress["us"])].into();
+    let expected_transfer = [("us".to_owned(), ingress["eu"]), ("eu".to_owned(), ingress["us"])].into();
     let now = clock.now_ms();
     for region in ["us", "eu"] {
-        metered.wait_sealed(region, now);
-        metered.wait_for_usage(region, "", (STREAM, "ingress"), &ingress);
-        metered.wait_for_usage(region, "", (STREAM, "transfer"), &transfer);
-        metered.wait_for_usage(region, "", ("read-once", "egress"), &read_once_bytes);
+        metered_cluster.wait_sealed(region, now);
+        metered_cluster.wait_for_usage(region, "", (STREAM, "ingress"), &ingress);
+        metered_cluster.wait_for_usage(region, "", (STREAM, "transfer"), &expected_transfer);
+        metered_cluster.wait_for_usage(region, "", ("read-once", "egress"), &read_once_bytes);
     }
     for meter in ["egress", "requests"] {
-        wait_until("both regions say the same", TIMEOUT, || {
-            let (us, eu) = (metered.usage("us", "", STREAM, meter)?, metered.usage("eu", "", STREAM, meter)?);
+        wait_until("both regions say the same", WAIT_TIMEOUT, || {
+            let (us, eu) = (
+                metered_cluster.query_usage_by_region("us", "", STREAM, meter)?,
+                metered_cluster.query_usage_by_region("eu", "", STREAM, meter)?,
+            );
             if us == eu && us.len() == 2 { Ok(()) } else { Err(format!("{meter}: {us:?} and {eu:?}")) }
         });
     }
 
-    let month =
-        metered.with_admin("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
-    assert_eq!(month, BILLING_MONTH.0);
-    metered.seal_invoices(&month, true).expect("the month is sealed");
-    let invoice = metered.verify_invoice("us", &month);
-    assert_eq!(metered.verify_invoice("eu", &month), invoice);
+    let month = metered_cluster
+        .with_admin("us", async |admin| admin.usage(Default::default()).await)
+        .expect("usage")
+        .month;
+    assert_eq!(month, BILLING_MONTH_AND_END.0);
+    metered_cluster.seal_invoices(&month, true).expect("the month is sealed");
+    let invoice = metered_cluster.verify_invoice("us", &month);
+    assert_eq!(metered_cluster.verify_invoice("eu", &month), invoice);
     let total_bytes = ingress.values().chain(read_once_bytes.values()).sum::<u64>();
     assert_eq!(
         (billed_quantity(&invoice, "ingress"), billed_quantity(&invoice, "transfer")),
@@ -370,36 +379,44 @@ fn unfetched_events_are_not_billed_as_transfer() {
         wan_rtts: "us-eu=10ms",
         edit_settings: Some(enable_fast_retention),
     };
-    let clock = ClusterClock::starting_at(MID_MONTH_UNIX_SECS);
-    let mut metered = MeteredCluster::start(clock.start_cluster(setup, 1));
-    let _ = metered
+    let clock = FakeClusterClock::starting_at(MID_MONTH_UNIX_SECS);
+    let mut metered_cluster = MeteredCluster::start(clock.start_cluster(setup, 1));
+    let _ = metered_cluster
         .cluster
-        .cli(&["stream", "create", "short", "--partitions", "1", "--retention-bytes", "4KiB"])
-        .ok();
-    metered.cluster.publish("us", "short", &json_lines(1), &[]);
-    let bytes_before = metered.log_bytes("short")["us"];
-    metered.wait_for_usage("us", "", ("short", "transfer"), &[("eu".to_owned(), bytes_before)].into());
+        .run_cli(&["stream", "create", "short", "--partitions", "1", "--retention-bytes", "4KiB"])
+        .assert_success();
+    metered_cluster.cluster.publish("us", "short", &json_lines(1), &[]);
+    let bytes_before = metered_cluster.log_bytes("short")["us"];
+    metered_cluster.wait_for_usage(
+        "us",
+        "",
+        ("short", "transfer"),
+        &[("eu".to_owned(), bytes_before)].into(),
+    );
 
-    metered.cluster.kill9("eu");
+    metered_cluster.cluster.kill9("eu");
     let expired_lines = vec![format!(r#"{{"text":"{EXPIRED_MARKER}"}}"#); 700];
     for lines in [&expired_lines, &json_lines(1000)] {
-        metered.cluster.publish("us", "short", lines, &["--codec", "none"]);
+        metered_cluster.cluster.publish("us", "short", lines, &["--codec", "none"]);
     }
-    wait_until("us has dropped them", TIMEOUT, || {
-        let mut search = Command::new("grep");
-        search.args(["--recursive", "--quiet", "--no-messages", EXPIRED_MARKER]);
-        let status = search.arg(metered.cluster.node_dir("us").join("volume")).status().expect("a grep");
+    wait_until("us has dropped them", WAIT_TIMEOUT, || {
+        let mut grep_command = Command::new("grep");
+        grep_command.args(["--recursive", "--quiet", "--no-messages", EXPIRED_MARKER]);
+        let status =
+            grep_command.arg(metered_cluster.cluster.node_dir("us").join("volume")).status().expect("a grep");
         if status.code() == Some(1) { Ok(()) } else { Err("they are there".to_owned()) }
     });
     // Restart the `us` node, because it also caches recent events in memory.
-    metered.cluster.terminate("us");
-    metered.cluster.launch("us");
-    metered.cluster.start_node("eu");
-    metered.cluster.wait_ready("us");
+    metered_cluster.cluster.terminate("us");
+    metered_cluster.cluster.launch("us");
+    metered_cluster.cluster.start_node("eu");
+    metered_cluster.cluster.wait_ready("us");
 
-    let retained_bytes = wait_until("eu has the end", TIMEOUT, || {
+    let retained_bytes = wait_until("eu has the end", WAIT_TIMEOUT, || {
         let lanes = |region| {
-            metered.with_admin(region, async |admin| admin.list_lanes("short").await).map_err(error_text)
+            metered_cluster
+                .with_admin(region, async |admin| admin.list_lanes("short").await)
+                .map_err(error_text)
         };
         let (us, eu) = (lanes("us")?, lanes("eu")?);
         let origin_lane = us.iter().find(|lane| lane.origin == "us").ok_or("no lane")?;
@@ -409,22 +426,23 @@ fn unfetched_events_are_not_billed_as_transfer() {
             Err(format!("{eu:?}"))
         }
     });
-    metered.wait_sealed("us", clock.now_ms() + 2000);
-    let actual_usage = |meter| metered.usage("us", "", "short", meter).expect("usage");
+    metered_cluster.wait_sealed("us", clock.now_ms() + 2000);
+    let actual_usage =
+        |meter| metered_cluster.query_usage_by_region("us", "", "short", meter).expect("usage");
     let (ingress, transfer) = (actual_usage("ingress")["us"], actual_usage("transfer")["eu"]);
     let unfetched_bytes = expired_lines.concat().len() as u64;
     assert!(
         (bytes_before + retained_bytes..=ingress - unfetched_bytes).contains(&transfer),
         "{transfer} of {ingress}, {retained_bytes} are kept"
     );
-    metered.assert_no_alarm("us", "");
+    metered_cluster.assert_no_alarm("us", "");
 }
 
 #[test]
 fn month_seals_on_time_despite_clock_years_ahead() {
-    let (month, end) = BILLING_MONTH;
+    let (month, end) = BILLING_MONTH_AND_END;
     // Start far enough from the month's end for a slow machine.
-    let reference_clock = ClusterClock::starting_at(end - 900);
+    let reference_clock = FakeClusterClock::starting_at(end - 900);
     let mut cluster = reference_clock
         .start_cluster(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
     let offset = reference_clock.offset_secs;
@@ -433,7 +451,7 @@ fn month_seals_on_time_despite_clock_years_ahead() {
         let clock = FakeClock::new(&cluster.path(&format!("{node}.clock"))).expect("a clock");
         clock.set_offset(offset).expect("a file");
         cluster.terminate(&node);
-        cluster.set_environment(&node, clock.environment());
+        cluster.set_environment(&node, clock.env_vars());
         clocks.insert(node, clock);
     }
     clocks.keys().for_each(|node| cluster.launch(node));
@@ -445,7 +463,8 @@ fn month_seals_on_time_despite_clock_years_ahead() {
     load.wait_for_ack(&metered.runtime);
     let writer_clock = &clocks[&metered.usage_writer_node("us")];
     writer_clock.set_offset(offset + TEN_YEARS_SECS).expect("a file");
-    // The process sees the jump within a second, but usage windows still close by the other nodes' clocks.
+    // The node whose clock jumped notices the jump within a second, but usage windows are still sealed according to
+    // the other nodes' clocks.
     metered.wait_sealed("us", reference_clock.now_ms() + 4000);
     load.finish(&metered.runtime);
     let june_bytes = metered.log_bytes(STREAM);
@@ -459,7 +478,7 @@ fn month_seals_on_time_despite_clock_years_ahead() {
         "{rejection}"
     );
 
-    let offset = reference_clock.offset_to(end - 2);
+    let offset = reference_clock.clock_offset_secs_for(end - 2);
     clocks.values().for_each(|clock| clock.set_offset(offset).expect("a file"));
     metered.wait_sealed("us", end_ms);
     metered.cluster.publish("us", STREAM, &json_lines(50), &[]);

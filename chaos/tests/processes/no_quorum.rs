@@ -15,7 +15,7 @@ use tonic::{Status, Streaming};
 
 const STREAM: &str = "alone";
 const EVENTS_PER_PUBLISH: u64 = 400;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -37,7 +37,7 @@ fn publish(cluster: &TestCluster) {
     cluster.publish("us", STREAM, &lines, &[]);
 }
 
-/// Returns the number of events that a node lists.
+/// Returns the sum of the lane end offsets that a node reports in `ListLanes`, which is the stream's event count.
 fn listed_event_count(runtime: &Runtime, channel: &Channel) -> Result<u64, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
     let response = runtime.block_on(client.list_lanes(v1::ListLanesRequest { stream: stream_ref() }))?;
@@ -88,9 +88,11 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
     publish(&cluster);
     for node in cluster.node_names() {
         let channel = connect_channel(&runtime, cluster.endpoint(&node));
-        wait_until(&format!("{node} holds all"), TIMEOUT, || match listed_event_count(&runtime, &channel) {
-            Ok(EVENTS_PER_PUBLISH) => Ok(()),
-            other => Err(format!("{other:?}")),
+        wait_until(&format!("{node} holds all"), WAIT_TIMEOUT, || {
+            match listed_event_count(&runtime, &channel) {
+                Ok(EVENTS_PER_PUBLISH) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
     }
     // Shut down gracefully, so that the applied state is on disk.
@@ -99,13 +101,14 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
     }
     cluster.launch("us-1");
     let channel = connect_channel(&runtime, cluster.endpoint("us-1"));
-    let mut responses = wait_until("us-1 serves readers", TIMEOUT, || {
+    let mut responses = wait_until("us-1 serves readers", WAIT_TIMEOUT, || {
         subscribe(&runtime, &channel, From::Earliest(v1::Earliest {})).map_err(|status| status.to_string())
     });
     assert!(!cluster.is_ready("us-1"));
     let mut received_events = 0;
     while received_events < EVENTS_PER_PUBLISH {
-        match next_response(&runtime, &mut responses, TIMEOUT).expect("all stored events arrive in time") {
+        match next_response(&runtime, &mut responses, WAIT_TIMEOUT).expect("all stored events arrive in time")
+        {
             Response::Batch(batch) => received_events += u64::from(batch.events),
             Response::Started(_) => {}
             other => panic!("{other:?}"),
@@ -141,8 +144,10 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
     let started = Instant::now();
     let mut caught_up = false;
     while !(caught_up && received_events == 2 * EVENTS_PER_PUBLISH) {
-        assert!(started.elapsed() < TIMEOUT, "{received_events} events");
-        match next_response(&runtime, &mut responses, TIMEOUT).expect("the remaining events arrive in time") {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{received_events} events");
+        match next_response(&runtime, &mut responses, WAIT_TIMEOUT)
+            .expect("the remaining events arrive in time")
+        {
             Response::Batch(batch) => {
                 (received_events, caught_up) = (received_events + u64::from(batch.events), false)
             }

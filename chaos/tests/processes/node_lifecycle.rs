@@ -11,38 +11,38 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "node-life";
 const PARTITIONS: u32 = 4;
 const EVENTS_PER_SEC: u32 = 300;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn new_runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build().expect("a runtime")
 }
 
-fn one_region() -> ClusterSetup<'static> {
+fn single_region_setup() -> ClusterSetup<'static> {
     ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }
 }
 
-fn listed_node(cluster: &TestCluster, node: u32) -> Option<NodeRow> {
+fn find_listed_node(cluster: &TestCluster, node: u32) -> Option<NodeRow> {
     cluster.list_nodes("us").into_iter().find(|row| row.node == node)
 }
 
 /// Formats, starts and admits a node, in that order, and waits until it has joined.
 fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
-    let _ = cluster.run_with_config(&["format"], name).ok();
+    let _ = cluster.run_with_config(&["format"], name).assert_success();
     cluster.launch(name);
-    wait_until(&format!("{name} says what it waits for"), TIMEOUT, || {
+    wait_until(&format!("{name} says what it waits for"), WAIT_TIMEOUT, || {
         let log = cluster.log_tail(name);
         if log.contains("meridian node add --config") { Ok(()) } else { Err(log) }
     });
     let id = cluster.node_id(name);
-    assert!(!cluster.is_ready(name) && listed_node(cluster, id).is_none(), "nobody has admitted it");
+    assert!(!cluster.is_ready(name) && find_listed_node(cluster, id).is_none(), "nobody has admitted it");
     let args = [&["node", "add"], extra_args].concat();
-    let _ = cluster.run_with_config(&args, name).ok();
-    let repeated_add = cluster.run_with_config(&args, name).ok();
-    assert!(repeated_add.stderr.contains("is already a member"), "{repeated_add:?}");
+    let _ = cluster.run_with_config(&args, name).assert_success();
+    let repeated_add_output = cluster.run_with_config(&args, name).assert_success();
+    assert!(repeated_add_output.stderr.contains("is already a member"), "{repeated_add_output:?}");
     cluster.wait_ready(name);
-    wait_until(&format!("{name} takes part"), TIMEOUT, || {
-        let row = listed_node(cluster, id);
+    wait_until(&format!("{name} takes part"), WAIT_TIMEOUT, || {
+        let row = find_listed_node(cluster, id);
         let has_joined = row.as_ref().is_some_and(|row| row.joined == Some(true) && row.live == Some(true));
         if has_joined { Ok(()) } else { Err(format!("{row:?}")) }
     });
@@ -52,23 +52,24 @@ fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
 fn drain_and_remove(cluster: &TestCluster, name: &str) {
     let node = cluster.node_id(name);
     let id = node.to_string();
-    let _ = cluster.cli(&["node", "drain", &id]).ok();
-    wait_until(&format!("{name} is empty"), TIMEOUT, || {
-        // Also wait for membership changes to finish, because a shard's previous members count until then.
-        let uses_node = |row: &ShardRow| row.changing || row.involves(node);
+    let _ = cluster.run_cli(&["node", "drain", &id]).assert_success();
+    wait_until(&format!("{name} is empty"), WAIT_TIMEOUT, || {
+        // Also wait for replica set changes to finish, because a shard still depends on its previous members until
+        // then.
+        let uses_node = |row: &ShardRow| row.changing || row.involves_node(node);
         let remaining_shards: Vec<ShardRow> = cluster.shards("us").into_iter().filter(uses_node).collect();
         if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
     for _ in 0..2 {
-        let _ = cluster.cli(&["node", "remove", &id, "--region", "us"]).ok();
+        let _ = cluster.run_cli(&["node", "remove", &id, "--region", "us"]).assert_success();
     }
-    assert_eq!(listed_node(cluster, node), None, "the node must no longer be listed");
+    assert_eq!(find_listed_node(cluster, node), None, "the node must no longer be listed");
 }
 
 #[test]
 fn adds_and_replaces_nodes_under_load() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region(), 3);
+    let mut cluster = TestCluster::start_with(single_region_setup(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
@@ -82,16 +83,17 @@ fn adds_and_replaces_nodes_under_load() {
         cluster.wait_settled_shards("us").iter().take(3).map(ShardRow::name).collect();
     for shard in &moved_shards {
         let (from, target_node_id) = (first_node_id.to_string(), target_node_id.to_string());
-        let _ =
-            cluster.cli(&["shard", "move", "--shard", shard, "--from", &from, "--to", &target_node_id]).ok();
+        let _ = cluster
+            .run_cli(&["shard", "move", "--shard", shard, "--from", &from, "--to", &target_node_id])
+            .assert_success();
     }
-    wait_until("the replicas are moved", TIMEOUT, || {
+    wait_until("the replicas are moved", WAIT_TIMEOUT, || {
         let rows = cluster.shards("us");
         let rows: Vec<_> = rows.into_iter().filter(|row| moved_shards.contains(&row.name())).collect();
-        let all_moved = rows.iter().all(|row| {
-            row.members.contains(&target_node_id) && !row.involves(first_node_id) && !row.changing
+        let are_all_shards_moved = rows.iter().all(|row| {
+            row.members.contains(&target_node_id) && !row.involves_node(first_node_id) && !row.changing
         });
-        if all_moved { Ok(()) } else { Err(format!("{rows:?}")) }
+        if are_all_shards_moved { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
 
@@ -100,7 +102,7 @@ fn adds_and_replaces_nodes_under_load() {
     cluster.kill9("us-1");
     load.wait_for_ack(&runtime);
     cluster.launch("us-1");
-    wait_until("the node is notified and exits", TIMEOUT, || {
+    wait_until("the node is notified and exits", WAIT_TIMEOUT, || {
         if cluster.has_exited("us-1") { Ok(()) } else { Err(cluster.log_tail("us-1")) }
     });
     let log = cluster.log_tail("us-1");
@@ -110,11 +112,11 @@ fn adds_and_replaces_nodes_under_load() {
     // Change the fourth node's addresses. The other nodes must then reach it at the new addresses.
     cluster.terminate(&fourth_node);
     cluster.reassign_ports(&fourth_node);
-    let _ = cluster.run_with_config(&["node", "add"], &fourth_node).ok();
+    let _ = cluster.run_with_config(&["node", "add"], &fourth_node).assert_success();
     cluster.start_node(&fourth_node);
     let endpoint = cluster.endpoint(&fourth_node).to_owned();
-    wait_until("the node is reachable at its new address", TIMEOUT, || {
-        let row = listed_node(&cluster, target_node_id);
+    wait_until("the node is reachable at its new address", WAIT_TIMEOUT, || {
+        let row = find_listed_node(&cluster, target_node_id);
         let is_live = row.as_ref().is_some_and(|row| row.live == Some(true) && row.endpoint == endpoint);
         if is_live { Ok(()) } else { Err(format!("{row:?}")) }
     });
@@ -127,12 +129,14 @@ fn adds_and_replaces_nodes_under_load() {
     let fifth_node = cluster.prepare_node("us");
     let dead_node_id = cluster.node_id("us-2");
     add_node(&mut cluster, &fifth_node, &["--replaces", &dead_node_id.to_string()]);
-    wait_until("the dead one is out of the cluster by itself", TIMEOUT, || {
-        let row = listed_node(&cluster, dead_node_id);
+    wait_until("the dead one is out of the cluster by itself", WAIT_TIMEOUT, || {
+        let row = find_listed_node(&cluster, dead_node_id);
         if row.is_none() { Ok(()) } else { Err(format!("{row:?} {:?}", cluster.shards("us"))) }
     });
-    // `node remove` returns once no Raft group includes the node. Until then, no other node may fail.
-    let _ = cluster.cli(&["node", "remove", &dead_node_id.to_string(), "--region", "us"]).ok();
+    // `node remove` returns once no Raft group includes the dead node. Only then can the region tolerate the failure
+    // of another node.
+    let _ =
+        cluster.run_cli(&["node", "remove", &dead_node_id.to_string(), "--region", "us"]).assert_success();
     load.wait_for_ack(&runtime);
 
     // Three nodes remain, and any one of them may fail.
@@ -142,26 +146,26 @@ fn adds_and_replaces_nodes_under_load() {
     }
     cluster.kill9(&fourth_node);
     let resume_delay = load.wait_for_ack(&runtime);
-    let _ = cluster.cli(&["stream", "create", "with-two-of-three", "--timeout", "60s"]).ok();
+    let _ = cluster.run_cli(&["stream", "create", "with-two-of-three", "--timeout", "60s"]).assert_success();
     cluster.start_node(&fourth_node);
     let _ = cluster.wait_settled_shards("us");
-    let acked = load.finish(&runtime);
-    assert_stored_exactly(&cluster, "us", STREAM, &acked);
+    let acked_events = load.finish(&runtime);
+    assert_stored_exactly(&cluster, "us", STREAM, &acked_events);
     print_line(&format!(
         "node_life: two nodes of three replaced beside {} events, silent for at most {:.2?}, {resume_delay:.2?} after the last kill",
-        acked.len(),
-        longest_ack_gap(&acked)
+        acked_events.len(),
+        longest_ack_gap(&acked_events)
     ));
 }
 
 /// Every invalid `node add` fails with a reason and changes nothing.
 #[test]
 fn rejects_invalid_node_additions() {
-    let mut cluster = TestCluster::start_with(one_region(), 3);
+    let mut cluster = TestCluster::start_with(single_region_setup(), 3);
     let _ = cluster.wait_settled_shards("us");
     let fourth_node = cluster.prepare_node("us");
-    let unformatted_add = cluster.run_with_config(&["node", "add"], &fourth_node);
-    let _ = unformatted_add.failed_with(&["no node data", "meridian format"]);
+    let unformatted_node_add_output = cluster.run_with_config(&["node", "add"], &fourth_node);
+    let _ = unformatted_node_add_output.failed_with(&["no node data", "meridian format"]);
 
     let nodes_before = cluster.list_nodes("us");
     let disk_uuid = "00000000-0000-4000-8000-0000000000d4";
@@ -182,7 +186,7 @@ fn rejects_invalid_node_additions() {
             "--client",
             client_address,
         ];
-        cluster.cli(&args)
+        cluster.run_cli(&args)
     };
     for (id, region, disk_uuid, peer_address, client_address, messages) in [
         (
@@ -216,7 +220,7 @@ fn rejects_invalid_node_additions() {
             "{id} {region} {disk_uuid} {peer_address} {client_address}"
         );
     }
-    let _ = cluster.cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
+    let _ = cluster.run_cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
 
     // A node whose directory was formatted for another cluster is rejected.
     let original_config =
@@ -224,7 +228,7 @@ fn rejects_invalid_node_additions() {
     cluster.edit_config(&fourth_node, |table| {
         table["cluster"]["uuid"] = "00000000-0000-4000-8000-00000000000c".into();
     });
-    let _ = cluster.run_with_config(&["format"], &fourth_node).ok();
+    let _ = cluster.run_with_config(&["format"], &fourth_node).assert_success();
     let _ = cluster
         .run_with_config(&["node", "add"], &fourth_node)
         .failed_with(&["was formatted for cluster", "this is cluster"]);
@@ -233,17 +237,17 @@ fn rejects_invalid_node_additions() {
     let _ = cluster.run_with_config(&["node", "add"], &fourth_node).failed_with(&["belongs to cluster"]);
 
     // A node that never starts blocks nothing: it has not joined its region and can be removed.
-    let _ = run_node_add("4", "us", disk_uuid, peer_address, client_address).ok();
-    let row = listed_node(&cluster, 4).expect("the node is listed");
-    assert_eq!((row.joined, row.live), (Some(false), Some(false)), "{row:?}");
-    let other_disk = "00000000-0000-4000-8000-0000000000d5";
+    let _ = run_node_add("4", "us", disk_uuid, peer_address, client_address).assert_success();
+    let added_node = find_listed_node(&cluster, 4).expect("the node is listed");
+    assert_eq!((added_node.joined, added_node.live), (Some(false), Some(false)), "{added_node:?}");
+    let other_disk_uuid = "00000000-0000-4000-8000-0000000000d5";
     let _ = run_node_add("5", "us", disk_uuid, "http://127.0.0.1:3", "http://127.0.0.1:4")
         .failed_with(&["belongs to node 4"]);
-    let _ = run_node_add("4", "us", other_disk, peer_address, client_address)
+    let _ = run_node_add("4", "us", other_disk_uuid, peer_address, client_address)
         .failed_with(&["node 4 is registered with disk"]);
-    let _ = cluster.cli(&["node", "remove", "4", "--region", "us"]).ok();
+    let _ = cluster.run_cli(&["node", "remove", "4", "--region", "us"]).assert_success();
     assert_eq!(cluster.list_nodes("us"), nodes_before);
-    let _ = run_node_add("4", "us", other_disk, peer_address, client_address)
+    let _ = run_node_add("4", "us", other_disk_uuid, peer_address, client_address)
         .failed_with(&["node 4 was permanently removed"]);
     let _ = run_node_add("5", "us", disk_uuid, peer_address, client_address)
         .failed_with(&["was permanently removed", "format an empty directory"]);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use meridian_chaos::{print_line, wait_until};
 use meridian_chaos_live::cluster::{ClusterSpec, DiskKind, LiveCluster, client_runtime};
-use meridian_chaos_live::or_skip;
+use meridian_chaos_live::unwrap_or_skip;
 use meridian_sdk::{GroupOptions, GroupScope, Job, JobError, WorkerOptions, v1};
 use meridian_types::Cursor;
 use tokio::runtime::Runtime;
@@ -16,23 +16,23 @@ use crate::support::members::{GroupClient, HandledLog, partition_owners};
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
-const BATCH_EVENTS: usize = 50;
-const TIMEOUT: Duration = Duration::from_secs(60);
-const NO_FAILOVER_WAIT: Duration = Duration::from_secs(15);
+const EVENTS_PER_BATCH: usize = 50;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const NO_FAILOVER_OBSERVATION_TIME: Duration = Duration::from_secs(15);
 /// Tolerance when comparing a node's clock with the expected time.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 const HOUR_SECS: u64 = 3600;
 /// Duration of job leases and retry delays: longer than the test, but shorter than the simulated clock jump.
-const LONG_DELAY: Duration = Duration::from_secs(600);
+const LEASE_AND_RETRY_DURATION: Duration = Duration::from_secs(600);
 
 /// Returns the specification of a cluster with two regions of one node each.
-fn two_regions() -> ClusterSpec {
-    ClusterSpec::quorum(1, DiskKind::Plain)
+fn two_region_spec() -> ClusterSpec {
+    ClusterSpec::replicated_region_with_mirror(1, DiskKind::Plain)
 }
 
 /// Starts a cluster with a stream, and a client runtime. Returns `None` if this machine cannot run the test.
 fn start_cluster(test_name: &str, spec: &ClusterSpec) -> Option<(LiveCluster, Runtime)> {
-    let cluster = or_skip(test_name, LiveCluster::start(spec))?;
+    let cluster = unwrap_or_skip(test_name, LiveCluster::start(spec))?;
     let (partitions, endpoint) = (PARTITIONS.to_string(), cluster.endpoint(0));
     let create_args = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
     let create_output = cluster.run_cli(&create_args).expect("the command runs");
@@ -55,52 +55,56 @@ fn group_cursor(group: &v1::Group) -> Cursor {
 #[test]
 fn global_group_runs_in_both_regions_until_wan_heals() {
     let Some((cluster, runtime)) =
-        start_cluster("global_group_runs_in_both_regions_until_wan_heals", &two_regions())
+        start_cluster("global_group_runs_in_both_regions_until_wan_heals", &two_region_spec())
     else {
         return;
     };
-    let new_client = |region_number, region| {
+    let connect_client = |region_number, region| {
         GroupClient::connect(&runtime, cluster.endpoints(region_number), region, (STREAM, "billing"))
     };
-    let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
+    let (us, eu) = (connect_client(1, "us"), connect_client(2, "eu"));
     let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
     let assigned_count = Arc::new(AtomicUsize::new(0));
     let (on_assign, on_loss) = (Arc::clone(&assigned_count), Arc::clone(&assigned_count));
     let global_options = group_options().scope(GroupScope::Global);
-    let counting_options = global_options.clone().on_assigned(move |partitions| {
+    let partition_counting_options = global_options.clone().on_assigned(move |partitions| {
         on_assign.fetch_add(partitions.len(), Ordering::Relaxed);
     });
-    let counting_options = counting_options.on_lost(move |partitions| {
+    let partition_counting_options = partition_counting_options.on_lost(move |partitions| {
         on_loss.fetch_sub(partitions.len(), Ordering::Relaxed);
     });
-    let _active = us.join(counting_options, &handled_in_us);
-    eu.wait_listed();
+    let _active = us.join(partition_counting_options, &handled_in_us);
+    eu.wait_until_group_listed();
     let _standby = eu.join(global_options, &handled_in_eu);
-    let publish = |label: &str| (us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS));
-    let (us_events, eu_events) = publish("before");
+    let publish_in_both_regions =
+        |label: &str| (us.publish(label, EVENTS_PER_BATCH), eu.publish(label, EVENTS_PER_BATCH));
+    let (us_events, eu_events) = publish_in_both_regions("before");
     let mut expected_in_us = [us_events, eu_events].concat();
-    handled_in_us.wait_for_all(&expected_in_us);
+    handled_in_us.wait_until_all_handled(&expected_in_us);
 
     cluster.relay.update_all(|profile| profile.is_up = false);
     let partitioned_at = Instant::now();
     eu.wait_for_group("eu takes over", |group| group.active_region == "eu");
     print_line(&format!("apart: eu takes over {:.1?} after it was cut off", partitioned_at.elapsed()));
-    let (us_events, eu_events) = publish("meanwhile");
-    handled_in_us.wait_for_all(&us_events);
-    handled_in_eu.wait_for_all(&eu_events);
+    let (us_events, eu_events) = publish_in_both_regions("meanwhile");
+    handled_in_us.wait_until_all_handled(&us_events);
+    handled_in_eu.wait_until_all_handled(&eu_events);
     let cursor_before_heal = group_cursor(&eu.wait_committed());
 
     cluster.relay.update_all(|profile| profile.is_up = true);
     us.wait_for_group("us stands by", |group| group.active_region == "eu");
-    wait_until("the member in us knows that it has nothing", TIMEOUT, || {
+    wait_until("the member in us knows that it has nothing", WAIT_TIMEOUT, || {
         match assigned_count.load(Ordering::Relaxed) {
             0 => Ok(()),
             assigned_count => Err(format!("it has {assigned_count} partitions")),
         }
     });
-    let healed_group = eu.wait_for_group("eu has the group still", |group| group.active_region == "eu");
-    assert!(group_cursor(&healed_group).has_reached(&cursor_before_heal), "eu went back: {healed_group:?}");
-    handled_in_eu.wait_for_all(&us_events);
+    let group_after_heal = eu.wait_for_group("eu has the group still", |group| group.active_region == "eu");
+    assert!(
+        group_cursor(&group_after_heal).has_reached(&cursor_before_heal),
+        "eu went back: {group_after_heal:?}"
+    );
+    handled_in_eu.wait_until_all_handled(&us_events);
     expected_in_us.extend(us_events);
     // Until region `us` learns which region is active, it may receive events that `eu` has already handled. Those must
     // be marked as redeliveries.
@@ -115,9 +119,9 @@ fn global_group_runs_in_both_regions_until_wan_heals() {
         );
     }
 
-    let (us_events, eu_events) = publish("after");
+    let (us_events, eu_events) = publish_in_both_regions("after");
     let final_values = [us_events, eu_events].concat();
-    handled_in_eu.wait_for_all(&final_values);
+    handled_in_eu.wait_until_all_handled(&final_values);
     let duplicate = handled_in_us.events().into_iter().find(|row| final_values.contains(&row.value));
     assert!(duplicate.is_none(), "us is to stand by: {duplicate:?}");
 }
@@ -129,27 +133,28 @@ fn group_does_not_fail_over_while_third_region_relays() {
     else {
         return;
     };
-    let new_client = |region_number, region| {
+    let connect_client = |region_number, region| {
         GroupClient::connect(&runtime, cluster.endpoints(region_number), region, (STREAM, "billing"))
     };
-    let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
+    let (us, eu) = (connect_client(1, "us"), connect_client(2, "eu"));
     let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
     let global_options = group_options().scope(GroupScope::Global);
     let _active = us.join(global_options.clone(), &handled_in_us);
     let _standby = eu.join(global_options, &handled_in_eu);
-    let publish = |label: &str| [us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS)].concat();
+    let publish =
+        |label: &str| [us.publish(label, EVENTS_PER_BATCH), eu.publish(label, EVENTS_PER_BATCH)].concat();
     let mut published = publish("before");
-    handled_in_us.wait_for_all(&published);
+    handled_in_us.wait_until_all_handled(&published);
 
     for (from, to) in [(1, 2), (2, 1)] {
         cluster.relay.update(from, to, |profile| profile.is_up = false);
     }
     let partitioned_at = Instant::now();
     published.extend(publish("meanwhile"));
-    handled_in_us.wait_for_all(&published);
+    handled_in_us.wait_until_all_handled(&published);
     // Wait for several times the failover timeout.
-    std::thread::sleep(NO_FAILOVER_WAIT.saturating_sub(partitioned_at.elapsed()));
-    handled_in_us.assert_exactly(&published);
+    std::thread::sleep(NO_FAILOVER_OBSERVATION_TIME.saturating_sub(partitioned_at.elapsed()));
+    handled_in_us.assert_handled_exactly_once(&published);
     assert!(handled_in_eu.events().is_empty(), "eu has had the group: {:?}", handled_in_eu.events());
 }
 
@@ -162,14 +167,15 @@ fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
         if is_long {
             std::future::pending::<()>().await;
         }
-        if fails { Err(JobError::retry("not now").after(LONG_DELAY)) } else { Ok(()) }
+        if fails { Err(JobError::retry("not now").after(LEASE_AND_RETRY_DURATION)) } else { Ok(()) }
     }
 }
 
 #[test]
-fn clock_jump_expires_no_session_lease_or_delay() {
-    let spec = ClusterSpec { fake_clocks: true, ..two_regions() };
-    let Some((mut cluster, runtime)) = start_cluster("clock_jump_expires_no_session_lease_or_delay", &spec)
+fn clock_jump_does_not_expire_sessions_leases_or_delays() {
+    let spec = ClusterSpec { has_steppable_clocks: true, ..two_region_spec() };
+    let Some((mut cluster, runtime)) =
+        start_cluster("clock_jump_does_not_expire_sessions_leases_or_delays", &spec)
     else {
         return;
     };
@@ -180,7 +186,7 @@ fn clock_jump_expires_no_session_lease_or_delay() {
         [group.join(group_options(), &handled_by_group), group.join(group_options(), &handled_by_group)];
     let _worker = queue.spawn_worker(
         "worker",
-        WorkerOptions::default().lease(LONG_DELAY),
+        WorkerOptions::default().lease(LEASE_AND_RETRY_DURATION),
         &handled_by_queue,
         handle_job,
     );
@@ -192,16 +198,16 @@ fn clock_jump_expires_no_session_lease_or_delay() {
         queue.queue_counts.as_ref().is_some_and(|counts| (counts.leased, counts.delayed) == (1, 1))
     });
 
-    let mut published = unfinished_jobs.clone();
+    let mut published_events = unfinished_jobs.clone();
     for ahead_secs in [HOUR_SECS, 0] {
         set_clock(&cluster, &group, ahead_secs);
-        published.extend(group.publish(&format!("{ahead_secs} s ahead"), BATCH_EVENTS));
-        handled_by_group.wait_for_all(&published);
-        // Any redelivered jobs would arrive before the new ones.
-        handled_by_queue.wait_for_all(&published);
+        published_events.extend(group.publish(&format!("{ahead_secs} s ahead"), EVENTS_PER_BATCH));
+        handled_by_group.wait_until_all_handled(&published_events);
+        // Waiting for the new jobs also reveals any redelivered jobs, because those would arrive first.
+        handled_by_queue.wait_until_all_handled(&published_events);
     }
-    handled_by_group.assert_exactly(&published);
-    handled_by_queue.assert_exactly(&published);
+    handled_by_group.assert_handled_exactly_once(&published_events);
+    handled_by_queue.assert_handled_exactly_once(&published_events);
     let group_after_jump = group.wait_committed();
     assert_eq!(
         (group_after_jump.generation, partition_owners(&group_after_jump)),
@@ -222,14 +228,14 @@ fn clock_jump_expires_no_session_lease_or_delay() {
         .expect("the node has a fake clock");
     cluster.launch(0).expect("the node starts");
     cluster.wait_ready(0).expect("the node becomes ready");
-    wait_until("both are tried again", TIMEOUT, || {
-        let rows = handled_by_queue.events();
-        let retried: Vec<&String> =
-            rows.iter().filter(|row| row.may_be_repeated).map(|row| &row.value).collect();
-        if unfinished_jobs.iter().all(|value| retried.contains(&value)) {
+    wait_until("both are tried again", WAIT_TIMEOUT, || {
+        let handled_events = handled_by_queue.events();
+        let retried_values: Vec<&String> =
+            handled_events.iter().filter(|row| row.may_be_repeated).map(|row| &row.value).collect();
+        if unfinished_jobs.iter().all(|value| retried_values.contains(&value)) {
             Ok(())
         } else {
-            Err(format!("{retried:?}"))
+            Err(format!("{retried_values:?}"))
         }
     });
 }
@@ -241,7 +247,7 @@ fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead_secs: u64) {
         .clock()
         .and_then(|clock| clock.set_offset(ahead_secs as i64))
         .expect("the node has a fake clock");
-    wait_until("the node lives by its clock", TIMEOUT, || {
+    wait_until("the node lives by its clock", WAIT_TIMEOUT, || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is after 1970");
         let (expected, actual) = (now.as_millis() as u64 + ahead_secs * 1000, us.clock_ms());
         if actual.abs_diff(expected) < CLOCK_TOLERANCE_MS {

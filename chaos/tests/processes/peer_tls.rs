@@ -13,9 +13,9 @@ use meridian_types::{ClusterUuid, NodeId};
 
 const STREAM: &str = "peer-tls";
 const EVENTS_PER_SEC: u32 = 300;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for which a connection may outlive the revocation of its certificate.
-const REVOCATION_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_REVOCATION_DELAY: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads the cluster UUID from a configuration file.
@@ -32,7 +32,8 @@ struct Certificates {
 
 impl Certificates {
     fn new(cluster: &TestCluster) -> Self {
-        let authority = CertificateAuthority::new("example.com", Validity::lasting(365 * DAY)).expect("a CA");
+        let authority =
+            CertificateAuthority::new("example.com", Validity::from_now_for(365 * DAY)).expect("a CA");
         let certificates = Self { authority, cluster_uuid: cluster_uuid(&cluster.config_path("us-1")) };
         std::fs::write(cluster.path("ca.crt"), certificates.authority.certificate_and_key().certificate)
             .expect("a file");
@@ -45,7 +46,7 @@ impl Certificates {
         let name = NodeName { cluster: self.cluster_uuid, node: NodeId(cluster.node_id(node)) };
         let issued_certificate = self
             .authority
-            .issue(&CertificateSubject::Node(name), Validity::lasting(DAY))
+            .issue(&CertificateSubject::Node(name), Validity::from_now_for(DAY))
             .expect("a certificate");
         let _ = issued_certificate.write(cluster.node_dir(node), "peer").expect("files");
     }
@@ -58,7 +59,7 @@ impl Certificates {
 }
 
 /// Returns the value of a node's metric.
-fn metric(cluster: &TestCluster, node: &str, name: &str) -> i64 {
+fn read_metric(cluster: &TestCluster, node: &str, name: &str) -> i64 {
     let (_, metrics_text) = get(cluster.admin_url(node), "/metrics").expect("it answers");
     let metric_value = metrics_text
         .lines()
@@ -111,14 +112,15 @@ fn migrates_to_peer_tls_under_load() {
     let old_certificate = third_node_certificate();
     for node in cluster.node_names() {
         certificates.issue(&cluster, &node);
-        wait_until(&format!("{node} uses its new certificate"), TIMEOUT, || {
-            match metric(&cluster, &node, "meridian_certificate_reloads{listener=\"peer\"}") {
+        wait_until(&format!("{node} uses its new certificate"), WAIT_TIMEOUT, || {
+            match read_metric(&cluster, &node, "meridian_certificate_reloads{listener=\"peer\"}") {
                 0 => Err("none was read again".to_owned()),
                 _ => Ok(()),
             }
         });
         load.wait_for_ack(&runtime);
-        let rejected_handshakes = metric(&cluster, &node, "meridian_refused_handshakes{listener=\"peer\"}");
+        let rejected_handshakes =
+            read_metric(&cluster, &node, "meridian_refused_handshakes{listener=\"peer\"}");
         assert_eq!(rejected_handshakes, 0, "{node}: {}", cluster.log_tail(&node));
     }
 
@@ -126,7 +128,7 @@ fn migrates_to_peer_tls_under_load() {
     // cut off and the others continue.
     certificates.revoke(&cluster, &[old_certificate, third_node_certificate()]);
     let (revoked_at, revoked_id) = (Instant::now(), cluster.node_id("us-3"));
-    wait_until("the revoked node is out", TIMEOUT, || {
+    wait_until("the revoked node is out", WAIT_TIMEOUT, || {
         let row = cluster.list_nodes("us").into_iter().find(|row| row.node == revoked_id);
         if row.as_ref().is_some_and(|row| row.live == Some(false)) { Ok(()) } else { Err(format!("{row:?}")) }
     });
@@ -137,12 +139,12 @@ fn migrates_to_peer_tls_under_load() {
     certificates.issue(&cluster, "us-3");
     let _ = cluster.wait_settled_shards("us");
     load.wait_for_ack(&runtime);
-    let acked = load.finish(&runtime);
-    assert_stored_exactly(&cluster, "us", STREAM, &acked);
-    // Allow extra time, because a node is declared dead only one second after its last heartbeat.
-    assert!(revocation_delay < REVOCATION_TIMEOUT + Duration::from_secs(2), "{revocation_delay:?}");
+    let acked_events = load.finish(&runtime);
+    assert_stored_exactly(&cluster, "us", STREAM, &acked_events);
+    // Allow extra time, because the revoked node is not declared dead until one second after its last heartbeat.
+    assert!(revocation_delay < MAX_REVOCATION_DELAY + Duration::from_secs(2), "{revocation_delay:?}");
     let (during_migration, after_revocation): (Vec<AckedEvent>, Vec<AckedEvent>) =
-        acked.into_iter().partition(|acked| acked.acked_at < revoked_at);
+        acked_events.into_iter().partition(|acked_events| acked_events.acked_at < revoked_at);
     print_line(&format!(
         "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {revocation_delay:.2?}, \
          silent for {:.2?}",

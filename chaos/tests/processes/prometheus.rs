@@ -7,11 +7,12 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use meridian_chaos::{
-    ClusterSetup, CommandOutput, RunningCommand, TestCluster, free_ports, get, skip, wait_until,
+    ClusterSetup, CommandOutput, RunningCommand, TestCluster, free_ports, get, report_skipped_test,
+    wait_until,
 };
 use serde_json::{Value, json};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const PROMETHEUS_TIMEOUT: Duration = Duration::from_secs(60);
 const REGION_DOWN_ALERT: &str = "MeridianRegionOutOfReach";
 /// Labels that Prometheus adds to every scraped series.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];
@@ -33,7 +34,7 @@ fn find_tool(name: &str, test_name: &str) -> Option<PathBuf> {
         .map(|build_dir| build_dir.join("prometheus").join(name))
         .filter(|tool_path| tool_path.is_file());
     if tool_path.is_none() {
-        skip(test_name, "there is no Prometheus; fetch it by infra/observability/fetch.sh");
+        report_skipped_test(test_name, "there is no Prometheus; fetch it by infra/observability/fetch.sh");
     }
     tool_path
 }
@@ -41,7 +42,7 @@ fn find_tool(name: &str, test_name: &str) -> Option<PathBuf> {
 fn run_tool(program: &Path, arguments: &[&str], dir: &Path) -> CommandOutput {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(dir);
-    let output = RunningCommand::start(command).finish(TIMEOUT);
+    let output = RunningCommand::start(command).finish(PROMETHEUS_TIMEOUT);
     assert_eq!(output.exit_code, Some(0), "{arguments:?}: {}", String::from_utf8_lossy(&output.stdout));
     output
 }
@@ -77,9 +78,9 @@ fn every_alert_has_runbook_entry_and_valid_test() {
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     let runbook_links: Vec<&str> =
         rules.lines().filter_map(|line| line.trim().strip_prefix("runbook_url: ")).collect();
-    let expected: Vec<String> =
+    let expected_links: Vec<String> =
         alerts.iter().map(|alert| format!("docs/operate/runbook.md#{}", alert.to_lowercase())).collect();
-    assert!(runbook_links == expected && !runbook_links.is_empty(), "{runbook_links:#?}");
+    assert!(runbook_links == expected_links && !runbook_links.is_empty(), "{runbook_links:#?}");
     let runbook = read_repository_file("docs/operate/runbook.md");
     let headings: Vec<&str> = runbook.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     assert_eq!(headings, alerts, "the runbook has a heading for each, in the same order");
@@ -136,7 +137,7 @@ impl Prometheus {
         if response["status"] == "success" { Ok(response["data"].clone()) } else { Err(text) }
     }
 
-    fn api_list(&self, path: &str, field: &str) -> Result<Vec<Value>, String> {
+    fn get_api_array(&self, path: &str, field: &str) -> Result<Vec<Value>, String> {
         let data = self.api_get(path)?;
         data[field].as_array().cloned().ok_or_else(|| data.to_string())
     }
@@ -147,28 +148,28 @@ impl Prometheus {
         for byte in query.bytes() {
             let _ = write!(path, "%{byte:02X}");
         }
-        self.api_list(&path, "result")
+        self.get_api_array(&path, "result")
     }
 
     /// Returns the alerts that are currently firing.
     fn firing_alerts(&self) -> Result<Vec<Value>, String> {
-        let alerts = self.api_list("/api/v1/alerts", "alerts")?;
+        let alerts = self.get_api_array("/api/v1/alerts", "alerts")?;
         Ok(alerts.into_iter().filter(|alert| alert["state"] == "firing").collect())
     }
 
     /// Checks that every rule has been evaluated without errors.
     fn check_rules_healthy(&self) -> Result<(), String> {
-        let groups = self.api_list("/api/v1/rules", "groups")?;
-        let mut rules = groups.iter().filter_map(|group| group["rules"].as_array()).flatten();
+        let rule_groups = self.get_api_array("/api/v1/rules", "groups")?;
+        let mut rules = rule_groups.iter().filter_map(|group| group["rules"].as_array()).flatten();
         match rules.find(|rule| rule["health"] != "ok") {
-            None if !groups.is_empty() => Ok(()),
+            None if !rule_groups.is_empty() => Ok(()),
             broken_rule => Err(format!("{broken_rule:?}")),
         }
     }
 
     /// Checks that `nodes` targets are up, which requires that all their metrics parse.
     fn check_targets_up(&self, nodes: usize) -> Result<(), String> {
-        let targets = self.api_list("/api/v1/targets?state=active", "activeTargets")?;
+        let targets = self.get_api_array("/api/v1/targets?state=active", "activeTargets")?;
         let up_count = targets.iter().filter(|target| target["health"] == "up").count();
         if up_count == nodes { Ok(()) } else { Err(format!("{targets:?}")) }
     }
@@ -180,10 +181,10 @@ fn sample_all_series(end_time: u64) -> String {
     let mut add_series = |name: &str, labels: &[String], extra_labels: &str| {
         let metric_labels = labels.iter().map(|label| format!(",{label}=\"x\"")).collect::<String>();
         for step in 0..=40 {
-            let time = end_time - 600 + 15 * step;
+            let sample_time_secs = end_time - 600 + 15 * step;
             let _ = writeln!(
                 samples_text,
-                "{name}{{job=\"x\",instance=\"x\"{metric_labels}{extra_labels}}} {} {time}",
+                "{name}{{job=\"x\",instance=\"x\"{metric_labels}{extra_labels}}} {} {sample_time_secs}",
                 step + 1
             );
         }
@@ -205,13 +206,13 @@ fn sample_all_series(end_time: u64) -> String {
 /// Replaces dashboard variables with `x`, and Grafana's built-in intervals with five minutes.
 fn substitute_variables(query: &str) -> String {
     let mut parts = query.split('$');
-    let mut substituted = parts.next().unwrap_or_default().to_owned();
+    let mut substituted_query = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let name = part.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-        substituted += if name.starts_with("__") { "5m" } else { "x" };
-        substituted += &part[name.len()..];
+        substituted_query += if name.starts_with("__") { "5m" } else { "x" };
+        substituted_query += &part[name.len()..];
     }
-    substituted
+    substituted_query
 }
 
 #[test]
@@ -228,7 +229,7 @@ fn dashboards_use_existing_metrics_and_labels() {
     std::fs::write(dir.path().join("prometheus.yml"), "{}").expect("prometheus.yml can be written");
     run_tool(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], dir.path());
     let prometheus = Prometheus::start(&server, dir.path());
-    wait_until("Prometheus has the series", TIMEOUT, || {
+    wait_until("Prometheus has the series", PROMETHEUS_TIMEOUT, || {
         match prometheus.query("meridian_node_info", now)?.len() {
             1 => Ok(()),
             other => Err(format!("{other} series")),
@@ -284,16 +285,16 @@ fn killed_region_raises_alert_until_restarted() {
     let lines: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
     cluster.publish("eu", "orders", &lines, &[]);
     let prometheus = monitor_cluster(&cluster, &program);
-    wait_until("Prometheus reads all nodes", TIMEOUT, || prometheus.check_targets_up(3));
-    wait_until("all rules work", TIMEOUT, || prometheus.check_rules_healthy());
-    let no_alerts = || match prometheus.firing_alerts()? {
+    wait_until("Prometheus reads all nodes", PROMETHEUS_TIMEOUT, || prometheus.check_targets_up(3));
+    wait_until("all rules work", PROMETHEUS_TIMEOUT, || prometheus.check_rules_healthy());
+    let check_no_alerts = || match prometheus.firing_alerts()? {
         alerts if alerts.is_empty() => Ok(()),
         alerts => Err(format!("{alerts:?}")),
     };
-    wait_until("nothing is wrong", TIMEOUT, no_alerts);
+    wait_until("nothing is wrong", PROMETHEUS_TIMEOUT, check_no_alerts);
 
     cluster.kill9("eu");
-    let alert = wait_until("the others miss eu", TIMEOUT, || {
+    let alert = wait_until("the others miss eu", PROMETHEUS_TIMEOUT, || {
         prometheus.firing_alerts()?.pop().ok_or_else(|| "no alert".to_owned())
     });
     assert_eq!(
@@ -302,5 +303,5 @@ fn killed_region_raises_alert_until_restarted() {
     );
 
     cluster.start_node("eu");
-    wait_until("eu is reachable again", TIMEOUT, no_alerts);
+    wait_until("eu is reachable again", PROMETHEUS_TIMEOUT, check_no_alerts);
 }

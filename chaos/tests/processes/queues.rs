@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_chaos::{ClusterSetup, RunningCommand, TestCluster, consume, meridian, wait_until};
+use meridian_chaos::{ClusterSetup, RunningCommand, TestCluster, consume, meridian_binary_path, wait_until};
 use meridian_sdk::WorkerOptions;
 use serde_json::Value;
 use tokio::sync::Barrier;
@@ -14,9 +14,9 @@ use tokio::sync::Barrier;
 use crate::support::members::{GroupClient, HandledLog, new_runtime};
 
 const STREAM: &str = "orders";
-const QUEUE: &str = "mails";
-const TIMEOUT: Duration = Duration::from_secs(60);
-const JOBS: usize = 120;
+const QUEUE_NAME: &str = "mails";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const JOB_COUNT: usize = 120;
 const WORKERS: usize = 6;
 /// A worker script that appends each event to the given file, except for the poison event, which kills the worker.
 const POISON_SCRIPT: &str = r#"event=$(cat)
@@ -33,8 +33,8 @@ fn six_workers_share_three_partitions_evenly() {
     let runtime = new_runtime();
     let cluster = start_cluster();
     cluster.create_stream(STREAM, 3);
-    let queue = GroupClient::connect(&runtime, cluster.endpoints("us"), "us", (STREAM, QUEUE));
-    let jobs = queue.publish("job", JOBS);
+    let queue = GroupClient::connect(&runtime, cluster.endpoints("us"), "us", (STREAM, QUEUE_NAME));
+    let jobs = queue.publish("job", JOB_COUNT);
     // No job finishes until every worker has one, so a starved worker would block them all.
     let (barrier, handled) = (Arc::new(Barrier::new(WORKERS)), HandledLog::default());
     for number in 0..WORKERS {
@@ -48,24 +48,25 @@ fn six_workers_share_three_partitions_evenly() {
             }
         });
     }
-    handled.wait_for_all(&jobs);
-    handled.assert_exactly(&jobs);
+    handled.wait_until_all_handled(&jobs);
+    handled.assert_handled_exactly_once(&jobs);
     let mut jobs_per_worker: BTreeMap<String, usize> = BTreeMap::new();
-    handled.events().into_iter().for_each(|row| *jobs_per_worker.entry(row.handler).or_default() += 1);
-    assert!(jobs_per_worker.values().all(|share| *share == JOBS / WORKERS), "{jobs_per_worker:?}");
+    handled.events().into_iter().for_each(|row| *jobs_per_worker.entry(row.handler_name).or_default() += 1);
+    assert!(jobs_per_worker.values().all(|share| *share == JOB_COUNT / WORKERS), "{jobs_per_worker:?}");
 }
 
 #[test]
 fn poison_event_is_dead_lettered_and_others_complete() {
     let cluster = start_cluster();
     cluster.create_stream(STREAM, 2);
-    let queue = ["queue", "create", STREAM, QUEUE, "--lease", "2s", "--max-tries", "2", "--region", "us"];
-    let _ = cluster.cli(&queue).ok();
+    let queue =
+        ["queue", "create", STREAM, QUEUE_NAME, "--lease", "2s", "--max-tries", "2", "--region", "us"];
+    let _ = cluster.run_cli(&queue).assert_success();
     let mut lines: Vec<String> = (0..20).map(|number| format!("harmless {number}")).collect();
     lines.insert(10, "deadly".to_owned());
     cluster.publish("us", STREAM, &lines, &["--text"]);
     let mut poison_position = None;
-    consume(&cluster, "us", STREAM, TIMEOUT, |row| {
+    consume(&cluster, "us", STREAM, WAIT_TIMEOUT, |row| {
         if row.value == "deadly" {
             poison_position = Some(format!("{}/us/{}", row.partition, row.offset));
         }
@@ -74,8 +75,8 @@ fn poison_event_is_dead_lettered_and_others_complete() {
 
     let handled_output = cluster.path("done");
     let start_worker = || {
-        let mut command = Command::new(meridian());
-        command.args(["queue", "work", STREAM, QUEUE, "--region", "us", "--cluster"]);
+        let mut command = Command::new(meridian_binary_path());
+        command.args(["queue", "work", STREAM, QUEUE_NAME, "--region", "us", "--cluster"]);
         command
             .arg(cluster.path("cluster.json"))
             .args(["--", "sh", "-c", POISON_SCRIPT])
@@ -83,14 +84,22 @@ fn poison_event_is_dead_lettered_and_others_complete() {
         RunningCommand::start(command)
     };
     for tries in 1..=2 {
-        let output = start_worker().finish(TIMEOUT);
+        let output = start_worker().finish(WAIT_TIMEOUT);
         assert_eq!(output.exit_code, None, "worker {tries} is to be killed: {}", output.stderr);
     }
     let _last_worker = start_worker();
-    let status = wait_until("it is in the dead letters", TIMEOUT, || {
-        let status =
-            cluster.cli(&["queue", "why", STREAM, QUEUE, &poison_position, "--region", "us", "--json"]);
-        let status: Value = status.ok().json();
+    let status = wait_until("it is in the dead letters", WAIT_TIMEOUT, || {
+        let status = cluster.run_cli(&[
+            "queue",
+            "why",
+            STREAM,
+            QUEUE_NAME,
+            &poison_position,
+            "--region",
+            "us",
+            "--json",
+        ]);
+        let status: Value = status.assert_success().json();
         if status["state"] == "dead" { Ok(status) } else { Err(status.to_string()) }
     });
     let reason = status["reason"].as_str().unwrap_or_default();
@@ -98,9 +107,9 @@ fn poison_event_is_dead_lettered_and_others_complete() {
         status["tries"] == 2 && reason.contains("the lease of worker") && reason.contains("expired"),
         "{status}"
     );
-    wait_until("nothing is left to do", TIMEOUT, || {
-        let group = cluster.cli(&["group", "describe", STREAM, QUEUE, "--region", "us", "--json"]);
-        let group: Value = group.ok().json();
+    wait_until("nothing is left to do", WAIT_TIMEOUT, || {
+        let group = cluster.run_cli(&["group", "describe", STREAM, QUEUE_NAME, "--region", "us", "--json"]);
+        let group: Value = group.assert_success().json();
         let is_drained = group["lag"]["events"] == 0 && group["queue"]["dead"] == 1;
         if is_drained { Ok(()) } else { Err(group.to_string()) }
     });
@@ -118,25 +127,27 @@ fn worker_fails_over_only_for_global_queue() {
     let mut cluster =
         TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan_rtts: "", edit_settings: None });
     cluster.create_stream(STREAM, 2);
-    let _ = cluster.cli(&["queue", "create", STREAM, "global", "--scope", "global", "--region", "us"]).ok();
+    let _ = cluster
+        .run_cli(&["queue", "create", STREAM, "global", "--scope", "global", "--region", "us"])
+        .assert_success();
     let endpoints = [cluster.endpoints("us"), cluster.endpoints("eu")].concat();
     let [regional_queue, global_queue] = ["regional", "global"]
         .map(|queue| GroupClient::connect(&runtime, endpoints.clone(), "us", (STREAM, queue)));
-    let eu = GroupClient::connect(&runtime, cluster.endpoints("eu"), "eu", (STREAM, "global"));
+    let eu_client = GroupClient::connect(&runtime, cluster.endpoints("eu"), "eu", (STREAM, "global"));
     let (regional_handled, global_handled) = (HandledLog::default(), HandledLog::default());
     let jobs_before_kill = global_queue.publish("job", 20);
     for (queue, handled) in [(&regional_queue, &regional_handled), (&global_queue, &global_handled)] {
         queue.spawn_worker("worker", WorkerOptions::default(), handled, |_| async { Ok(()) });
-        handled.wait_for_all(&jobs_before_kill);
+        handled.wait_until_all_handled(&jobs_before_kill);
         queue.wait_committed();
     }
-    cluster.wait_converged(STREAM, TIMEOUT);
+    cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     // Wait separately for the queue's state to reach eu, because `wait_converged` covers only events.
-    eu.wait_mirrored("us", jobs_before_kill.len());
+    eu_client.wait_for_mirrored_settlements("us", jobs_before_kill.len());
 
     cluster.kill9("us");
-    let jobs_after_kill = eu.publish("job", 5);
-    global_handled.wait_for_all(&jobs_after_kill);
-    global_handled.assert_exactly(&[&jobs_before_kill[..], &jobs_after_kill[..]].concat());
-    regional_handled.assert_exactly(&jobs_before_kill);
+    let jobs_after_kill = eu_client.publish("job", 5);
+    global_handled.wait_until_all_handled(&jobs_after_kill);
+    global_handled.assert_handled_exactly_once(&[&jobs_before_kill[..], &jobs_after_kill[..]].concat());
+    regional_handled.assert_handled_exactly_once(&jobs_before_kill);
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use meridian_chaos::{ClusterSetup, TestCluster, consume, post, wait_until};
 
 const STREAM: &str = "on-the-way";
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn enable_raft_switch(table: &mut toml::Table) {
-    let raft = table.entry("raft").or_insert_with(|| toml::Table::new().into());
-    let raft = raft.as_table_mut().expect("a section");
-    raft.insert("test_switch".to_owned(), true.into());
+fn enable_raft_test_switch(table: &mut toml::Table) {
+    let raft_section = table.entry("raft").or_insert_with(|| toml::Table::new().into());
+    let raft_section = raft_section.as_table_mut().expect("a section");
+    raft_section.insert("test_switch".to_owned(), true.into());
 }
 
 fn json_lines(phase: &str, region: &str) -> Vec<String> {
@@ -23,15 +23,15 @@ fn assert_data_path_works(cluster: &TestCluster, phase: &str, events: u64) {
     for region in cluster.regions() {
         cluster.publish(&region, STREAM, &json_lines(phase, &region), &[]);
     }
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, events, "after {phase}");
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, events, "after {phase}");
     for region in cluster.regions() {
         let mut event_count = 0;
-        consume(cluster, &region, STREAM, TIMEOUT, |_| event_count += 1);
+        consume(cluster, &region, STREAM, WAIT_TIMEOUT, |_| event_count += 1);
         assert_eq!(event_count, events, "{region} after {phase}");
     }
 }
 
-fn switch_raft(cluster: &TestCluster, region: &str, path: &str) {
+fn post_raft_command(cluster: &TestCluster, region: &str, path: &str) {
     let (status, body) = post(cluster.admin_url(region), path).expect("the admin listener responds");
     assert_eq!(status, 200, "{path} in {region}: {body}");
 }
@@ -39,14 +39,14 @@ fn switch_raft(cluster: &TestCluster, region: &str, path: &str) {
 #[test]
 fn data_path_works_without_catalog_quorum() {
     let mut cluster = TestCluster::start(ClusterSetup {
-        edit_settings: Some(enable_raft_switch),
+        edit_settings: Some(enable_raft_test_switch),
         ..ClusterSetup::default()
     });
     cluster.create_stream(STREAM, 4);
     assert_data_path_works(&cluster, "before", 1500);
 
     for region in ["us", "eu"] {
-        switch_raft(&cluster, region, "/raft/stop");
+        post_raft_command(&cluster, region, "/raft/stop");
     }
     assert_data_path_works(&cluster, "stopped", 3000);
     cluster.kill9("ap");
@@ -56,19 +56,19 @@ fn data_path_works_without_catalog_quorum() {
 
     for region in cluster.regions() {
         let create_args = ["stream", "create", "not-now", "--region", &region, "--timeout", "15s"];
-        let _ = cluster.cli(&create_args).failed_with(&["CATALOG_UNAVAILABLE"]);
+        let _ = cluster.run_cli(&create_args).failed_with(&["CATALOG_UNAVAILABLE"]);
     }
 
     let disk = "00000000-0000-4000-8000-000000000009";
     let mut add_args = vec!["node", "add", "9", "--region", "us", "--disk", disk, "--timeout", "4s"];
     add_args.extend(["--peer", "http://127.0.0.1:1", "--client", "http://127.0.0.1:2"]);
-    let _ = cluster.cli(&add_args).failed_with(&["CATALOG_UNAVAILABLE"]);
+    let _ = cluster.run_cli(&add_args).failed_with(&["CATALOG_UNAVAILABLE"]);
 
     for region in ["us", "eu"] {
-        switch_raft(&cluster, region, "/raft/start");
+        post_raft_command(&cluster, region, "/raft/start");
     }
-    wait_until("the catalog takes commands again", TIMEOUT, || {
-        let output = cluster.cli(&["stream", "create", "again", "--timeout", "5s"]);
+    wait_until("the catalog takes commands again", WAIT_TIMEOUT, || {
+        let output = cluster.run_cli(&["stream", "create", "again", "--timeout", "5s"]);
         if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
     assert_data_path_works(&cluster, "started", 7000);
@@ -81,9 +81,9 @@ fn assert_data_path_works_without(cluster: &TestCluster, down_region: &str) {
         cluster.publish(region, STREAM, &json_lines("without", region), &[]);
     }
     for region in cluster.regions().iter().filter(|region| *region != down_region) {
-        wait_until(&format!("{region} reads both"), TIMEOUT, || {
+        wait_until(&format!("{region} reads both"), WAIT_TIMEOUT, || {
             let mut event_count = 0;
-            consume(cluster, region, STREAM, TIMEOUT, |_| event_count += 1);
+            consume(cluster, region, STREAM, WAIT_TIMEOUT, |_| event_count += 1);
             if event_count == 4000 { Ok(()) } else { Err(format!("{event_count} events")) }
         });
     }

@@ -1,5 +1,7 @@
-//! Tests deleting and recreating a stream. Events acknowledged afterwards are readable under its name in every region.
-//! A region whose Raft is stopped misses the change and keeps accepting events, none of which are lost.
+//! Tests deleting and recreating a stream.
+//!
+//! Events that are acknowledged after the recreation must be readable under the stream's name in every region. A region
+//! whose Raft is stopped misses the recreation and keeps accepting events, and none of those events may be lost.
 
 use std::time::Duration;
 
@@ -7,12 +9,12 @@ use meridian_chaos::{ClusterSetup, TestCluster, consume, post, wait_until};
 use serde_json::Value;
 
 const STREAM: &str = "orders";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn enable_raft_switch(table: &mut toml::Table) {
-    let raft = table.entry("raft").or_insert_with(|| toml::Table::new().into());
-    let raft = raft.as_table_mut().expect("a section");
-    raft.insert("test_switch".to_owned(), true.into());
+fn enable_raft_test_switch(table: &mut toml::Table) {
+    let raft_section = table.entry("raft").or_insert_with(|| toml::Table::new().into());
+    let raft_section = raft_section.as_table_mut().expect("a section");
+    raft_section.insert("test_switch".to_owned(), true.into());
 }
 
 fn json_lines(label: &str, count: u32) -> Vec<String> {
@@ -20,22 +22,25 @@ fn json_lines(label: &str, count: u32) -> Vec<String> {
 }
 
 fn create_stream(cluster: &TestCluster) -> String {
-    cluster.cli(&["stream", "create", STREAM, "--partitions", "2", "--region", "us"]).ok().stderr
+    cluster
+        .run_cli(&["stream", "create", STREAM, "--partitions", "2", "--region", "us"])
+        .assert_success()
+        .stderr
 }
 
 fn delete_stream(cluster: &TestCluster) -> String {
-    cluster.cli(&["stream", "delete", STREAM, "--region", "us"]).ok().stderr
+    cluster.run_cli(&["stream", "delete", STREAM, "--region", "us"]).assert_success().stderr
 }
 
 fn read_values(cluster: &TestCluster, region: &str) -> Vec<String> {
     let mut values = Vec::new();
-    consume(cluster, region, STREAM, TIMEOUT, |row| values.push(row.value));
+    consume(cluster, region, STREAM, WAIT_TIMEOUT, |row| values.push(row.value));
     values.sort_unstable();
     values
 }
 
 fn list_deleted_streams(cluster: &TestCluster, region: &str) -> Vec<Value> {
-    cluster.cli(&["stream", "list", "--deleted", "--json", "--region", region]).ok().json()
+    cluster.run_cli(&["stream", "list", "--deleted", "--json", "--region", region]).assert_success().json()
 }
 
 #[test]
@@ -52,7 +57,7 @@ fn reachable_regions_see_recreation_before_command_returns() {
         assert_eq!(read_values(&cluster, "ap").len(), new_lines.len(), "round {round}");
         delete_stream(&cluster);
     }
-    wait_until("nothing is left to decide", TIMEOUT, || {
+    wait_until("nothing is left to decide", WAIT_TIMEOUT, || {
         let deleted_streams = list_deleted_streams(&cluster, "us");
         if deleted_streams.is_empty() { Ok(()) } else { Err(format!("{deleted_streams:?}")) }
     });
@@ -61,49 +66,57 @@ fn reachable_regions_see_recreation_before_command_returns() {
 #[test]
 fn events_published_to_deleted_stream_are_retained_until_recovered() {
     let cluster = TestCluster::start(ClusterSetup {
-        edit_settings: Some(enable_raft_switch),
+        edit_settings: Some(enable_raft_test_switch),
         ..ClusterSetup::default()
     });
     create_stream(&cluster);
     cluster.publish("ap", STREAM, &json_lines("old", 50), &[]);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 50);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, 50);
 
-    let raft =
+    let post_raft_command =
         |path| assert_eq!(post(cluster.admin_url("ap"), path).expect("the admin listener responds").0, 200);
-    raft("/raft/stop");
+    post_raft_command("/raft/stop");
     for stderr in [delete_stream(&cluster), create_stream(&cluster)] {
         assert!(stderr.contains("not yet confirmed") && stderr.contains("ap"), "{stderr}");
     }
     let stray_lines = json_lines("stray", 100);
     cluster.publish("ap", STREAM, &stray_lines, &[]);
     assert!(read_values(&cluster, "us").is_empty(), "it is another stream");
-    raft("/raft/start");
+    post_raft_command("/raft/start");
 
-    let row =
-        wait_until("the events are counted", TIMEOUT, || match &list_deleted_streams(&cluster, "us")[..] {
+    let row = wait_until("the events are counted", WAIT_TIMEOUT, || {
+        match &list_deleted_streams(&cluster, "us")[..] {
             [row] if row["events"] == 100 => Ok(row.clone()),
             rows => Err(format!("{rows:?}")),
-        });
+        }
+    });
     assert_eq!((&row["name"], &row["regions"]["ap"]), (&STREAM.into(), &100.into()));
-    wait_until("the region counts them", TIMEOUT, || {
+    wait_until("the region counts them", WAIT_TIMEOUT, || {
         let (_, text) =
             meridian_chaos::get(cluster.admin_url("ap"), "/metrics").expect("the admin listener responds");
         if text.contains("meridian_stray_events 100") { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let id = row["id"].to_string();
     let consume_args = ["consume", STREAM, "--deleted", &id, "--until-caught-up", "--region", "us"];
-    assert_eq!(String::from_utf8(cluster.cli(&consume_args).ok().stdout).expect("text").lines().count(), 100);
+    assert_eq!(
+        String::from_utf8(cluster.run_cli(&consume_args).assert_success().stdout)
+            .expect("text")
+            .lines()
+            .count(),
+        100
+    );
     let misspelt_args = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
-    let _ = cluster.cli(&misspelt_args).failed_with(&["was named orders, not ordres"]);
+    let _ = cluster.run_cli(&misspelt_args).failed_with(&["was named orders, not ordres"]);
 
-    let _ = cluster.cli(&["stream", "recover", &id, "--region", "us"]).ok();
+    let _ = cluster.run_cli(&["stream", "recover", &id, "--region", "us"]).assert_success();
     let mut expected = stray_lines;
     expected.sort_unstable();
     assert_eq!(read_values(&cluster, "us"), expected, "they are in the stream that has the name");
-    wait_until("nothing is left to decide", TIMEOUT, || {
+    wait_until("nothing is left to decide", WAIT_TIMEOUT, || {
         let deleted_streams = list_deleted_streams(&cluster, "us");
         if deleted_streams.is_empty() { Ok(()) } else { Err(format!("{deleted_streams:?}")) }
     });
-    let _ =
-        cluster.cli(&["stream", "forget", &id, "--region", "us"]).failed_with(&["no deleted stream with id"]);
+    let _ = cluster
+        .run_cli(&["stream", "forget", &id, "--region", "us"])
+        .failed_with(&["no deleted stream with id"]);
 }

@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 
 const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of events that are published and mirrored before the disks are lost.
 const EVENTS_BEFORE_LOSS: usize = 400;
 const EVENTS_IN_FLIGHT: usize = 200;
@@ -23,17 +23,17 @@ fn new_runtime() -> Runtime {
 }
 
 async fn connect_publisher(cluster: &TestCluster) -> Publisher {
-    let options = ClientOptions { retry_for: TIMEOUT, ..ClientOptions::default() };
+    let options = ClientOptions { retry_for: WAIT_TIMEOUT, ..ClientOptions::default() };
     let client = Client::connect(cluster.endpoints("us"), options).expect("endpoints");
     let options =
-        PublisherOptions { batch_bytes: 1024, progress_timeout: TIMEOUT, ..PublisherOptions::default() };
+        PublisherOptions { batch_bytes: 1024, progress_timeout: WAIT_TIMEOUT, ..PublisherOptions::default() };
     client.publisher(STREAM, options).await.expect("the stream exists")
 }
 
 /// Reads a region and counts the occurrences of each value.
 fn count_values(cluster: &TestCluster, region: &str) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
-    consume(cluster, region, STREAM, TIMEOUT, |row| *counts.entry(row.value).or_default() += 1);
+    consume(cluster, region, STREAM, WAIT_TIMEOUT, |row| *counts.entry(row.value).or_default() += 1);
     counts
 }
 
@@ -65,48 +65,50 @@ fn replacing_majority_restores_region_automatically() {
 fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
     let survivor_id = cluster.node_id("us-3").to_string();
     let new_nodes: Vec<String> = lost_nodes.iter().map(|_| cluster.prepare_node("us")).collect();
-    for (name, old_node) in new_nodes.iter().zip(lost_nodes) {
-        let old_node = cluster.node_id(old_node).to_string();
-        let _ = cluster.run_with_config(&["format"], name).ok();
-        let add =
+    for (name, old_node_id) in new_nodes.iter().zip(lost_nodes) {
+        let old_node_id = cluster.node_id(old_node_id).to_string();
+        let _ = cluster.run_with_config(&["format"], name).assert_success();
+        let add_replacement_node =
             |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);
-        let _ = add(&survivor_id).failed_with(&["its disk is not lost"]);
-        let _ = add("99").failed_with(&["cannot replace node 99: --replaces must name another node"]);
-        let _ = add(&old_node).ok();
-        let _ = add(&old_node).ok();
+        let _ = add_replacement_node(&survivor_id).failed_with(&["its disk is not lost"]);
+        let _ = add_replacement_node("99")
+            .failed_with(&["cannot replace node 99: --replaces must name another node"]);
+        let _ = add_replacement_node(&old_node_id).assert_success();
+        let _ = add_replacement_node(&old_node_id).assert_success();
         cluster.launch(name);
     }
     new_nodes
 }
 
-/// Adds new nodes and runs `region restore`. Returns their names.
-fn restore_by_command(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
+/// Adds new nodes and runs `region restore`. Returns the names of the new nodes.
+fn run_region_restore(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
     let new_nodes: Vec<String> = (0..2).map(|_| cluster.prepare_node("us")).collect();
     for name in &new_nodes {
-        let _ = cluster.run_with_config(&["format"], name).ok();
+        let _ = cluster.run_with_config(&["format"], name).assert_success();
         cluster.launch(name);
-        let _ = cluster.run_with_config(&["node", "add"], name).ok();
+        let _ = cluster.run_with_config(&["node", "add"], name).assert_success();
     }
     let lost_ids = lost_nodes.map(|name| cluster.node_id(name).to_string()).join(",");
     let (first_lost_id, survivor) = (cluster.node_id(lost_nodes[0]), cluster.node_id("us-3"));
-    let restore = |lost_nodes: &str, extra_args: &[&str]| {
+    let run_restore = |lost_nodes: &str, extra_args: &[&str]| {
         let mut args = vec!["region", "restore", "us", "--lost", lost_nodes];
         args.extend(extra_args);
-        cluster.cli(&args)
+        cluster.run_cli(&args)
     };
-    let _ = restore(&first_lost_id.to_string(), &[]).failed_with(&["is a majority"]);
-    let _ = restore(&format!("{first_lost_id},{survivor}"), &[]).failed_with(&["cannot be declared lost"]);
-    let _ = restore("99", &[]).failed_with(&["node 99 is not in region us"]);
-    let dry_run = restore(&lost_ids, &["--dry-run"]).ok();
-    let output = String::from_utf8_lossy(&dry_run.stdout);
+    let _ = run_restore(&first_lost_id.to_string(), &[]).failed_with(&["is a majority"]);
+    let _ =
+        run_restore(&format!("{first_lost_id},{survivor}"), &[]).failed_with(&["cannot be declared lost"]);
+    let _ = run_restore("99", &[]).failed_with(&["node 99 is not in region us"]);
+    let dry_run_output = run_restore(&lost_ids, &["--dry-run"]).assert_success();
+    let output = String::from_utf8_lossy(&dry_run_output.stdout);
     assert!(
         output.contains("incarnation 1 will be replaced by 2") && output.contains("RECOVERED"),
         "{output}"
     );
     assert!(cluster.is_running("us-3") && !cluster.is_ready(&new_nodes[0]), "a dry run changes nothing");
 
-    let _ = restore(&lost_ids, &[]).ok();
-    let _ = restore(&lost_ids, &[]);
+    let _ = run_restore(&lost_ids, &[]).assert_success();
+    let _ = run_restore(&lost_ids, &[]);
     new_nodes
 }
 
@@ -118,7 +120,7 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
         let output = runtime.block_on(client.admin().list_shards()).expect("it runs");
         output.shards.into_iter().filter(move |shard| shard.members.contains(&output.node))
     };
-    wait_until("all replicas are level", TIMEOUT, || {
+    wait_until("all replicas are level", WAIT_TIMEOUT, || {
         let mut applied_seqs: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for shard in cluster.nodes_of(region).iter().flat_map(replicas_on_node) {
             applied_seqs.entry(shard.number).or_default().push(shard.applied);
@@ -145,8 +147,8 @@ fn restore_recovers_shards_from_last_replica() {
     let publish_events = |first_number: usize| {
         runtime.block_on(async {
             let mut deliveries = Vec::new();
-            for number in first_number..first_number + EVENTS_BEFORE_LOSS {
-                let event = Event::new(number.to_string()).with_key(format!("k{}", number % 64));
+            for event_number in first_number..first_number + EVENTS_BEFORE_LOSS {
+                let event = Event::new(event_number.to_string()).with_key(format!("k{}", event_number % 64));
                 deliveries.push(publisher.send(event).await.expect("the publisher accepts the event"));
             }
             let mut incarnations = Vec::new();
@@ -168,18 +170,19 @@ fn restore_recovers_shards_from_last_replica() {
         cluster.kill9(name);
     }
     for old_node in lost_nodes {
-        let new_nodes = cluster.prepare_node("us");
-        let _ = cluster.run_with_config(&["format"], &new_nodes).ok();
-        let _ =
-            cluster.run_with_config(&["node", "add", "--replaces", &old_node.to_string()], &new_nodes).ok();
-        cluster.launch(&new_nodes);
+        let new_node = cluster.prepare_node("us");
+        let _ = cluster.run_with_config(&["format"], &new_node).assert_success();
+        let _ = cluster
+            .run_with_config(&["node", "add", "--replaces", &old_node.to_string()], &new_node)
+            .assert_success();
+        cluster.launch(&new_node);
     }
     let survivor = cluster
         .nodes_of("us")
         .into_iter()
         .find(|name| !lost_names.contains(name))
         .expect("three nodes remain");
-    wait_until("the region is restored", TIMEOUT, || match incarnation(&cluster, &runtime, &survivor) {
+    wait_until("the region is restored", WAIT_TIMEOUT, || match incarnation(&cluster, &runtime, &survivor) {
         Some(2) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -191,21 +194,21 @@ fn restore_recovers_shards_from_last_replica() {
     assert!(publish_events(EVENTS_BEFORE_LOSS).iter().all(|incarnation| *incarnation == 2));
     assert_latest_on_all_nodes(&cluster, &runtime, &live_nodes, 2 * EVENTS_BEFORE_LOSS);
     let stored_counts = count_values(&cluster, "us");
-    for number in 0..2 * EVENTS_BEFORE_LOSS {
+    for event_number in 0..2 * EVENTS_BEFORE_LOSS {
         assert_eq!(
-            stored_counts.get(&number.to_string()),
+            stored_counts.get(&event_number.to_string()),
             Some(&1),
-            "{number}, of {} that are read",
+            "{event_number}, of {} that are read",
             stored_counts.len()
         );
     }
     let mut last_number_by_key = BTreeMap::new();
-    consume(&cluster, "us", STREAM, TIMEOUT, |row| {
-        let number: usize = row.value.parse().expect("a number");
-        let previous_number = last_number_by_key.insert(number % 64, number);
+    consume(&cluster, "us", STREAM, WAIT_TIMEOUT, |row| {
+        let event_number: usize = row.value.parse().expect("a number");
+        let previous_number = last_number_by_key.insert(event_number % 64, event_number);
         assert!(
-            previous_number < Some(number),
-            "event {number} came after event {previous_number:?} of its key"
+            previous_number < Some(event_number),
+            "event {event_number} came after event {previous_number:?} of its key"
         );
     });
     print_line(&format!("restored: {affected_shards} of {} shards had lost their majority", rows.len()));
@@ -223,7 +226,7 @@ fn incarnation(cluster: &TestCluster, runtime: &Runtime, node: &str) -> Option<u
 /// Asserts that every node reports a stream end that covers all readable events, including those of past incarnations.
 fn assert_latest_on_all_nodes(cluster: &TestCluster, runtime: &Runtime, nodes: &[String], events: usize) {
     for node in nodes {
-        let options = ClientOptions { discover: false, retry_for: TIMEOUT, ..ClientOptions::default() };
+        let options = ClientOptions { discover: false, retry_for: WAIT_TIMEOUT, ..ClientOptions::default() };
         let client = Client::connect(vec![cluster.endpoint(node).to_owned()], options).expect("an endpoint");
         let latest =
             runtime.block_on(client.latest(STREAM)).unwrap_or_else(|error| panic!("{node}: {error}"));
@@ -265,9 +268,9 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
         })
     };
     let mut acks: Vec<(String, Ack)> = await_acks(send_events(0, EVENTS_BEFORE_LOSS));
-    wait_until("the other region has them", TIMEOUT, || {
-        let stored_counts = count_values(&cluster, "eu").len();
-        if stored_counts == EVENTS_BEFORE_LOSS { Ok(()) } else { Err(format!("{stored_counts}")) }
+    wait_until("the other region has them", WAIT_TIMEOUT, || {
+        let stored_count = count_values(&cluster, "eu").len();
+        if stored_count == EVENTS_BEFORE_LOSS { Ok(()) } else { Err(format!("{stored_count}")) }
     });
 
     // Kill two of the three nodes while events are in flight.
@@ -278,7 +281,7 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
 
     let lost_nodes = ["us-1", "us-2"];
     let new_nodes = match trigger {
-        RestoreTrigger::Command => restore_by_command(&mut cluster, &lost_nodes),
+        RestoreTrigger::Command => run_region_restore(&mut cluster, &lost_nodes),
         RestoreTrigger::Replacements => replace_nodes(&mut cluster, &lost_nodes),
     };
     for name in new_nodes.iter().map(String::as_str).chain(["us-3"]) {
@@ -292,12 +295,12 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
 
     // A node whose disk was declared lost is rejected, along with its data.
     cluster.launch("us-1");
-    wait_until("the node is notified and exits", TIMEOUT, || {
+    wait_until("the node is notified and exits", WAIT_TIMEOUT, || {
         if cluster.has_exited("us-1") { Ok(()) } else { Err(cluster.log_tail("us-1")) }
     });
     assert!(cluster.log_tail("us-1").contains("was permanently removed"), "{}", cluster.log_tail("us-1"));
 
-    let report = cluster.wait_converged(STREAM, TIMEOUT);
+    let report = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     assert!(report.lanes.iter().all(|lane| lane.agree), "{report:#?}");
     let (old_incarnation_values, new_incarnation_values) =
         (values_acked_in(&acks, 1), values_acked_in(&acks, 2));

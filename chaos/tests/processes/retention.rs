@@ -9,10 +9,10 @@ use std::time::Duration;
 use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 
 const STREAM: &str = "short";
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Disables compression, so that `SECRET` can be found on disk.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Disables compression, so that `SENSITIVE_TEXT` can be found on disk.
 const NO_COMPRESSION: &[&str] = &["--codec", "none"];
-const SECRET: &str = "a customer's address that must go";
+const SENSITIVE_TEXT: &str = "a customer's address that must go";
 
 fn enable_fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
@@ -23,9 +23,11 @@ fn enable_fast_retention(table: &mut toml::Table) {
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 
-fn secret_lines(batch_number: u32) -> Vec<String> {
+fn lines_with_secret(batch_number: u32) -> Vec<String> {
     (0..300)
-        .map(|number| format!("{{\"round\":{batch_number},\"number\":{number},\"secret\":\"{SECRET}\"}}"))
+        .map(|number| {
+            format!("{{\"round\":{batch_number},\"number\":{number},\"secret\":\"{SENSITIVE_TEXT}\"}}")
+        })
         .collect()
 }
 
@@ -33,15 +35,16 @@ fn secret_lines(batch_number: u32) -> Vec<String> {
 fn read_events(cluster: &TestCluster, region: &str) -> BTreeSet<String> {
     let consume_args =
         ["consume", STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let consume_output = String::from_utf8(cluster.cli(&consume_args).ok().stdout).expect("UTF-8");
+    let consume_output =
+        String::from_utf8(cluster.run_cli(&consume_args).assert_success().stdout).expect("UTF-8");
     consume_output.lines().filter(|line| !line.starts_with("{\"gap\"")).map(str::to_owned).collect()
 }
 
-/// Returns whether any file of a node's volume contains `SECRET`.
-fn has_secret(dir: &Path) -> bool {
-    let mut search = Command::new("grep");
-    search.args(["--recursive", "--quiet", "--fixed-strings", SECRET]).arg(dir.join("volume"));
-    search.status().expect("a grep").success()
+/// Returns whether any file of a node's volume contains `SENSITIVE_TEXT`.
+fn volume_contains_secret(dir: &Path) -> bool {
+    let mut grep_command = Command::new("grep");
+    grep_command.args(["--recursive", "--quiet", "--fixed-strings", SENSITIVE_TEXT]).arg(dir.join("volume"));
+    grep_command.status().expect("a grep").success()
 }
 
 #[test]
@@ -52,21 +55,25 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     });
     let create_args =
         ["stream", "create", STREAM, "--partitions", "2", "--retention-bytes", "20KiB", "--region", "us"];
-    let _ = cluster.cli(&create_args).ok();
-    cluster.publish("us", STREAM, &secret_lines(0), NO_COMPRESSION);
-    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    let _ = cluster.run_cli(&create_args).assert_success();
+    cluster.publish("us", STREAM, &lines_with_secret(0), NO_COMPRESSION);
+    let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     cluster.kill9("ap");
     for batch_number in 1..8 {
-        cluster.publish("us", STREAM, &secret_lines(batch_number), NO_COMPRESSION);
+        cluster.publish("us", STREAM, &lines_with_secret(batch_number), NO_COMPRESSION);
     }
-    let retained_events = wait_until("us keeps what it is to keep", TIMEOUT, || {
-        let rows = read_events(&cluster, "us");
-        if rows.len() < 1500 { Ok(rows) } else { Err(format!("{} events", rows.len())) }
+    let retained_events = wait_until("us keeps what it is to keep", WAIT_TIMEOUT, || {
+        let stored_events = read_events(&cluster, "us");
+        if stored_events.len() < 1500 {
+            Ok(stored_events)
+        } else {
+            Err(format!("{} events", stored_events.len()))
+        }
     });
     assert!(!retained_events.is_empty());
     cluster.start_node("ap");
-    let _ = cluster.wait_converged(STREAM, TIMEOUT);
-    wait_until("all regions keep the same", TIMEOUT, || {
+    let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
+    wait_until("all regions keep the same", WAIT_TIMEOUT, || {
         let consume_output = ["us", "eu", "ap"].map(|region| read_events(&cluster, region));
         if consume_output[0] == consume_output[1] && consume_output[1] == consume_output[2] {
             Ok(())
@@ -76,16 +83,16 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     });
 
     // Group progress and retained events are unchanged after an index rebuild.
-    let group_consume = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
-    assert!(!cluster.cli(&group_consume).ok().stdout.is_empty());
+    let group_consume_args = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
+    assert!(!cluster.run_cli(&group_consume_args).assert_success().stdout.is_empty());
     let retained_events = read_events(&cluster, "us");
     let rebuild_args = ["node", "rebuild-index"];
     let _ = cluster.run_with_config(&rebuild_args, "us").failed_with(&["is in use"]);
     cluster.terminate("us");
-    let _ = cluster.run_with_config(&rebuild_args, "us").ok();
+    let _ = cluster.run_with_config(&rebuild_args, "us").assert_success();
     assert!(!cluster.node_dir("us").join("index").exists());
     cluster.start_node("us");
-    wait_until("us keeps what it kept before", TIMEOUT, || {
+    wait_until("us keeps what it kept before", WAIT_TIMEOUT, || {
         let current_events = read_events(&cluster, "us");
         if current_events == retained_events {
             Ok(())
@@ -93,13 +100,16 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
             Err(format!("{} events, before {}", current_events.len(), retained_events.len()))
         }
     });
-    assert!(cluster.cli(&group_consume).ok().stdout.is_empty(), "the group has handled all of them");
+    assert!(
+        cluster.run_cli(&group_consume_args).assert_success().stdout.is_empty(),
+        "the group has handled all of them"
+    );
 
     let delete_args = ["stream", "delete", STREAM, "--yes", "--region", "us"];
-    let _ = cluster.cli(&delete_args).ok();
+    let _ = cluster.run_cli(&delete_args).assert_success();
     for region in ["us", "eu", "ap"] {
-        wait_until("nothing is left of a deleted stream", TIMEOUT, || {
-            if has_secret(cluster.node_dir(region)) { Err(region.to_owned()) } else { Ok(()) }
+        wait_until("nothing is left of a deleted stream", WAIT_TIMEOUT, || {
+            if volume_contains_secret(cluster.node_dir(region)) { Err(region.to_owned()) } else { Ok(()) }
         });
     }
     cluster.kill9("us");

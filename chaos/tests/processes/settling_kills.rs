@@ -10,23 +10,23 @@ use meridian_chaos::{
 };
 use rand::RngExt as _;
 
-/// Number of kills. After each restart, a node immediately compacts any eligible volume files.
-const KILLS: u32 = 12;
+/// How many times the test kills a node. After each restart, the node immediately compacts any eligible volume files.
+const KILL_COUNT: u32 = 12;
 const REGIONS: [&str; 2] = ["us", "eu"];
-/// One stream is retained for ever and the other only briefly. They share volume files.
+/// The stream that is retained for ever. It shares volume files with `SHORT_RETENTION_STREAM`, which is retained only briefly.
 const PERMANENT_STREAM: &str = "kept";
-const SHORT_STREAM: &str = "short";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const SHORT_RETENTION_STREAM: &str = "short";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn enable_fast_retention(table: &mut toml::Table) {
-    let storage = toml::Table::from_iter([
+    let storage_settings = toml::Table::from_iter([
         ("file_bytes".to_owned(), "16MiB".into()),
         ("max_round_bytes".to_owned(), "1MiB".into()),
         ("stock".to_owned(), 1.into()),
         ("retention_check_every".to_owned(), "100ms".into()),
         ("dropped_leaves_within".to_owned(), "0s".into()),
     ]);
-    table.insert("storage".to_owned(), storage.into());
+    table.insert("storage".to_owned(), storage_settings.into());
 }
 
 /// Returns the number of volume files that a node's current process has compacted.
@@ -44,7 +44,7 @@ fn compacted_file_count(cluster: &TestCluster, node: &str) -> u64 {
 fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
     let consume_args = [
         "consume",
-        SHORT_STREAM,
+        SHORT_RETENTION_STREAM,
         "--from",
         "start",
         "--until-caught-up",
@@ -52,7 +52,7 @@ fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u6
         "--region",
         region,
     ];
-    let stdout = String::from_utf8(cluster.cli(&consume_args).ok().stdout).expect("UTF-8");
+    let stdout = String::from_utf8(cluster.run_cli(&consume_args).assert_success().stdout).expect("UTF-8");
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for line in stdout.lines().filter(|line| !line.starts_with("{\"gap\"")) {
         let row: EventRow = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
@@ -62,7 +62,7 @@ fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u6
 }
 
 /// Asserts that the retained events of each lane are a suffix of the acknowledged ones.
-fn assert_is_suffix(acked: &[AckedEvent], retained: &BTreeMap<u32, Vec<(u64, String)>>) {
+fn assert_retained_is_suffix(acked: &[AckedEvent], retained: &BTreeMap<u32, Vec<(u64, String)>>) {
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for event in acked {
         lanes.entry(event.partition).or_default().push((event.offset, event.value.clone()));
@@ -89,15 +89,18 @@ fn retained_events_survive_kills_during_file_compaction() {
         wan_rtts: "us-eu=5ms",
         edit_settings: Some(enable_fast_retention),
     });
-    for stream in [PERMANENT_STREAM, SHORT_STREAM] {
+    for stream in [PERMANENT_STREAM, SHORT_RETENTION_STREAM] {
         cluster.create_stream(stream, 2);
     }
-    let _ = cluster.cli(&["stream", "update", SHORT_STREAM, "--retention-bytes", "20KiB", "--yes"]).ok();
+    let _ = cluster
+        .run_cli(&["stream", "update", SHORT_RETENTION_STREAM, "--retention-bytes", "20KiB", "--yes"])
+        .assert_success();
     let start_load =
         |stream, rate| LoadGenerator::start(&runtime, &cluster, "us", stream, rate, numbered_events());
-    let (permanent_load, short_load) = (start_load(PERMANENT_STREAM, 200), start_load(SHORT_STREAM, 2_000));
+    let (permanent_load, short_load) =
+        (start_load(PERMANENT_STREAM, 200), start_load(SHORT_RETENTION_STREAM, 2_000));
     let mut compacted_files = 0;
-    for _ in 0..KILLS {
+    for _ in 0..KILL_COUNT {
         std::thread::sleep(Duration::from_millis(rng.random_range(50..700)));
         let victim = REGIONS[rng.random_range(0..REGIONS.len())];
         compacted_files += compacted_file_count(&cluster, victim);
@@ -110,16 +113,16 @@ fn retained_events_survive_kills_during_file_compaction() {
         }
         cluster.wait_ready(victim);
     }
-    print_line(&format!("settling_kills: {KILLS} kills, {compacted_files} files were emptied"));
+    print_line(&format!("settling_kills: {KILL_COUNT} kills, {compacted_files} files were emptied"));
     assert!(compacted_files > 0, "no file was emptied in any life");
 
     let (permanent_load, short_load) = (permanent_load.finish(&runtime), short_load.finish(&runtime));
-    assert_eq!(cluster.wait_converged(PERMANENT_STREAM, TIMEOUT).events, permanent_load.len() as u64);
+    assert_eq!(cluster.wait_converged(PERMANENT_STREAM, WAIT_TIMEOUT).events, permanent_load.len() as u64);
     assert_stored_exactly(&cluster, "us", PERMANENT_STREAM, &permanent_load);
-    let _ = cluster.wait_converged(SHORT_STREAM, TIMEOUT);
-    wait_until("both regions keep the same of the other", TIMEOUT, || {
+    let _ = cluster.wait_converged(SHORT_RETENTION_STREAM, WAIT_TIMEOUT);
+    wait_until("both regions keep the same of the other", WAIT_TIMEOUT, || {
         let region_lanes = REGIONS.map(|region| retained_events(&cluster, region));
-        region_lanes.iter().for_each(|region_lanes| assert_is_suffix(&short_load, region_lanes));
+        region_lanes.iter().for_each(|region_lanes| assert_retained_is_suffix(&short_load, region_lanes));
         if region_lanes[0] == region_lanes[1] { Ok(()) } else { Err(format!("{region_lanes:?}")) }
     });
 }

@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "spread";
 const PARTITIONS: u32 = 12;
 const EVENTS_PER_SEC: u32 = 300;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of events per region before a node is killed.
 const EVENTS_PER_REGION: usize = 2_000;
 
@@ -31,8 +31,8 @@ fn link_metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
     metric_lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// Returns how often a node's links were lost, according to its log, and how often they stalled.
-fn link_interruptions(cluster: &TestCluster, node: &str) -> (usize, u64) {
+/// Returns the number of lost link connections in a node's log, and the number of link stalls in the node's metrics.
+fn count_disconnects_and_stalls(cluster: &TestCluster, node: &str) -> (usize, u64) {
     let log = std::fs::read_to_string(cluster.node_dir(node).join("log")).expect("a node has a log");
     (log.matches("lost the mirroring connection").count(), link_metric(cluster, node, "stalls"))
 }
@@ -62,7 +62,7 @@ fn region_digests(runtime: &Runtime, cluster: &TestCluster, region: &str) -> BTr
 
 /// Waits until both regions hold all acknowledged events, with identical digests.
 fn wait_mirrored(runtime: &Runtime, cluster: &TestCluster, acked_count: u64) {
-    wait_until("everything is in both regions", TIMEOUT, || {
+    wait_until("everything is in both regions", CATCH_UP_TIMEOUT, || {
         let (us, eu) = (region_digests(runtime, cluster, "us"), region_digests(runtime, cluster, "eu"));
         let count_events =
             |lanes: &BTreeMap<Lane, (u64, [u8; 32])>| lanes.values().map(|(end, _)| end).sum::<u64>();
@@ -87,17 +87,18 @@ fn spread_shards_are_mirrored_without_reconnects() {
         cluster.wait_settled_shards("us").iter().filter_map(|row| row.leader).collect();
     assert!(leader_ids.len() > 1, "the shards are spread: {leader_ids:?}");
     let nodes: Vec<String> = cluster.node_names();
-    wait_until("every link has its connections and has caught up", TIMEOUT, || {
+    wait_until("every link has its connections and has caught up", CATCH_UP_TIMEOUT, || {
         match nodes.iter().find(|node| link_metric(&cluster, node, "live") != 1) {
             Some(node) => Err(format!("{node}'s link is not live")),
             None => Ok(()),
         }
     });
-    let extra_connections: u64 = nodes.iter().map(|node| link_metric(&cluster, node, "legs")).sum();
-    assert!(extra_connections > 0, "no node of us has everything");
-    let interruptions_before: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
+    let extra_connection_count: u64 = nodes.iter().map(|node| link_metric(&cluster, node, "legs")).sum();
+    assert!(extra_connection_count > 0, "no node of us has everything");
+    let interruptions_before: Vec<_> =
+        nodes.iter().map(|node| count_disconnects_and_stalls(&cluster, node)).collect();
 
-    let load = |cluster: &TestCluster, region| {
+    let start_load = |cluster: &TestCluster, region| {
         LoadGenerator::start(
             &runtime,
             cluster,
@@ -107,33 +108,35 @@ fn spread_shards_are_mirrored_without_reconnects() {
             numbered_events().take(EVENTS_PER_REGION),
         )
     };
-    let loads = ["us", "eu"].map(|region| load(&cluster, region));
-    let acked: Vec<AckedEvent> = loads.into_iter().flat_map(|load| load.finish_all(&runtime)).collect();
+    let load_generators = ["us", "eu"].map(|region| start_load(&cluster, region));
+    let acked: Vec<AckedEvent> =
+        load_generators.into_iter().flat_map(|load| load.wait_until_all_acked(&runtime)).collect();
     wait_mirrored(&runtime, &cluster, acked.len() as u64);
-    let interruptions_after: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
+    let interruptions_after: Vec<_> =
+        nodes.iter().map(|node| count_disconnects_and_stalls(&cluster, node)).collect();
     assert_eq!(
         interruptions_before, interruptions_after,
         "(lost, stalls) of the links of {nodes:?}: nobody turned to another node"
     );
 
-    // Kill and restart a node with the only replica of some shards, under load.
+    // Under load, kill and restart a node that holds the only replica of some shards.
     let victim = cluster.node_name(*leader_ids.last().expect("there is a leader"));
-    let mut loads = ["us", "eu"].map(|region| {
+    let mut load_generators = ["us", "eu"].map(|region| {
         LoadGenerator::start(&runtime, &cluster, region, STREAM, EVENTS_PER_SEC, numbered_events())
     });
-    for load in &mut loads {
+    for load in &mut load_generators {
         load.wait_for_ack(&runtime);
     }
     cluster.kill9(&victim);
-    loads[1].wait_for_ack(&runtime);
+    load_generators[1].wait_for_ack(&runtime);
     cluster.start_node(&victim);
-    for load in &mut loads {
+    for load in &mut load_generators {
         load.wait_for_ack(&runtime);
     }
-    let extra_events: usize = loads.into_iter().map(|load| load.finish(&runtime).len()).sum();
+    let extra_events: usize = load_generators.into_iter().map(|load| load.finish(&runtime).len()).sum();
     wait_mirrored(&runtime, &cluster, (acked.len() + extra_events) as u64);
     print_line(&format!(
-        "spread: {} events in both regions over {extra_connections} extra connections, {extra_events} of them around a kill",
+        "spread: {} events in both regions over {extra_connection_count} extra connections, {extra_events} of them around a kill",
         acked.len() + extra_events
     ));
 }

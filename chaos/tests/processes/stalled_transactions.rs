@@ -8,18 +8,18 @@ use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use serde_json::Value;
 
-use crate::support::kafka::{Transaction, fetch_committed_view, fetch_error};
+use crate::support::kafka::{Transaction, fetch_error_code, fetch_read_committed_summary};
 use crate::support::members::new_runtime;
 
 const STREAM: &str = "orders";
 const OTHER_STREAM: &str = "clicks";
 const UNKNOWN_SERVER_ERROR: i16 = -1;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const NON_TRANSACTIONAL_EVENTS: [&str; 3] = ["a", "b", "c"];
 
-fn listen_for_kafka(config: &mut toml::Table) {
-    let listen = config["listen"].as_table_mut().expect("a section");
-    listen.insert("kafka".to_owned(), format!("127.0.0.1:{}", free_ports(1)[0]).into());
+fn enable_kafka_listener(config: &mut toml::Table) {
+    let listen_section = config["listen"].as_table_mut().expect("a section");
+    listen_section.insert("kafka".to_owned(), format!("127.0.0.1:{}", free_ports(1)[0]).into());
 }
 
 fn kafka_address(cluster: &TestCluster, region: &str) -> String {
@@ -37,7 +37,7 @@ fn start_with_open_transaction(nodes: u32) -> (TestCluster, Transaction) {
 
 fn start_regions(regions: &'static [&'static str], nodes: u32) -> (TestCluster, Transaction) {
     let cluster = TestCluster::start_with(
-        ClusterSetup { regions, wan_rtts: "", edit_settings: Some(listen_for_kafka) },
+        ClusterSetup { regions, wan_rtts: "", edit_settings: Some(enable_kafka_listener) },
         nodes,
     );
     cluster.create_stream(OTHER_STREAM, 1);
@@ -45,12 +45,12 @@ fn start_regions(regions: &'static [&'static str], nodes: u32) -> (TestCluster, 
     let transaction = Transaction::begin(&kafka_address(&cluster, "us"), STREAM);
     transaction.produce(STREAM, "undecided");
     cluster.publish("us", STREAM, &NON_TRANSACTIONAL_EVENTS.map(str::to_owned), &["--text"]);
-    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     (cluster, transaction)
 }
 
-fn consume(cluster: &TestCluster, options: &[&str]) -> CommandOutput {
-    cluster.cli(&[&["consume", STREAM, "--region", "eu"][..], options].concat()).ok()
+fn consume_in_eu(cluster: &TestCluster, options: &[&str]) -> CommandOutput {
+    cluster.run_cli(&[&["consume", STREAM, "--region", "eu"][..], options].concat()).assert_success()
 }
 
 fn stdout_lines(output: &CommandOutput) -> Vec<String> {
@@ -58,8 +58,8 @@ fn stdout_lines(output: &CommandOutput) -> Vec<String> {
 }
 
 fn wait_for_states(cluster: &TestCluster, states: &[&str]) {
-    wait_until(&format!("eu lists {states:?}"), TIMEOUT, || {
-        let rows: Vec<Value> = cluster.cli(&["transaction", "list", "--json"]).ok().json();
+    wait_until(&format!("eu lists {states:?}"), WAIT_TIMEOUT, || {
+        let rows: Vec<Value> = cluster.run_cli(&["transaction", "list", "--json"]).assert_success().json();
         let listed_states: Vec<&str> = rows.iter().filter_map(|row| row["state"].as_str()).collect();
         if listed_states == states { Ok(()) } else { Err(format!("{rows:?}")) }
     });
@@ -73,9 +73,9 @@ fn check_worker_sees_stall(cluster: &TestCluster) -> Result<(), String> {
         ..v1::ReceiveRequest::default()
     };
     let response = new_runtime().block_on(async {
-        let mut queues =
+        let mut queue_client =
             QueueServiceClient::connect(cluster.endpoint("eu").to_owned()).await.expect("eu is up");
-        queues.receive(request).await.map_err(|status| status.to_string())
+        queue_client.receive(request).await.map_err(|status| status.to_string())
     })?;
     let response = response.into_inner();
     if response.events.is_empty() && response.stalled.len() == 1 {
@@ -91,7 +91,7 @@ fn assert_gauge(cluster: &TestCluster, name: &str, value: u32) {
     assert!(metrics.contains(&expected_line), "{expected_line} is not in {metrics}");
 }
 
-fn assert_gap_and_plain_events(output: &CommandOutput) {
+fn assert_gap_and_non_transactional_events(output: &CommandOutput) {
     assert_eq!(stdout_lines(output), NON_TRANSACTIONAL_EVENTS, "{}", output.stderr);
     let stderr = &output.stderr;
     assert!(
@@ -104,103 +104,131 @@ fn assert_gap_and_plain_events(output: &CommandOutput) {
 fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     let (mut cluster, transaction) = start_with_open_transaction(1);
     let skip_args = ["transaction", "skip", STREAM, "--region", "eu", "--json"];
-    assert_eq!(cluster.cli(&skip_args).ok().json::<Vec<Value>>().len(), 0, "its origin is alive");
+    assert_eq!(
+        cluster.run_cli(&skip_args).assert_success().json::<Vec<Value>>().len(),
+        0,
+        "its origin is alive"
+    );
     let blocked_consumer = cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3"]);
     let group_member =
         cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3", "--group", "billing"]);
-    wait_until("the group exists", TIMEOUT, || {
-        let output = cluster.cli(&["group", "describe", STREAM, "billing", "--region", "eu"]);
+    wait_until("the group exists", WAIT_TIMEOUT, || {
+        let output = cluster.run_cli(&["group", "describe", STREAM, "billing", "--region", "eu"]);
         if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
 
     cluster.kill9("us");
     wait_for_states(&cluster, &["stalled"]);
     assert_gauge(&cluster, "stalled_transactions", 1);
-    let lag = stdout_lines(&cluster.cli(&["lag"]).ok()).join("\n");
-    assert!(lag.contains("STALLED default/orders: 1 transaction open"), "{lag}");
+    let lag_output = stdout_lines(&cluster.run_cli(&["lag"]).assert_success()).join("\n");
+    assert!(lag_output.contains("STALLED default/orders: 1 transaction open"), "{lag_output}");
     for options in [&["--until-caught-up"][..], &["--until-caught-up", "--latest-by-key"]] {
-        let output = consume(&cluster, options);
+        let output = consume_in_eu(&cluster, options);
         let remedy = "transaction skip orders --tenant default --region eu";
         assert!(output.stdout.is_empty() && output.stderr.contains(remedy), "{output:?}");
     }
     let kafka_listener = kafka_address(&cluster, "eu");
-    assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (0, 0));
-    wait_until("a worker sees the stall", TIMEOUT, || check_worker_sees_stall(&cluster));
-    wait_until("a Kafka consumer sees the stall", TIMEOUT, || {
-        match fetch_error(&kafka_listener, "us.orders", 0) {
+    assert_eq!(fetch_read_committed_summary(&kafka_listener, "us.orders"), (0, 0));
+    wait_until("a worker sees the stall", WAIT_TIMEOUT, || check_worker_sees_stall(&cluster));
+    wait_until("a Kafka consumer sees the stall", WAIT_TIMEOUT, || {
+        match fetch_error_code(&kafka_listener, "us.orders", 0) {
             UNKNOWN_SERVER_ERROR => Ok(()),
             code => Err(format!("error {code}")),
         }
     });
-    assert_eq!(fetch_error(&kafka_listener, "us.orders", 0), 0, "the stall is reported only once");
+    assert_eq!(fetch_error_code(&kafka_listener, "us.orders", 0), 0, "the stall is reported only once");
     cluster.publish("eu", OTHER_STREAM, &NON_TRANSACTIONAL_EVENTS.map(str::to_owned), &["--text"]);
-    let backups = tempfile::tempdir().expect("create a temporary directory");
-    let backup_dir = backups.path().to_str().expect("UTF-8");
+    let backup_temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let backup_dir = backup_temp_dir.path().to_str().expect("UTF-8");
     let backup_args = ["backup", "create", backup_dir, "--region", "eu", "--json"];
-    let partial_backup = cluster.cli(&backup_args);
+    let partial_backup = cluster.run_cli(&backup_args);
     assert!(
         partial_backup.exit_code == Some(1) && partial_backup.stderr.contains("offsets 0 to 3"),
         "{partial_backup:?}"
     );
     assert_eq!(partial_backup.json::<Value>()["events"], 3, "the other stream is backed up");
 
-    assert_eq!(cluster.cli(&[&skip_args[..], &["--dry-run"]].concat()).ok().json::<Vec<Value>>().len(), 1);
-    assert_eq!(cluster.cli(&skip_args).ok().json::<Vec<Value>>().len(), 1);
+    assert_eq!(
+        cluster
+            .run_cli(&[&skip_args[..], &["--dry-run"]].concat())
+            .assert_success()
+            .json::<Vec<Value>>()
+            .len(),
+        1
+    );
+    assert_eq!(cluster.run_cli(&skip_args).assert_success().json::<Vec<Value>>().len(), 1);
     for reader in [blocked_consumer, group_member] {
-        let output = reader.finish(TIMEOUT).ok();
+        let output = reader.finish(WAIT_TIMEOUT).assert_success();
         assert!(output.stderr.contains("region us is unreachable"), "{}", output.stderr);
-        assert_gap_and_plain_events(&output);
+        assert_gap_and_non_transactional_events(&output);
     }
-    assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (4, 1));
-    assert_eq!([0, 0].map(|from| fetch_error(&kafka_listener, "us.orders", from)), [UNKNOWN_SERVER_ERROR, 0]);
+    assert_eq!(fetch_read_committed_summary(&kafka_listener, "us.orders"), (4, 1));
+    assert_eq!(
+        [0, 0].map(|from| fetch_error_code(&kafka_listener, "us.orders", from)),
+        [UNKNOWN_SERVER_ERROR, 0]
+    );
 
     cluster.kill9("eu");
     cluster.start_node("eu");
     wait_for_states(&cluster, &["skipped"]);
     assert_gauge(&cluster, "stalled_transactions", 0);
-    assert_gap_and_plain_events(&consume(&cluster, &["--until-caught-up"]));
-    assert_gap_and_plain_events(&consume(&cluster, &["--until-caught-up", "--latest-by-key"]));
-    let missing_from_backup =
-        |cluster: &TestCluster| cluster.cli(&backup_args).ok().json::<Value>()["lacking"].to_string();
-    assert!(missing_from_backup(&cluster).contains("offsets 0 to 0"));
-    assert_eq!(missing_from_backup(&cluster), "[]", "the outcome is still unknown");
+    assert_gap_and_non_transactional_events(&consume_in_eu(&cluster, &["--until-caught-up"]));
+    assert_gap_and_non_transactional_events(&consume_in_eu(
+        &cluster,
+        &["--until-caught-up", "--latest-by-key"],
+    ));
+    let list_missing_from_backup = |cluster: &TestCluster| {
+        cluster.run_cli(&backup_args).assert_success().json::<Value>()["lacking"].to_string()
+    };
+    assert!(list_missing_from_backup(&cluster).contains("offsets 0 to 0"));
+    assert_eq!(list_missing_from_backup(&cluster), "[]", "the outcome is still unknown");
 
     cluster.start_node("us");
     transaction.end(true);
     wait_for_states(&cluster, &["committed"]);
     assert_gauge(&cluster, "skipped_committed_transactions", 1);
-    assert_eq!(stdout_lines(&consume(&cluster, &["--until-caught-up"])), ["undecided", "a", "b", "c"]);
-    assert_eq!(fetch_committed_view(&kafka_listener, "us.orders"), (5, 0));
-    assert_eq!([4, 4].map(|from| fetch_error(&kafka_listener, "us.orders", from)), [UNKNOWN_SERVER_ERROR, 0]);
+    assert_eq!(stdout_lines(&consume_in_eu(&cluster, &["--until-caught-up"])), ["undecided", "a", "b", "c"]);
+    assert_eq!(fetch_read_committed_summary(&kafka_listener, "us.orders"), (5, 0));
+    assert_eq!(
+        [4, 4].map(|from| fetch_error_code(&kafka_listener, "us.orders", from)),
+        [UNKNOWN_SERVER_ERROR, 0]
+    );
 
-    let complete_backup: Value = cluster.cli(&backup_args).ok().json();
+    let complete_backup: Value = cluster.run_cli(&backup_args).assert_success().json();
     assert_eq!([&complete_backup["events"], &complete_backup["new_events"]], [7, 1], "{complete_backup}");
-    let _ = cluster.cli(&["backup", "verify", backup_dir, "--against-cluster", "--region", "eu"]).ok();
+    let _ = cluster
+        .run_cli(&["backup", "verify", backup_dir, "--against-cluster", "--region", "eu"])
+        .assert_success();
     for (number, name, published, gaps) in [("1", "a", 0, 1), ("3", "b", 3, 1), ("4", "c", 4, 0)] {
         let options = ["--backup", number, "--stream", STREAM, "--as", name, "--region", "eu", "--json"];
-        let output = cluster.cli(&[&["backup", "restore", backup_dir][..], &options].concat()).ok();
+        let output =
+            cluster.run_cli(&[&["backup", "restore", backup_dir][..], &options].concat()).assert_success();
         assert_eq!(output.json::<Value>()["published"], published);
         assert_eq!(output.stderr.matches("not in the backup").count(), gaps, "{}", output.stderr);
     }
-    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
 }
 
 #[test]
 fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
     let (mut cluster, transaction) = start_with_open_transaction(3);
-    let _ = cluster.cli(&["stream", "update", STREAM, "--skip-stalled-transactions-after", "5s"]).ok();
-    wait_until("eu knows the setting", TIMEOUT, || {
-        let text = stdout_lines(&cluster.cli(&["stream", "get", STREAM, "--region", "eu"]).ok()).join("\n");
+    let _ = cluster
+        .run_cli(&["stream", "update", STREAM, "--skip-stalled-transactions-after", "5s"])
+        .assert_success();
+    wait_until("eu knows the setting", WAIT_TIMEOUT, || {
+        let text =
+            stdout_lines(&cluster.run_cli(&["stream", "get", STREAM, "--region", "eu"]).assert_success())
+                .join("\n");
         if text.contains("after-ms=5000") { Ok(()) } else { Err(text) }
     });
     let (us, eu) = (cluster.nodes_of("us"), cluster.nodes_of("eu"));
     for node in &us {
         cluster.kill9(node);
     }
-    assert_gap_and_plain_events(&consume(&cluster, &["--limit", "3"]));
+    assert_gap_and_non_transactional_events(&consume_in_eu(&cluster, &["--limit", "3"]));
     for node in &eu {
         cluster.kill9(node);
-        assert_gap_and_plain_events(&consume(&cluster, &["--limit", "3"]));
+        assert_gap_and_non_transactional_events(&consume_in_eu(&cluster, &["--limit", "3"]));
         cluster.start_node(node);
     }
     wait_for_states(&cluster, &["skipped"]);
@@ -210,7 +238,7 @@ fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
     }
     transaction.end(false);
     wait_for_states(&cluster, &[]);
-    let output = consume(&cluster, &["--limit", "3"]);
+    let output = consume_in_eu(&cluster, &["--limit", "3"]);
     assert!(
         stdout_lines(&output) == NON_TRANSACTIONAL_EVENTS && !output.stderr.contains("offsets"),
         "{output:?}"
@@ -223,16 +251,16 @@ fn deleting_stream_clears_skips_while_origin_is_down() {
     let (mut cluster, _transaction) = start_regions(&["us", "eu", "ap"], 1);
     cluster.kill9("us");
     let wait_for_eu_states = |states: &[&str]| {
-        wait_until(&format!("eu lists {states:?}"), TIMEOUT, || {
+        wait_until(&format!("eu lists {states:?}"), WAIT_TIMEOUT, || {
             let rows: Vec<Value> =
-                cluster.cli(&["transaction", "list", "--region", "eu", "--json"]).ok().json();
+                cluster.run_cli(&["transaction", "list", "--region", "eu", "--json"]).assert_success().json();
             let listed_states: Vec<&str> = rows.iter().filter_map(|row| row["state"].as_str()).collect();
             if listed_states == states { Ok(()) } else { Err(format!("{rows:?}")) }
         });
     };
     wait_for_eu_states(&["stalled"]);
-    let _ = cluster.cli(&["transaction", "skip", STREAM, "--region", "eu"]).ok();
+    let _ = cluster.run_cli(&["transaction", "skip", STREAM, "--region", "eu"]).assert_success();
     wait_for_eu_states(&["skipped"]);
-    let _ = cluster.cli(&["stream", "delete", STREAM, "--region", "eu"]).ok();
+    let _ = cluster.run_cli(&["stream", "delete", STREAM, "--region", "eu"]).assert_success();
     wait_for_eu_states(&[]);
 }

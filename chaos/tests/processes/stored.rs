@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{CommandOutput, RunningCommand, TestCluster, free_ports, get, meridian, wait_until};
+use meridian_chaos::{
+    CommandOutput, RunningCommand, TestCluster, free_ports, get, meridian_binary_path, wait_until,
+};
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::v1::publish_batches_response::Result as BatchOutcome;
@@ -21,7 +23,7 @@ use serde_json::Value;
 use crate::support::kafka;
 
 const STREAMS: [&str; 3] = ["orders", "grown", "large"];
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CREDIT_BYTES: u64 = 1 << 30;
 
 /// Events as printed by `consume --with-metadata`, one line each, including their positions.
@@ -36,7 +38,9 @@ fn parse_event_lines(text: &str) -> EventLines {
 fn consume(cluster: &TestCluster, region: &str, stream: &str, from: &str) -> EventLines {
     let arguments =
         ["consume", stream, "--until-caught-up", "--with-metadata", "--region", region, "--from", from];
-    parse_event_lines(&String::from_utf8(cluster.cli(&arguments).ok().stdout).expect("the output is UTF-8"))
+    parse_event_lines(
+        &String::from_utf8(cluster.run_cli(&arguments).assert_success().stdout).expect("the output is UTF-8"),
+    )
 }
 
 fn unpack(archive: &Path, target_dir: &Path) {
@@ -72,9 +76,10 @@ fn force_file_compaction(cluster: &TestCluster, stream: &str) {
     let compacted_before: Vec<u64> =
         regions.iter().map(|region| compacted_file_count(cluster, region)).collect();
     let events_before = consume(cluster, "us", stream, "start").len();
-    let _ = cluster.cli(&["stream", "update", stream, "--retention-bytes", "2MiB", "--yes"]).ok();
+    let _ =
+        cluster.run_cli(&["stream", "update", stream, "--retention-bytes", "2MiB", "--yes"]).assert_success();
     for (region, compacted_before) in regions.iter().zip(compacted_before) {
-        wait_until(&format!("{region} settles a file"), TIMEOUT, || {
+        wait_until(&format!("{region} settles a file"), WAIT_TIMEOUT, || {
             let compacted_count = compacted_file_count(cluster, region);
             if compacted_count > compacted_before {
                 Ok(())
@@ -82,7 +87,7 @@ fn force_file_compaction(cluster: &TestCluster, stream: &str) {
                 Err(format!("{compacted_count} files are settled"))
             }
         });
-        wait_until(&format!("{region} drops events"), TIMEOUT, || {
+        wait_until(&format!("{region} drops events"), WAIT_TIMEOUT, || {
             let events = consume(cluster, region, stream, "start").len();
             if events < events_before { Ok(()) } else { Err(format!("{events} events are kept")) }
         });
@@ -94,14 +99,15 @@ fn force_file_compaction(cluster: &TestCluster, stream: &str) {
 async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
     let mut client = EventServiceClient::connect(endpoint).await.expect("the node is ready");
     let stream = Some(v1::StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() });
-    let start = v1::SubscribeStart {
+    let start_requests = v1::SubscribeStart {
         stream: stream.clone(),
         from: Some(From::Earliest(v1::Earliest {})),
         credit_bytes: CREDIT_BYTES,
         ..v1::SubscribeStart::default()
     };
-    let start = tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start)) });
-    let mut responses = client.subscribe(start).await.expect("the subscription starts").into_inner();
+    let start_requests =
+        tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start_requests)) });
+    let mut responses = client.subscribe(start_requests).await.expect("the subscription starts").into_inner();
     let mut last_batches = BTreeMap::new();
     loop {
         match responses
@@ -122,15 +128,16 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
         }
     }
     assert!(!last_batches.is_empty());
-    let retries = last_batches.clone().into_iter().map(move |(partition, batch)| v1::PublishBatchesRequest {
-        request_id: u64::from(partition),
-        stream: stream.clone(),
-        partition,
-        batch: batch.batch,
-        ..v1::PublishBatchesRequest::default()
-    });
+    let retry_requests =
+        last_batches.clone().into_iter().map(move |(partition, batch)| v1::PublishBatchesRequest {
+            request_id: u64::from(partition),
+            stream: stream.clone(),
+            partition,
+            batch: batch.batch,
+            ..v1::PublishBatchesRequest::default()
+        });
     let mut responses =
-        client.publish_batches(tokio_stream::iter(retries)).await.expect("taken").into_inner();
+        client.publish_batches(tokio_stream::iter(retry_requests)).await.expect("taken").into_inner();
     for _ in 0..last_batches.len() {
         let response =
             responses.message().await.expect("the call stays open").expect("every batch gets a response");
@@ -159,8 +166,10 @@ fn feature_level(cluster: &TestCluster) -> u32 {
 fn wait_for_index_format(cluster: &TestCluster, format: u32) {
     for region in cluster.regions() {
         let dir = cluster.node_dir(&region).to_str().expect("a path in UTF-8");
-        wait_until(&format!("the index of {region} is of format {format}"), TIMEOUT, || {
-            let output = Command::new(meridian()).args(["disk", "inspect", "--data", dir, "--json"]).output();
+        wait_until(&format!("the index of {region} is of format {format}"), WAIT_TIMEOUT, || {
+            let output = Command::new(meridian_binary_path())
+                .args(["disk", "inspect", "--data", dir, "--json"])
+                .output();
             let output = output.expect("the binary can be started");
             match serde_json::from_slice::<Value>(&output.stdout) {
                 Ok(report) if report["index_format"] == format => Ok(()),
@@ -171,7 +180,7 @@ fn wait_for_index_format(cluster: &TestCluster, format: u32) {
     }
 }
 
-/// A line of `answers.ndjson`: a command and the release's response to it.
+/// A line of `answers.ndjson`: a command, and the response of the Meridian release that wrote the archive.
 #[derive(serde::Deserialize)]
 struct RecordedCommand {
     /// File with the caller's API key, relative to the cluster's directory.
@@ -196,7 +205,8 @@ fn matches_recorded(actual: &Value, recorded: &Value) -> bool {
     }
 }
 
-/// Runs the recorded commands in order and expects the release's responses.
+/// Runs the commands recorded in `answers.ndjson` in order, and checks that each gives the same response as the earlier
+/// release that recorded it.
 fn check_recorded_commands(cluster: &TestCluster) {
     let lines = std::fs::read_to_string(cluster.path("answers.ndjson")).expect("the archive has answers");
     assert!(!lines.is_empty());
@@ -204,13 +214,13 @@ fn check_recorded_commands(cluster: &TestCluster) {
         let recorded: RecordedCommand = serde_json::from_str(line).expect("a recorded command");
         let arguments: Vec<&str> = recorded.arguments.iter().map(String::as_str).collect();
         // Retry, because a node reports ready before it has caught up with the other regions.
-        wait_until(&format!("`{}` answers as the release did", arguments.join(" ")), TIMEOUT, || {
+        wait_until(&format!("`{}` answers as the release did", arguments.join(" ")), WAIT_TIMEOUT, || {
             // `TestCluster::command` is unsuitable, because commands that read a backup take no `--cluster`.
-            let mut command = Command::new(meridian());
+            let mut command = Command::new(meridian_binary_path());
             command.args(&arguments).current_dir(cluster.path("."));
             command.env("MERIDIAN_CLUSTER", cluster.path("cluster.json"));
             command.env("MERIDIAN_API_KEY_FILE", cluster.path(&recorded.key));
-            let result = RunningCommand::start(command).finish(TIMEOUT);
+            let result = RunningCommand::start(command).finish(WAIT_TIMEOUT);
             let values = serde_json::Deserializer::from_slice(&result.stdout).into_iter::<Value>();
             let output = Value::Array(values.collect::<Result<_, _>>().expect("the command prints JSON"));
             if result.exit_code == Some(recorded.code) && matches_recorded(&output, &recorded.output) {
@@ -225,9 +235,9 @@ fn check_recorded_commands(cluster: &TestCluster) {
     }
 }
 
-fn open_release_cluster(release: &str) -> TestCluster {
+fn open_cluster_from_release(release: &str) -> TestCluster {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/stored/{release}.tar.gz"));
-    TestCluster::open(|dir| {
+    TestCluster::start_from_data(|dir| {
         unpack(&archive, dir);
         enable_fast_retention(dir);
     })
@@ -258,46 +268,47 @@ fn start_all(cluster: &mut TestCluster) {
     }
 }
 
-/// Checks the events that every release archive holds, changes the cluster, and restarts it. Returns the address of a
-/// Kafka listener in region `us`.
+/// Checks the events in a cluster that was started from an archive of a release's data, then changes and restarts the
+/// cluster. Returns the address of a Kafka listener in region `us`.
 fn check_events_and_continue(cluster: &mut TestCluster) -> String {
-    let read_recorded = |name: String| {
+    let read_recorded_file = |name: String| {
         std::fs::read_to_string(cluster.path("read").join(name)).expect("the archive has the file")
     };
-    let recorded_events = STREAMS.map(|stream| parse_event_lines(&read_recorded(format!("{stream}.ndjson"))));
+    let recorded_events =
+        STREAMS.map(|stream| parse_event_lines(&read_recorded_file(format!("{stream}.ndjson"))));
     for (stream, recorded_events) in STREAMS.into_iter().zip(&recorded_events) {
-        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, recorded_events.len() as u64);
+        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).events, recorded_events.len() as u64);
         // Avoid `assert_eq`, which would print every event.
         assert!(
             consume(cluster, "eu", stream, "start") == *recorded_events,
             "other events are read in {stream}"
         );
         let mut remaining_events =
-            consume(cluster, "ap", stream, read_recorded(format!("{stream}.cursor")).trim());
-        remaining_events.append(&mut parse_event_lines(&read_recorded(format!("{stream}.first"))));
+            consume(cluster, "ap", stream, read_recorded_file(format!("{stream}.cursor")).trim());
+        remaining_events.append(&mut parse_event_lines(&read_recorded_file(format!("{stream}.first"))));
         assert!(
             remaining_events == *recorded_events,
             "a cursor of the release resumes at another position in {stream}"
         );
     }
-    let _ = cluster.cli(&["stream", "get", "gone"]).failed_with(&["STREAM_NOT_FOUND"]);
+    let _ = cluster.run_cli(&["stream", "get", "gone"]).failed_with(&["STREAM_NOT_FOUND"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(resend_last_batches(cluster.endpoint("us").to_owned(), "orders", 1));
 
     // In a cluster created by release 0.1.0, the first stream deletion raises the feature level.
-    let _ = cluster.cli(&["stream", "delete", "grown"]).ok();
+    let _ = cluster.run_cli(&["stream", "delete", "grown"]).assert_success();
     cluster.publish("eu", "orders", &["1".to_owned(), "2".to_owned()], &[]);
     force_file_compaction(cluster, "large");
     let listener = format!("127.0.0.1:{}", free_ports(1)[0]);
     cluster.edit_config("us", |config| {
-        let listen = config["listen"].as_table_mut().expect("a section");
-        listen.insert("kafka".to_owned(), listener.as_str().into());
+        let listen_section = config["listen"].as_table_mut().expect("a section");
+        listen_section.insert("kafka".to_owned(), listener.as_str().into());
     });
     cluster.kill9("us");
     cluster.terminate("eu");
     cluster.terminate("ap");
     start_all(cluster);
-    assert_eq!(cluster.wait_converged("orders", TIMEOUT).events, recorded_events[0].len() as u64 + 2);
+    assert_eq!(cluster.wait_converged("orders", WAIT_TIMEOUT).events, recorded_events[0].len() as u64 + 2);
     assert!(
         consume(cluster, "us", "orders", "start").is_superset(&recorded_events[0]),
         "a restart loses events"
@@ -315,29 +326,29 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
 
 #[test]
 fn data_of_release_0_1_0_opens_and_keeps_working() {
-    let mut cluster = open_release_cluster("0.1.0");
+    let mut cluster = open_cluster_from_release("0.1.0");
     let listener = check_events_and_continue(&mut cluster);
 
-    // The first Kafka transaction raises the cluster's feature level again. Each node that stores the transaction's
-    // commit marker also upgrades its index format.
+    // The first Kafka transaction must raise the cluster's feature level, and each node that stores the transaction's
+    // commit marker must upgrade its index format.
     wait_for_index_format(&cluster, 3);
     assert!(feature_level(&cluster) < 10);
-    let events_before = consume(&cluster, "eu", "orders", "start");
+    let events_before_commit = consume(&cluster, "eu", "orders", "start");
     kafka::commit_empty_transaction(&listener, "orders");
     assert_eq!(feature_level(&cluster), 10);
     wait_for_index_format(&cluster, 4);
     cluster.kill9("eu");
     cluster.start_node("eu");
     assert!(
-        consume(&cluster, "eu", "orders", "start") == events_before,
+        consume(&cluster, "eu", "orders", "start") == events_before_commit,
         "a transaction changes what was there"
     );
 }
 
 #[test]
 fn data_of_release_0_2_0_opens_and_keeps_working() {
-    let mut cluster = open_release_cluster("0.2.0");
-    let usage_reports = cluster.node_dir("us").join("usage-reports");
+    let mut cluster = open_cluster_from_release("0.2.0");
+    let usage_reports_path = cluster.node_dir("us").join("usage-reports");
     let packed_reports = std::fs::read(cluster.path("read/usage-reports")).expect("the archive has a copy");
     check_recorded_commands(&cluster);
 
@@ -348,38 +359,42 @@ fn data_of_release_0_2_0_opens_and_keeps_working() {
             config.remove("auth");
         });
     }
-    // The `usage-reports` file must have changed, because a node replaces or removes it only after reading it
-    // successfully.
-    assert!(std::fs::read(usage_reports).ok() != Some(packed_reports), "the usage reports were not read");
+    // Check that the node could read the `usage-reports` file. A changed file proves this, because a node replaces or
+    // removes the file only after reading it successfully.
+    assert!(
+        std::fs::read(usage_reports_path).ok() != Some(packed_reports),
+        "the usage reports were not read"
+    );
     start_all(&mut cluster);
     assert_eq!(feature_level(&cluster), 12);
     wait_for_index_format(&cluster, 4);
 
     let listener = check_events_and_continue(&mut cluster);
-    // This transaction reuses the transactional ID that the release used when the archive was made.
+    // Reuse a transactional ID that is already in the archived data of release 0.2.0.
     let events_before = consume(&cluster, "us", "payments", "start");
     kafka::commit_empty_transaction(&listener, "payments");
     assert_eq!(consume(&cluster, "us", "payments", "start"), events_before);
 }
 
-/// A node that is admitted but never started holds the cluster at feature level 12, so it stands in for a node of
-/// release 0.2.0.
+/// To simulate a node of release 0.2.0, the test admits a node but never starts it, which also keeps the cluster at
+/// feature level 12.
 #[test]
 fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
-    let cluster = open_release_cluster("0.2.0");
+    let cluster = open_cluster_from_release("0.2.0");
     let run_as_owner = |line: &str| -> CommandOutput {
         let mut command = cluster.command(&line.split(' ').collect::<Vec<_>>());
         command.env("MERIDIAN_API_KEY_FILE", cluster.path("keys/owner"));
-        RunningCommand::start(command).finish(TIMEOUT)
+        RunningCommand::start(command).finish(WAIT_TIMEOUT)
     };
     let (disk, ports) = ("6f1c0a52-3b7e-4d19-9a44-0c5d2e8f7b61", free_ports(2));
     let addresses = format!("--peer http://127.0.0.1:{} --client http://127.0.0.1:{}", ports[0], ports[1]);
-    let _ = run_as_owner("group create orders shared --scope global --region us").ok();
-    let _ = run_as_owner("group create orders local --region us").ok();
-    let _ = run_as_owner("group update orders shared --scope global --region us").ok();
-    let _ = run_as_owner(&format!("node add 99 --region us --disk {disk} {addresses}")).ok();
-    wait_until("us knows the node", TIMEOUT, || {
-        // The skip must fail although nothing is stalled, because the older node could hide a stalled transaction.
+    let _ = run_as_owner("group create orders shared --scope global --region us").assert_success();
+    let _ = run_as_owner("group create orders local --region us").assert_success();
+    let _ = run_as_owner("group update orders shared --scope global --region us").assert_success();
+    let _ = run_as_owner(&format!("node add 99 --region us --disk {disk} {addresses}")).assert_success();
+    wait_until("us knows the node", WAIT_TIMEOUT, || {
+        // `transaction skip` must fail although no transaction is stalled, because the older node might have a stalled
+        // transaction that it does not report.
         let result = run_as_owner("transaction skip orders --region us");
         if result.exit_code != Some(0) && result.stderr.contains("node 99") {
             Ok(())
@@ -389,7 +404,7 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     });
 
     // Only an update that changes a group's scope needs feature level 13.
-    let _ = run_as_owner("group update orders shared --scope global --region us").ok();
+    let _ = run_as_owner("group update orders shared --scope global --region us").assert_success();
     let _ = run_as_owner("group update orders local --scope global --region us").failed_with(&["node 99"]);
 
     // If `--deletion-protection` is rejected, the create command must leave no new group behind, and must not delete
@@ -400,13 +415,14 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
             run_as_owner(&format!("{create} --deletion-protection --region us")).failed_with(&["node 99"]);
         let _ = run_as_owner("group describe orders guarded --region us").failed_with(&["GROUP_NOT_FOUND"]);
     }
-    let _ = run_as_owner("group describe orders local --region us").ok();
+    let _ = run_as_owner("group describe orders local --region us").assert_success();
 
     // Trim job 2, which was dead-lettered, from its stream. The job then cannot be redriven (queued again), because
     // the older node cannot deliver a job from its copy in the dead-letter stream.
-    let _ = run_as_owner("stream trim jobs --before now --yes --region us").ok();
-    let redrive_response = wait_until("the redrive meets the letter", TIMEOUT, || {
-        let response: Value = run_as_owner("queue redrive jobs workers --region us --json").ok().json();
+    let _ = run_as_owner("stream trim jobs --before now --yes --region us").assert_success();
+    let redrive_response = wait_until("the redrive meets the letter", WAIT_TIMEOUT, || {
+        let response: Value =
+            run_as_owner("queue redrive jobs workers --region us --json").assert_success().json();
         if response["redriven"] == 0 && response["gone"] == 0 {
             Err(response.to_string())
         } else {
@@ -416,12 +432,13 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     assert_eq!([&redrive_response["redriven"], &redrive_response["gone"]], [0, 1]);
 }
 
-/// A development build packed this archive. Its events use the 0.2.0 format, so only the recorded responses are
-/// compared.
+/// Opens a data archive from a development build. The archive's events use the 0.2.0 format, so the test compares only
+/// the recorded command responses.
 #[test]
 fn data_of_feature_level_13_opens() {
-    let cluster = open_release_cluster("level-13");
+    let cluster = open_cluster_from_release("level-13");
     check_recorded_commands(&cluster);
-    let packed_id = std::fs::read_to_string(cluster.path("read/founding")).expect("the archive has the ID");
-    assert_eq!(founding_id(&cluster), packed_id.trim());
+    let archived_founding_id =
+        std::fs::read_to_string(cluster.path("read/founding")).expect("the archive has the ID");
+    assert_eq!(founding_id(&cluster), archived_founding_id.trim());
 }

@@ -55,9 +55,10 @@ pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<
         let mut imports_by_pair: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
         for (from, to) in modules.imports() {
             let common_prefix_len = from.iter().zip(to).take_while(|(left, right)| left == right).count();
-            let siblings = [from, to].map(|path| format!("{dir}/{}", path[..=common_prefix_len].join("/")));
-            let import = format!("{} imports {}", modules.file(from), modules.file(to));
-            imports_by_pair.entry(siblings.into()).or_default().push(import);
+            let sibling_modules =
+                [from, to].map(|path| format!("{dir}/{}", path[..=common_prefix_len].join("/")));
+            let import_description = format!("{} imports {}", modules.file(from), modules.file(to));
+            imports_by_pair.entry(sibling_modules.into()).or_default().push(import_description);
         }
         for modules in cyclic_components(imports_by_pair.keys()) {
             let is_in_cycle = |(from, to): &(String, String)| modules.contains(from) && modules.contains(to);
@@ -81,7 +82,7 @@ fn cyclic_components<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> B
         let descendants = reachable_from(&edges, start).into_iter();
         descendants.filter(|other| reachable_from(&edges, other).contains(start)).map(str::to_owned).collect()
     };
-    edges.keys().map(cycle_through).filter(|cycle_through| !cycle_through.is_empty()).collect()
+    edges.keys().map(cycle_through).filter(|cycle| !cycle.is_empty()).collect()
 }
 
 fn reachable_from<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
@@ -130,17 +131,21 @@ mod tests {
 
     #[test]
     fn detects_cycles_in_every_import_form() {
-        let root = ("lib.rs", "mod a; mod b; mod c; pub use c::C;");
+        let root_file = ("lib.rs", "mod a; mod b; mod c; pub use c::C;");
         for (a, b) in [
             ("use crate::b::B;", "use crate::a::{self, A};"),
             ("fn a() { crate::b::f::<u8>(super::b::B { x: 1 }) }", "use super::{a::A as Other};"),
             ("use crate::b::B;", "mod inner { use super::super::a::*; }"),
             ("macro_rules! m { () => { $crate::b::f() } }", "fn b() { assert!(crate::a::f()); }"),
         ] {
-            assert_eq!(cycles_in(&[root, ("a.rs", a), ("b.rs", b)]), [["x/a", "x/b"]], "{a} {b}");
+            assert_eq!(cycles_in(&[root_file, ("a.rs", a), ("b.rs", b)]), [["x/a", "x/b"]], "{a} {b}");
         }
-        let three_module_cycle =
-            [root, ("a.rs", "use crate::b::B;"), ("b.rs", "use crate::C;"), ("c.rs", "use crate::a::A;")];
+        let three_module_cycle = [
+            root_file,
+            ("a.rs", "use crate::b::B;"),
+            ("b.rs", "use crate::C;"),
+            ("c.rs", "use crate::a::A;"),
+        ];
         assert_eq!(
             cycles_in(&three_module_cycle),
             [["x/a", "x/b", "x/c"]],
@@ -150,7 +155,7 @@ mod tests {
 
     #[test]
     fn ignores_tests_strings_and_parent_child_imports() {
-        let root = ("lib.rs", "mod a; mod b; pub const N: u8 = 1; use b::B;");
+        let root_file = ("lib.rs", "mod a; mod b; pub const N: u8 = 1; use b::B;");
         let file_a = ("a.rs", "mod part; use crate::b::B; struct A;");
         let child_of_a = ("a/part.rs", "use super::A; use crate::b::B;");
         for b in [
@@ -161,7 +166,7 @@ mod tests {
             "#[cfg(test)] use crate::a::A; struct B;",
         ] {
             let tests = ("b_tests.rs", "use crate::a::A;");
-            assert!(cycles_in(&[root, file_a, child_of_a, tests, ("b.rs", b)]).is_empty(), "{b}");
+            assert!(cycles_in(&[root_file, file_a, child_of_a, tests, ("b.rs", b)]).is_empty(), "{b}");
         }
     }
 

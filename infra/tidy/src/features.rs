@@ -7,7 +7,7 @@ use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
 
 const WORKSPACE_HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
 /// Crates that need not depend on `workspace-hack`. `base2histogram` cannot, because `workspace-hack` depends on it.
-const WORKSPACE_HACK_EXEMPT: [&str; 3] = [WORKSPACE_HACK_CRATE, "meridian-benches", "base2histogram"];
+const WORKSPACE_HACK_EXEMPT_CRATES: [&str; 3] = [WORKSPACE_HACK_CRATE, "meridian-benches", "base2histogram"];
 
 /// The feature sets of each third-party package, by name and version. A package can have two: Cargo resolves the dependencies of
 /// build scripts and procedural macros separately.
@@ -35,13 +35,13 @@ impl FeatureTree {
 /// used only by benchmarks may be absent.
 pub fn check_features(
     workspace_hack: &FeatureTree,
-    workspace: &FeatureTree,
-    without_benches: &FeatureTree,
+    workspace_tree: &FeatureTree,
+    tree_without_benches: &FeatureTree,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (package, workspace_features) in &workspace.0 {
+    for (package, workspace_features) in &workspace_tree.0 {
         let problem = match workspace_hack.0.get(package) {
-            None if without_benches.0.contains_key(package) => {
+            None if tree_without_benches.0.contains_key(package) => {
                 format!("{package} is missing: add it, or the crate that pulls it in,")
             }
             Some(hack_features) if hack_features != workspace_features => {
@@ -60,11 +60,11 @@ pub fn check_features(
 }
 
 /// Reports workspace crates that do not depend on `workspace-hack`.
-pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
+pub fn check_workspace_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
     manifest
         .packages
         .iter()
-        .filter(|package| !WORKSPACE_HACK_EXEMPT.contains(&package.name.as_str()))
+        .filter(|package| !WORKSPACE_HACK_EXEMPT_CRATES.contains(&package.name.as_str()))
         .filter(|package| package.dependencies.iter().all(|dependency| dependency.name != WORKSPACE_HACK_CRATE))
         .map(|package| Violation {
             location: package.name.clone(),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_feature_missing_from_hack() {
+    fn reports_feature_missing_from_workspace_hack() {
         let workspace_hack = "a v1.0.0 (proc-macro) std";
         assert!(
             violations_text(workspace_hack, "a v1.0.0 (proc-macro) serde,std", workspace_hack)
@@ -116,11 +116,12 @@ mod tests {
 
     #[test]
     fn members_must_depend_on_workspace_hack() {
-        let violation_count = |package, dependency| {
-            check_hack_dependents(&Manifest::with_one_dependency(package, dependency, Some("dev"))).len()
+        let count_violations = |package, dependency| {
+            check_workspace_hack_dependents(&Manifest::with_one_dependency(package, dependency, Some("dev")))
+                .len()
         };
-        assert_eq!(violation_count("meridian-types", WORKSPACE_HACK_CRATE), 0);
-        assert_eq!(violation_count("meridian-types", "serde"), 1);
-        assert_eq!(violation_count("meridian-benches", "serde"), 0);
+        assert_eq!(count_violations("meridian-types", WORKSPACE_HACK_CRATE), 0);
+        assert_eq!(count_violations("meridian-types", "serde"), 1);
+        assert_eq!(count_violations("meridian-benches", "serde"), 0);
     }
 }

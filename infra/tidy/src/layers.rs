@@ -21,7 +21,7 @@ const ASYNC_AND_NETWORK_LIBRARIES: [&str; 6] =
 const FORBIDDEN_IN_PURE_CRATES: &[&str] =
     &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix", "rand"];
 
-/// The complete layering table of docs/architecture.md.
+/// The allowed imports and forbidden libraries of every crate, which define the layers shown in docs/architecture.md.
 pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule { name: "meridian-types", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
     LayerRule { name: "meridian-files", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
@@ -505,7 +505,7 @@ const ALL_CRATES: &[&str] = &[
     "meridian-cli",
 ];
 
-/// Crates that are never shipped and are built as programs, so they may have the workspace hack as a normal dependency.
+/// Programs that are never shipped, and may therefore list `workspace-hack` in `[dependencies]`.
 const UNSHIPPED_CRATES: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 
 /// Checks each workspace crate against its entry in `LAYER_RULES`. A dev-dependency may be any crate that is not in a

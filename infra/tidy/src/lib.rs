@@ -15,12 +15,12 @@ mod sources;
 mod unused;
 
 pub use cycles::{Cycle, KNOWN_CYCLES, check_cycles, find_cycles};
-pub use features::{FeatureTree, check_features, check_hack_dependents};
+pub use features::{FeatureTree, check_features, check_workspace_hack_dependents};
 pub use layers::{LAYER_RULES, LayerRule, check_layers};
 pub use manifest::Manifest;
 pub use sizes::check_sizes;
 pub use sources::{PURE_CORES, check_source};
-pub use unused::{check_unused, check_workspace_dependencies};
+pub use unused::{check_unused_dependencies, check_workspace_dependencies};
 
 /// A violation of a repository rule.
 #[derive(Clone, Debug, PartialEq, Eq)]

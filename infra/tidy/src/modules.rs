@@ -59,12 +59,12 @@ impl ModuleTree {
     pub fn imports(&self) -> BTreeSet<(&ModulePath, &ModulePath)> {
         let mut imports = BTreeSet::new();
         for (from, module) in &self.0 {
-            let used = module
+            let used_modules = module
                 .path_references
                 .iter()
-                .filter_map(|used| self.defining_module(&self.resolve_path(used)?, 0));
+                .filter_map(|used_modules| self.defining_module(&self.resolve_path(used_modules)?, 0));
             imports.extend(
-                used.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
+                used_modules.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
             );
         }
         imports
@@ -135,12 +135,12 @@ impl Module {
                 }
                 TokenTree::Ident(ident) if ident == "mod" => {
                     let Some(TokenTree::Ident(name)) = tokens.get(token_index) else { continue };
-                    let child = [&scope[..], &[name.to_string()]].concat();
+                    let child_path = [&scope[..], &[name.to_string()]].concat();
                     if let Some(TokenTree::Group(body)) = tokens.get(token_index + 1) {
-                        self.collect_imports(&body.stream().into_iter().collect::<Vec<_>>(), &child);
+                        self.collect_imports(&body.stream().into_iter().collect::<Vec<_>>(), &child_path);
                         token_index += 2;
                     } else {
-                        self.children.push(child);
+                        self.children.push(child_path);
                     }
                 }
                 TokenTree::Ident(ident) if ident == "use" => {

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Violation;
 
 const MAX_CRATE_LINES: usize = 15_000;
-const MAX_IMPL_FILES: usize = 10;
+const MAX_FILES_PER_TYPE: usize = 10;
 
 /// Checks the crate whose `src` directory is `dir`. `files` maps paths below that directory to their text.
 pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
     let mut line_count = 0;
-    let mut impl_files: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut impl_files_by_type: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (path, text) in files.iter().filter(|(path, _)| !is_test_file(path)) {
-        let source = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
-        line_count += source.lines().count();
-        for name in source.lines().filter_map(implemented_type) {
-            impl_files.entry(name).or_default().insert(path);
+        let non_test_source = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
+        line_count += non_test_source.lines().count();
+        for name in non_test_source.lines().filter_map(parse_impl_type_name) {
+            impl_files_by_type.entry(name).or_default().insert(path);
         }
     }
     let mut messages = Vec::new();
@@ -24,9 +24,9 @@ pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation
             "{line_count} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"
         ));
     }
-    for (name, paths) in impl_files.iter().filter(|(_, paths)| paths.len() > MAX_IMPL_FILES) {
+    for (name, paths) in impl_files_by_type.iter().filter(|(_, paths)| paths.len() > MAX_FILES_PER_TYPE) {
         messages.push(format!(
-            "{name} has impl blocks in {} files, but the limit is {MAX_IMPL_FILES}: use functions or a new type",
+            "{name} has impl blocks in {} files, but the limit is {MAX_FILES_PER_TYPE}: use functions or a new type",
             paths.len()
         ));
     }
@@ -38,7 +38,7 @@ fn is_test_file(path: &str) -> bool {
 }
 
 /// The name of the type whose `impl` block starts on this line.
-fn implemented_type(line: &str) -> Option<&str> {
+fn parse_impl_type_name(line: &str) -> Option<&str> {
     let header = line.strip_prefix("impl").filter(|rest| rest.starts_with([' ', '<']))?;
     let self_type = match header.rsplit_once(" for ") {
         Some((_, self_type)) => self_type,
@@ -59,15 +59,15 @@ mod tests {
     #[test]
     fn finds_the_implemented_type() {
         for line in ["impl A {", "impl<T: B<C>> A<T> {", "impl<'a> From<B<'a>> for A<'a> {"] {
-            assert_eq!(implemented_type(line), Some("A"), "{line}");
+            assert_eq!(parse_impl_type_name(line), Some("A"), "{line}");
         }
-        assert_eq!(implemented_type("implies"), None);
+        assert_eq!(parse_impl_type_name("implies"), None);
     }
 
     #[test]
     fn limits_files_with_impl_blocks_per_type() {
-        assert_eq!(violation_count(MAX_IMPL_FILES, "", "impl A {}\nimpl B for A {}\n"), 0);
-        assert_eq!(violation_count(MAX_IMPL_FILES + 1, "", "impl A {}\n"), 1);
+        assert_eq!(violation_count(MAX_FILES_PER_TYPE, "", "impl A {}\nimpl B for A {}\n"), 0);
+        assert_eq!(violation_count(MAX_FILES_PER_TYPE + 1, "", "impl A {}\n"), 1);
     }
 
     #[test]

@@ -159,30 +159,30 @@ mod tests {
     #[test]
     fn rejects_debug_fields_in_operator_logs() {
         // The `tracing::` prefix is added separately, so that the check does not flag this file's own test strings.
-        let violation_count = |line: &str| {
+        let count_violations = |line: &str| {
             let text = format!("//! A.\ntracing::{line}\n");
             check_source("services/x/src/a.rs", &text).len()
         };
         for rejected_call in [r#"info!(?limit, "x");"#, "warn!(\n    error,\n    set = ?a.b,\n    \"x\"\n);"]
         {
-            assert_eq!(violation_count(rejected_call), 1, "{rejected_call}");
+            assert_eq!(count_violations(rejected_call), 1, "{rejected_call}");
         }
         for accepted_call in [r#"error!(%error, limit = f()?, "really?no");"#, r#"debug!(?limit, "x");"#] {
-            assert_eq!(violation_count(accepted_call), 0, "{accepted_call}");
+            assert_eq!(count_violations(accepted_call), 0, "{accepted_call}");
         }
     }
 
     #[test]
     fn rejects_fixed_property_test_seed() {
-        let violation_count = |fields: &str| {
+        let count_violations = |fields: &str| {
             check_source("services/x/tests/x/a.rs", &format!("//! A.\nProptestConfig {{ {fields} }}\n")).len()
         };
-        assert_eq!(violation_count("rng_seed: RngSeed::Fixed(1)"), 1);
-        assert_eq!(violation_count("cases: 8"), 0);
+        assert_eq!(count_violations("rng_seed: RngSeed::Fixed(1)"), 1);
+        assert_eq!(count_violations("cases: 8"), 0);
     }
 
     #[test]
-    fn requires_header_and_limits_length() {
+    fn requires_header_comment_and_limits_file_length() {
         assert_eq!(check_source("services/x/src/a.rs", "fn a() {}\n").len(), 1);
         let oversized_source = format!("//! Long.\n{}", "fn a() {}\n".repeat(900));
         assert_eq!(check_source("services/x/src/a.rs", &oversized_source).len(), 1);

@@ -17,7 +17,7 @@ const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types
 ///
 /// # Errors
 /// A file cannot be tokenised, or a crate is outside the workspace root.
-pub fn check_unused(
+pub fn check_unused_dependencies(
     manifest: &Manifest,
     sources: &BTreeMap<String, String>,
 ) -> Result<Vec<Violation>, String> {
@@ -25,11 +25,12 @@ pub fn check_unused(
     for package in manifest.packages.iter().filter(|package| package.name != WORKSPACE_HACK_CRATE) {
         let file = package.manifest_path.strip_prefix(&manifest.workspace_root);
         let file = file.map_err(|error| format!("{}: {error}", package.name))?.to_string_lossy();
-        let used_in =
-            |parts: &[&str]| path_roots(sources, parts.iter().map(|part| relative_to(&file, part)).collect());
-        let used_in_src = used_in(&["src/"])?;
-        let used_in_tests = used_in(&["tests/", "benches/", "examples/"])?;
-        let used_in_build = used_in(&["build.rs"])?;
+        let collect_roots_in = |parts: &[&str]| {
+            path_roots(sources, parts.iter().map(|part| resolve_relative_path(&file, part)).collect())
+        };
+        let used_in_src = collect_roots_in(&["src/"])?;
+        let used_in_tests = collect_roots_in(&["tests/", "benches/", "examples/"])?;
+        let used_in_build = collect_roots_in(&["build.rs"])?;
         for dependency in &package.dependencies {
             let manifest_key = dependency.manifest_key();
             if manifest_key == WORKSPACE_HACK_CRATE
@@ -58,7 +59,7 @@ pub fn check_unused(
     Ok(violations)
 }
 
-/// Reports the keys of `[workspace.dependencies]` that no crate other than the workspace hack depends on.
+/// Reports the unused entries of `[workspace.dependencies]`. A use by the `workspace-hack` crate does not count.
 pub fn check_workspace_dependencies(manifest: &Manifest, dependency_names: &[&str]) -> Vec<Violation> {
     let members = manifest.packages.iter().filter(|package| package.name != WORKSPACE_HACK_CRATE);
     let used_dependencies: BTreeSet<&str> = members
@@ -91,7 +92,7 @@ fn path_roots(
             let mut included_paths = Vec::new();
             collect_path_roots(tokens, &mut roots, &mut included_paths);
             for path in included_paths {
-                let path = relative_to(file, &path);
+                let path = resolve_relative_path(file, &path);
                 // If `#[path]` names a `mod.rs`, scan its whole directory.
                 prefixes.push(path.strip_suffix("/mod.rs").map(|dir| format!("{dir}/")).unwrap_or(path));
             }
@@ -100,7 +101,8 @@ fn path_roots(
     Ok(roots)
 }
 
-/// Collects the first segments of paths in `roots`, and the values of `#[path]` attributes in `included_paths`.
+/// Scans `tokens`, adding the first segment of each Rust path to `roots`, and the value of each `#[path]` attribute to
+/// `included_paths`.
 fn collect_path_roots(tokens: TokenStream, roots: &mut BTreeSet<String>, included_paths: &mut Vec<String>) {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
     if let [TokenTree::Ident(key), TokenTree::Punct(equals), TokenTree::Literal(value)] = &tokens[..]
@@ -129,7 +131,7 @@ fn collect_path_roots(tokens: TokenStream, roots: &mut BTreeSet<String>, include
 }
 
 /// Resolves `path` against the directory of `file`.
-fn relative_to(file: &str, path: &str) -> String {
+fn resolve_relative_path(file: &str, path: &str) -> String {
     let mut segments: Vec<&str> = file.split('/').collect();
     segments.pop();
     for segment in path.split('/').filter(|segment| *segment != ".") {
@@ -151,7 +153,8 @@ mod tests {
         let sources: BTreeMap<_, _> =
             files.iter().map(|(file, text)| (file.to_string(), text.to_string())).collect();
         let violations =
-            check_unused(&Manifest::with_one_dependency("a", "tokio-util", kind), &sources).unwrap();
+            check_unused_dependencies(&Manifest::with_one_dependency("a", "tokio-util", kind), &sources)
+                .unwrap();
         violations.iter().map(Violation::to_string).collect()
     }
 
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn files_included_from_another_crate_count() {
+    fn counts_uses_in_files_included_from_another_crate() {
         let files = [
             ("other/tests/support/mod.rs", "mod server;"),
             ("other/tests/support/server.rs", "use tokio_util::A;"),

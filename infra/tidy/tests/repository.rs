@@ -6,8 +6,8 @@ use std::process::Command;
 
 use meridian_tidy::{
     FeatureTree, KNOWN_CYCLES, LAYER_RULES, Manifest, PURE_CORES, Violation, check_cycles, check_features,
-    check_hack_dependents, check_layers, check_sizes, check_source, check_unused,
-    check_workspace_dependencies, find_cycles,
+    check_layers, check_sizes, check_source, check_unused_dependencies, check_workspace_dependencies,
+    check_workspace_hack_dependents, find_cycles,
 };
 
 /// Returns the repository root, relative to the crate directory in which Cargo runs tests. A compile-time path could
@@ -49,7 +49,7 @@ fn dependencies_are_used() {
         std::fs::read_to_string(repository_root().join("Cargo.toml")).unwrap().parse().unwrap();
     let dependency_names: Vec<&str> =
         workspace["workspace"]["dependencies"].as_table().unwrap().keys().map(String::as_str).collect();
-    let mut violations = check_unused(&manifest, &read_all_sources()).unwrap();
+    let mut violations = check_unused_dependencies(&manifest, &read_all_sources()).unwrap();
     violations.extend(check_workspace_dependencies(&manifest, &dependency_names));
     assert_no_violations(&violations);
 }
@@ -67,7 +67,7 @@ fn features_are_unified() {
         &load_feature_tree("--workspace"),
         &load_feature_tree("--workspace --exclude meridian-benches"),
     );
-    violations.extend(check_hack_dependents(&manifest));
+    violations.extend(check_workspace_hack_dependents(&manifest));
     assert_no_violations(&violations);
 }
 

@@ -222,7 +222,7 @@ impl Command {
 /// Runs a client command on a new runtime. Server commands build their own runtimes.
 fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
-        Failure::input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
+        Failure::bad_input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
     })?;
     let outcome = runtime.block_on(command);
     // Do not wait for threads: one may be blocked reading stdin forever.

@@ -81,7 +81,7 @@ pub struct Args {
     #[arg(long)]
     print_cursor: bool,
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -110,7 +110,8 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     timestamp::parse(text, jiff::Timestamp::now())
 }
 
-/// Guesses whether `text` is a cursor. Cursors are long and start with a small number, which is `A` in base64.
+/// Guesses whether `text` is a cursor. Cursors are long, and their leading version byte makes the first base64
+/// character `A`.
 pub fn looks_like_cursor(text: &str) -> bool {
     text.len() > 20 && text.starts_with('A') && !text.contains(' ')
 }
@@ -146,7 +147,7 @@ pub async fn run(args: Args) -> Outcome {
         &mut printer,
         &signals,
     ));
-    let result = open_transactions::with_reporting(
+    let result = open_transactions::with_open_transaction_reports(
         &client,
         &args.stream,
         end_cursor.as_ref(),
@@ -156,7 +157,7 @@ pub async fn run(args: Args) -> Outcome {
     let outcome = match result {
         Err(ReadError::Consume(error)) => Err(explain_error(&printer.client.admin(), &args, error).await),
         Err(ReadError::Other(failure)) => Err(failure),
-        Ok(exit) => Ok(exit),
+        Ok(exit_code) => Ok(exit_code),
     };
     // Flush the events read so far, regardless of why reading ended.
     let flush_result = printer.out.flush().map_err(output::write_failure);
@@ -168,9 +169,9 @@ pub async fn run(args: Args) -> Outcome {
     {
         eprintln!("{cursor}");
     }
-    let exit = outcome?;
+    let exit_code = outcome?;
     flush_result?;
-    Ok(exit)
+    Ok(exit_code)
 }
 
 /// The reason why reading stopped early.
@@ -205,20 +206,21 @@ async fn explain_error(admin: &Admin, args: &Args, error: ConsumeError) -> Failu
         && let Ok(streams) = admin.list_streams().await
         && let Some(advice) = cursor_mismatch_advice(cursor, &args.stream, &streams)
     {
-        return Failure::input(advice);
+        return Failure::bad_input(advice);
     }
-    suggest::stream_failure(admin, &args.stream, error).await
+    suggest::failure_with_stream_suggestions(admin, &args.stream, error).await
 }
 
-/// Returns advice for a cursor that does not belong to stream `name`. Returns `None` if it does, or if the stream does
-/// not exist.
+/// Returns advice for the user if `cursor` belongs to a stream other than `name`. Returns `None` if the cursor matches,
+/// or if stream `name` does not exist.
 fn cursor_mismatch_advice(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
-    let name_of = |stream: &Stream| stream.name.as_ref().map(|name| name.stream.clone());
-    let requested_stream = streams.iter().find(|stream| name_of(stream).as_deref() == Some(name))?;
+    let stream_name_of = |stream: &Stream| stream.name.as_ref().map(|name| name.stream.clone());
+    let requested_stream = streams.iter().find(|stream| stream_name_of(stream).as_deref() == Some(name))?;
     if requested_stream.id == cursor.stream.0 {
         return None;
     }
-    let cursor_stream_name = streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(name_of);
+    let cursor_stream_name =
+        streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(stream_name_of);
     let explanation = match cursor_stream_name {
         Some(cursor_stream_name) => {
             format!("belongs to stream {cursor_stream_name} and is valid only for that stream")
@@ -241,7 +243,7 @@ async fn read_and_print(
     let mut remaining_events = args.limit.unwrap_or(u64::MAX);
     let mut last_event_at = Instant::now();
     let mut stdout_closed = std::pin::pin!(output::stdout_closed());
-    while remaining_events > 0 && !end_offsets.as_ref().is_some_and(EndOffsets::is_reached) {
+    while remaining_events > 0 && !end_offsets.as_ref().is_some_and(EndOffsets::are_all_reached) {
         if let Some(exit) = signals.received_exit_code() {
             return Ok(exit);
         }
@@ -311,7 +313,7 @@ impl EndOffsets {
         }
     }
 
-    fn is_reached(&self) -> bool {
+    fn are_all_reached(&self) -> bool {
         self.0.is_empty()
     }
 }
@@ -322,8 +324,8 @@ struct EventPrinter {
     /// Region names, fetched only when they need to be printed.
     region_names: RegionNames,
     out: BufWriter<StdoutLock<'static>>,
-    /// The cursor after the last event flushed to stdout. Resuming from it does not skip events that were read but not
-    /// written, for example on a full disk.
+    /// The cursor after the last event that was flushed to stdout. It excludes events that were read but could not be
+    /// written, for example on a full disk, so resuming from this cursor loses none.
     written_cursor: Option<Cursor>,
     write_failed: bool,
 }
@@ -464,7 +466,7 @@ mod tests {
             origin: Origin::first(RegionId(1)),
         };
         let mut cursor = Cursor::start(StreamId(7));
-        assert!(EndOffsets::new(&cursor).is_reached(), "an empty stream");
+        assert!(EndOffsets::new(&cursor).are_all_reached(), "an empty stream");
         for (partition, next_offset) in [(0, 3), (1, 5), (2, 0)] {
             cursor.set(lane(partition).origin, Partition(partition), Offset(next_offset));
         }
@@ -472,8 +474,8 @@ mod tests {
         end_offsets.advance(lane(0), Offset(2));
         end_offsets.advance(lane(1), Offset(9));
         end_offsets.advance(lane(7), Offset(9));
-        assert!(!end_offsets.is_reached(), "lane 0 is one short");
+        assert!(!end_offsets.are_all_reached(), "lane 0 is one short");
         end_offsets.advance(lane(0), Offset(3));
-        assert!(end_offsets.is_reached());
+        assert!(end_offsets.are_all_reached());
     }
 }

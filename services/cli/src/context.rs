@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::contexts::update;
+use meridian_connect::contexts::update_contexts;
 use meridian_connect::options::ConnectionOptions;
 use meridian_sdk::settings::cluster_file::ClusterFile;
 use meridian_sdk::settings::contexts::{self, Context};
@@ -22,7 +22,7 @@ pub enum Command {
     /// context.
     Add(AddArgs),
     /// Set the current context, which commands use when you do not specify a cluster.
-    Use(NameArgs),
+    Use(ContextNameArgs),
     /// List all contexts. An asterisk marks the current context.
     List(ListArgs),
     /// Show a context's settings.
@@ -30,7 +30,7 @@ pub enum Command {
     /// Rename a context.
     Rename(RenameArgs),
     /// Delete a context. The files that it refers to are not deleted.
-    Delete(NameArgs),
+    Delete(ContextNameArgs),
 }
 
 /// Arguments for `context add`.
@@ -48,7 +48,7 @@ pub struct AddArgs {
 
 /// Arguments of the subcommands that take only a context name.
 #[derive(Debug, Args)]
-pub struct NameArgs {
+pub struct ContextNameArgs {
     /// Name of the context.
     #[arg(value_name = "CONTEXT")]
     name: ContextName,
@@ -87,20 +87,20 @@ pub struct RenameArgs {
 pub fn run(command: Command) -> Outcome {
     match command {
         Command::Add(args) => add(args),
-        Command::Use(NameArgs { name }) => {
-            update(&env_var, |contexts| contexts.select(&name))?;
+        Command::Use(ContextNameArgs { name }) => {
+            update_contexts(&env_var, |contexts| contexts.select(&name))?;
             print_current(&name);
             Ok(Exit::Ok)
         }
         Command::List(ListArgs { json }) => list(json),
         Command::Show(args) => show(&args),
         Command::Rename(RenameArgs { name, to }) => {
-            update(&env_var, |contexts| contexts.rename(&name, to.clone()))?;
+            update_contexts(&env_var, |contexts| contexts.rename(&name, to.clone()))?;
             eprintln!("renamed context {name} to {to}");
             Ok(Exit::Ok)
         }
-        Command::Delete(NameArgs { name }) => {
-            let was_in_use = update(&env_var, |contexts| contexts.delete(&name))?;
+        Command::Delete(ContextNameArgs { name }) => {
+            let was_in_use = update_contexts(&env_var, |contexts| contexts.delete(&name))?;
             eprintln!(
                 "deleted context {name}{}",
                 if was_in_use { "; there is no current context" } else { "" }
@@ -122,7 +122,7 @@ fn add(AddArgs { name, replace, options }: AddArgs) -> Outcome {
         options.context.as_ref().map(|name| contexts::load(&env_var)?.get(name).cloned()).transpose()?;
     let context = context_from_options(options, base_context.unwrap_or_default())?;
     validate(&context)?;
-    let current_name = update(&env_var, |contexts| {
+    let current_name = update_contexts(&env_var, |contexts| {
         contexts.add(name.clone(), context, replace)?;
         // Treat a current context that no longer exists as unset.
         Ok(contexts.current().ok().flatten().cloned())
@@ -142,7 +142,7 @@ fn context_from_options(options: ConnectionOptions, base_context: Context) -> Re
         false => (base_context.cluster, base_context.endpoints, base_context.region),
     };
     if cluster.is_none() && endpoints.is_empty() {
-        return Err(Failure::input(
+        return Err(Failure::bad_input(
             "no cluster specified: add --endpoint https://HOST:PORT (separate several with commas) or \
              --cluster DIR/cluster.json",
         ));
@@ -168,7 +168,7 @@ fn context_from_options(options: ConnectionOptions, base_context: Context) -> Re
 /// Makes a path absolute, because a context can be used from any directory.
 fn to_absolute_path(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
     let make_absolute = |path: PathBuf| {
-        std::path::absolute(&path).map_err(|error| Failure::input(format!("{}: {error}", path.display())))
+        std::path::absolute(&path).map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))
     };
     path.map(make_absolute).transpose()
 }
@@ -187,7 +187,9 @@ fn validate(context: &Context) -> Result<(), Failure> {
     };
     let plaintext_url = endpoints.iter().find(|url| url.starts_with("http://"));
     if let Some(url) = plaintext_url.filter(|_| context.credentials.requires_tls()) {
-        return Err(Failure::input(format!("{url} is a plaintext URL, but certificates require https://")));
+        return Err(Failure::bad_input(format!(
+            "{url} is a plaintext URL, but certificates require https://"
+        )));
     }
     let options = ClientOptions { retry_for: Duration::ZERO, ..ClientOptions::default() };
     Credentials::from(context.credentials.clone()).apply(Client::connect(endpoints, options)?)?;
@@ -200,10 +202,10 @@ fn list(json: bool) -> Outcome {
     for (name, context) in contexts.iter() {
         let is_current = is_current_context(&current, name);
         if json {
-            output::json(&to_json(name, context, is_current)?)?;
+            output::print_json(&to_json(name, context, is_current)?)?;
         } else {
             let current_marker = if is_current { '*' } else { ' ' };
-            output::line(format_args!("{current_marker} {name:<16} {}", describe_target(context)))?;
+            output::print_line(format_args!("{current_marker} {name:<16} {}", describe_target(context)))?;
         }
     }
     if !json && let Some(note) = selection_note(&current, overriding_env_vars().first()) {
@@ -246,29 +248,29 @@ fn show(args: &ShowArgs) -> Outcome {
         None => {
             let env_override = overriding_env_vars();
             let reason = selection_note(&Ok(None), env_override.first()).unwrap_or_default();
-            (current?.ok_or_else(|| Failure::input(reason))?, true)
+            (current?.ok_or_else(|| Failure::bad_input(reason))?, true)
         }
     };
-    let object = to_json(&name, contexts.get(&name)?, is_current)?;
+    let context_json = to_json(&name, contexts.get(&name)?, is_current)?;
     if args.json {
-        output::json(&object)?;
+        output::print_json(&context_json)?;
         return Ok(Exit::Ok);
     }
-    for (key, value) in object.as_object().into_iter().flatten() {
+    for (key, value) in context_json.as_object().into_iter().flatten() {
         let value = match value {
             Value::String(text) => text.clone(),
             Value::Array(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
             Value::Bool(flag) => if *flag { "yes" } else { "no" }.to_owned(),
             other => other.to_string(),
         };
-        output::line(format_args!("{key:<14} {value}"))?;
+        output::print_line(format_args!("{key:<14} {value}"))?;
     }
     Ok(Exit::Ok)
 }
 
 fn to_json(name: &ContextName, context: &Context, is_current: bool) -> Result<Value, Failure> {
     let mut object = json!({ "name": name, "in_use": is_current });
-    let fields = serde_json::to_value(context).map_err(|error| Failure::input(error.to_string()))?;
+    let fields = serde_json::to_value(context).map_err(|error| Failure::bad_input(error.to_string()))?;
     if let (Value::Object(object), Value::Object(fields)) = (&mut object, fields) {
         object.extend(fields);
     }
@@ -286,24 +288,24 @@ fn describe_target(context: &Context) -> String {
 mod tests {
     use super::*;
 
-    fn endpoint_options(url: &str) -> ConnectionOptions {
+    fn options_with_endpoint(url: &str) -> ConnectionOptions {
         ConnectionOptions { endpoint: vec![url.to_owned()], ..ConnectionOptions::default() }
     }
 
     #[test]
     fn context_inherits_from_base() {
-        let mut base = endpoint_options("https://a:1");
-        base.credentials.tls_ca = Some("ca.pem".into());
-        base.credentials.api_key_file = Some("/ada.key".into());
-        let base = context_from_options(base, Context::default()).unwrap();
-        let ca = base.credentials.tls_ca.clone().unwrap();
+        let mut base_options = options_with_endpoint("https://a:1");
+        base_options.credentials.tls_ca = Some("ca.pem".into());
+        base_options.credentials.api_key_file = Some("/ada.key".into());
+        let base_options = context_from_options(base_options, Context::default()).unwrap();
+        let ca = base_options.credentials.tls_ca.clone().unwrap();
         assert!(ca.is_absolute() && ca.ends_with("ca.pem"), "{}", ca.display());
         let mut billing_options = ConnectionOptions::default();
         billing_options.credentials.api_key_file = Some("/billing.key".into());
-        let derived_context = context_from_options(billing_options, base.clone()).unwrap();
+        let derived_context = context_from_options(billing_options, base_options.clone()).unwrap();
         assert_eq!(
             (&derived_context.endpoints, derived_context.credentials.tls_ca),
-            (&base.endpoints, Some(ca))
+            (&base_options.endpoints, Some(ca))
         );
         assert_eq!(derived_context.credentials.api_key_file, Some("/billing.key".into()));
         assert!(
@@ -316,38 +318,42 @@ mod tests {
 
     #[test]
     fn list_explains_environment_override() {
-        let note_for = |current: CurrentContext, env_override: Option<&str>| {
+        let selection_note_for = |current: CurrentContext, env_override: Option<&str>| {
             selection_note(&current, env_override.as_ref()).unwrap_or_default()
         };
         let prod_context = || Ok(Some("prod".parse().unwrap()));
-        assert_eq!(note_for(prod_context(), None), "");
+        assert_eq!(selection_note_for(prod_context(), None), "");
         assert_eq!(
-            note_for(prod_context(), Some("MERIDIAN_CONTEXT")),
+            selection_note_for(prod_context(), Some("MERIDIAN_CONTEXT")),
             "current context is prod, selected by MERIDIAN_CONTEXT"
         );
-        assert!(note_for(Ok(None), None).contains("`meridian context use`"));
-        assert!(note_for(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides"));
+        assert!(selection_note_for(Ok(None), None).contains("`meridian context use`"));
+        assert!(
+            selection_note_for(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides")
+        );
         assert_eq!(
-            note_for(Err(Failure::input("no such context")), None),
+            selection_note_for(Err(Failure::bad_input("no such context")), None),
             "no current context: no such context"
         );
     }
 
     #[test]
     fn rejects_unusable_context() {
-        let error_for = |options: ConnectionOptions| {
+        let get_validation_error = |options: ConnectionOptions| {
             let context = context_from_options(options, Context::default()).unwrap();
             validate(&context).unwrap_err().message
         };
-        assert!(error_for(endpoint_options("https://a")).contains("no port"));
-        let mut plaintext_options = endpoint_options("http://a:1");
+        assert!(get_validation_error(options_with_endpoint("https://a")).contains("no port"));
+        let mut plaintext_options = options_with_endpoint("http://a:1");
         plaintext_options.credentials.tls_ca = Some("/nowhere/ca.pem".into());
-        assert!(error_for(plaintext_options.clone()).contains("https://"));
+        assert!(get_validation_error(plaintext_options.clone()).contains("https://"));
         plaintext_options.endpoint = vec!["https://a:1".into()];
-        assert!(error_for(plaintext_options).contains("/nowhere/ca.pem"));
+        assert!(get_validation_error(plaintext_options).contains("/nowhere/ca.pem"));
         assert_eq!(
-            validate(&context_from_options(endpoint_options("https://a:1"), Context::default()).unwrap())
-                .map_err(|f| f.message),
+            validate(
+                &context_from_options(options_with_endpoint("https://a:1"), Context::default()).unwrap()
+            )
+            .map_err(|f| f.message),
             Ok(())
         );
     }

@@ -14,7 +14,7 @@ use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
 /// Number of events between checkpoints. An interrupted recovery republishes at most this many.
-const CHECKPOINT_EVENTS: u64 = 10_000;
+const EVENTS_PER_CHECKPOINT: u64 = 10_000;
 
 /// Arguments for `stream recover`.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub struct Recover {
     #[arg(long, value_name = "STREAM")]
     into: Option<String>,
     /// Fail if there is no progress for this long.
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -37,7 +37,7 @@ pub struct Forget {
     /// ID of the deleted stream, from `stream list --deleted`.
     id: u64,
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -89,17 +89,17 @@ fn deleted_stream_id(deletion: &Deletion) -> StreamId {
 pub async fn list(admin: &Admin, as_json: bool) -> Outcome {
     let rows: Vec<DeletionRow> = admin.list_deletions().await?.iter().map(DeletionRow::from).collect();
     if as_json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
         return Ok(Exit::Ok);
     }
     let print_row = |name: &str, id: &str, new_id: &str, region: &str, events: &str| {
-        output::line(format_args!("{name:<32} {id:>8} {new_id:>8}  {region:<16} {events:>12}"))
+        output::print_line(format_args!("{name:<32} {id:>8} {new_id:>8}  {region:<16} {events:>12}"))
     };
     print_row("DELETED STREAM", "ID", "NEW ID", "REGION", "EVENTS SINCE")?;
     for row in &rows {
         let new_id = row.recreated_as.map_or_else(|| "-".to_owned(), |id| id.to_string());
         for (region, events) in &row.regions {
-            print_row(&row.name, &row.id.to_string(), &new_id, region, &human::count(*events))?;
+            print_row(&row.name, &row.id.to_string(), &new_id, region, &human::format_count(*events))?;
         }
     }
     Ok(Exit::Ok)
@@ -108,7 +108,7 @@ pub async fn list(admin: &Admin, as_json: bool) -> Outcome {
 async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
     let deletions = admin.list_deletions().await?;
     deletions.into_iter().find(|deletion| deleted_stream_id(deletion).0 == id).ok_or_else(|| {
-        Failure::input(format!(
+        Failure::bad_input(format!(
             "nothing to recover or forget: no deleted stream with id {id} has \
              leftover events; see `meridian stream list --deleted`"
         ))
@@ -134,9 +134,12 @@ pub async fn recover(args: Recover) -> Outcome {
     let destination_stream = args.into.as_ref().unwrap_or(&name);
     let mut progress = RecoveryProgress::new(&deletion.strays)?;
     let options = PublisherOptions { progress_timeout: args.timeout, ..PublisherOptions::default() };
-    let publisher =
-        suggest::for_stream(&admin, destination_stream, client.publisher(destination_stream, options).await)
-            .await?;
+    let publisher = suggest::with_stream_suggestions(
+        &admin,
+        destination_stream,
+        client.publisher(destination_stream, options).await,
+    )
+    .await?;
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
     let mut republished_count = 0;
@@ -152,8 +155,8 @@ pub async fn recover(args: Recover) -> Outcome {
                 };
                 publisher.send(republished_event).await?;
                 republished_count += 1;
-                if republished_count % CHECKPOINT_EVENTS == 0 {
-                    checkpoint(&admin, id, &publisher, &mut progress).await?;
+                if republished_count % EVENTS_PER_CHECKPOINT == 0 {
+                    checkpoint_recovery(&admin, id, &publisher, &mut progress).await?;
                 }
             }
             Item::Gap(gap) => {
@@ -172,7 +175,7 @@ pub async fn recover(args: Recover) -> Outcome {
             Item::Event(_) | Item::Mark(_) => {}
         }
     }
-    checkpoint(&admin, id, &publisher, &mut progress).await?;
+    checkpoint_recovery(&admin, id, &publisher, &mut progress).await?;
     eprintln!(
         "recovered {} of deleted stream {name} (id {id}) into stream {destination_stream}",
         human::events(republished_count)
@@ -180,15 +183,16 @@ pub async fn recover(args: Recover) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Waits until the republished events are stored, then tells the cluster that their originals need no more recovery.
-async fn checkpoint(
+/// Waits until the republished events are stored, then tells the cluster that the original stray events have been
+/// recovered.
+async fn checkpoint_recovery(
     admin: &Admin,
     id: StreamId,
     publisher: &Publisher,
     progress: &mut RecoveryProgress,
 ) -> Result<(), Failure> {
     publisher.flush().await?;
-    Ok(admin.settle_deletion(id, progress.take_uncheckpointed()).await?)
+    Ok(admin.settle_deletion(id, progress.take_uncheckpointed_strays()).await?)
 }
 
 /// Tracks which events of a deleted stream still have to be republished.
@@ -205,7 +209,7 @@ impl RecoveryProgress {
         for stray in strays.iter().filter(|stray| stray.first < stray.next) {
             let lane = stray.lane.as_ref().map(Lane::try_from).and_then(Result::ok);
             let lane = lane.ok_or_else(|| {
-                Failure::input("invalid response from the node: a range of events is missing its partition and origin region")
+                Failure::bad_input("invalid response from the node: a range of events is missing its partition and origin region")
             })?;
             end_offsets.insert(lane, Offset(stray.next));
         }
@@ -228,7 +232,7 @@ impl RecoveryProgress {
         first_offset < end
     }
 
-    fn take_uncheckpointed(&mut self) -> Vec<StrayEvents> {
+    fn take_uncheckpointed_strays(&mut self) -> Vec<StrayEvents> {
         let advanced_lanes = std::mem::take(&mut self.uncheckpointed_offsets).into_iter();
         advanced_lanes
             .map(|(lane, next)| StrayEvents {
@@ -253,13 +257,14 @@ mod tests {
 
     #[test]
     fn recovery_accepts_only_stray_offsets_and_checkpoints_each_once() {
-        let stray = |region, first, next| StrayEvents {
+        let new_stray = |region, first, next| StrayEvents {
             lane: Some(lane(region).into()),
             origin_region: String::new(),
             first,
             next,
         };
-        let mut progress = RecoveryProgress::new(&[stray(1, 5, 7), stray(2, 0, 9), stray(3, 4, 4)]).unwrap();
+        let mut progress =
+            RecoveryProgress::new(&[new_stray(1, 5, 7), new_stray(2, 0, 9), new_stray(3, 4, 4)]).unwrap();
         let mark_offset_handled = |progress: &mut RecoveryProgress, region, offset| {
             progress.mark_handled(lane(region), Offset(offset), Offset(offset + 1))
         };
@@ -268,18 +273,24 @@ mod tests {
                 && !mark_offset_handled(&mut progress, 4, 0)
                 && !mark_offset_handled(&mut progress, 3, 4)
         );
-        assert_eq!(progress.take_uncheckpointed().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
-        assert_eq!(progress.take_uncheckpointed(), []);
+        assert_eq!(
+            progress.take_uncheckpointed_strays().iter().map(|stray| stray.next).collect::<Vec<_>>(),
+            [6]
+        );
+        assert_eq!(progress.take_uncheckpointed_strays(), []);
         assert!(mark_offset_handled(&mut progress, 1, 6));
         assert!(!mark_offset_handled(&mut progress, 1, 7), "the event is past the requested range");
         // The gap extends past the lane's end offset.
         assert!(progress.mark_handled(lane(2), Offset(0), Offset(20)) && progress.is_empty());
-        assert_eq!(progress.take_uncheckpointed().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);
+        assert_eq!(
+            progress.take_uncheckpointed_strays().iter().map(|stray| stray.next).collect::<Vec<_>>(),
+            [7, 9]
+        );
     }
 
     #[test]
     fn row_counts_events_by_region() {
-        let stray = |region: &str, first, next| StrayEvents {
+        let build_stray_events = |region: &str, first, next| StrayEvents {
             lane: None,
             origin_region: region.to_owned(),
             first,
@@ -288,7 +299,7 @@ mod tests {
         let node = |id, region: &str| v1::UnheardNode { id, region: region.to_owned() };
         let deletion = Deletion {
             unheard: vec![node(2, "eu"), node(3, "ap")],
-            strays: vec![stray("ap", 5, 7), stray("ap", 0, 9)],
+            strays: vec![build_stray_events("ap", 5, 7), build_stray_events("ap", 0, 9)],
             ..Deletion::default()
         };
         let row = DeletionRow::from(&deletion);

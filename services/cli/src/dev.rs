@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use meridian_connect::target::Target;
 use meridian_dev::{DevError, DevOptions, Launcher, LocalCluster, NodeError};
-use meridian_node::config::{LogFormat, LogSection, WanTable};
+use meridian_node::config::{LogFormat, LogSection, WanRoundTripTable};
 use meridian_node::{abort_on_panic, log, serve as serve_node};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
@@ -40,7 +40,7 @@ pub struct Args {
     base_port: Option<u16>,
     /// Simulated round-trip times between regions, such as us-eu=80ms,us-ap=150ms.
     #[arg(long, value_name = "PAIRS")]
-    wan: Option<WanTable>,
+    wan: Option<WanRoundTripTable>,
     /// Enable TLS and authentication. Creates a CA, certificates and an owner API key. Commands run with `--cluster
     /// DIR/cluster.json` use these credentials automatically. The setting persists in the data directory.
     #[arg(long)]
@@ -61,11 +61,11 @@ pub struct Args {
 
 /// Chooses the exit code and the message for `error`.
 pub fn to_failure(error: DevError) -> Failure {
-    let exit = match &error {
+    let exit_code = match &error {
         DevError::Died { .. } | DevError::NotReady { .. } => Exit::Unreachable,
         _ => Exit::BadInput,
     };
-    Failure { exit, message: error.to_string() }
+    Failure { exit_code, message: error.to_string() }
 }
 
 pub async fn run(args: Args) -> Outcome {
@@ -79,9 +79,9 @@ pub async fn run(args: Args) -> Outcome {
         regions: args.regions,
         nodes_per_region: args.nodes,
         base_port: args.base_port,
-        wan: args.wan,
+        wan_round_trips: args.wan,
         secure: args.secure,
-        kafka: args.kafka,
+        enable_kafka: args.kafka,
         respawn: args.respawn,
         ..DevOptions::new(args.data)
     };
@@ -127,13 +127,13 @@ async fn update_node_addresses(cluster: &LocalCluster) -> Result<(), Failure> {
 }
 
 fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
-    output::line(format_args!(
+    output::print_line(format_args!(
         "{:<12} {:<14} {:<26} {:<26} {:>8}  DIRECTORY",
         "REGION", "NODE", "CLIENTS", "ADMIN", "PID"
     ))?;
     for region in &cluster.cluster_file().regions {
         for node in &region.nodes {
-            output::line(format_args!(
+            output::print_line(format_args!(
                 "{:<12} {:<14} {:<26} {:<26} {:>8}  {}",
                 region.name.as_str(),
                 node.name,
@@ -145,24 +145,24 @@ fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
         }
     }
     for (region_pair, round_trip) in &cluster.plan().wan.0 {
-        output::line(format_args!("round trip {region_pair}: {round_trip} (simulated)"))?;
+        output::print_line(format_args!("round trip {region_pair}: {round_trip} (simulated)"))?;
     }
     for region in cluster.cluster_file().regions {
-        let addresses: Vec<String> = region.nodes.into_iter().filter_map(|node| node.kafka).collect();
-        if !addresses.is_empty() {
-            output::line(format_args!("Kafka in {}: {}", region.name, addresses.join(",")))?;
+        let kafka_addresses: Vec<String> = region.nodes.into_iter().filter_map(|node| node.kafka).collect();
+        if !kafka_addresses.is_empty() {
+            output::print_line(format_args!("Kafka in {}: {}", region.name, kafka_addresses.join(",")))?;
         }
     }
     let cluster_file = cluster.cluster_file();
     for (label, file) in [("CA", cluster_file.tls_ca), ("owner's API key", cluster_file.api_key_file)] {
         if let Some(file) = file {
-            output::line(format_args!("{label}: {}", cluster.dir().join(file).display()))?;
+            output::print_line(format_args!("{label}: {}", cluster.dir().join(file).display()))?;
         }
     }
     if let Some(address) = console_address(cluster) {
-        output::line(format_args!("console: {address}"))?;
+        output::print_line(format_args!("console: {address}"))?;
     }
-    output::line(format_args!("cluster: {}", cluster.cluster_file_path().display()))
+    output::print_line(format_args!("cluster: {}", cluster.cluster_file_path().display()))
 }
 
 /// Returns the address of the web console.
@@ -174,7 +174,7 @@ pub fn console_address(cluster: &LocalCluster) -> Option<String> {
 /// Returns a launcher that runs each node as a child process of this binary.
 pub fn process_launcher() -> Result<Launcher, Failure> {
     let exe = std::env::current_exe().map_err(|error| {
-        Failure::input(format!("cannot find the path of the meridian executable: {error}"))
+        Failure::bad_input(format!("cannot find the path of the meridian executable: {error}"))
     })?;
     Ok(Launcher::Processes { exe })
 }
@@ -183,7 +183,7 @@ fn in_process_launcher() -> Result<Launcher, Failure> {
     abort_on_panic();
     let log_level = std::env::var("MERIDIAN_LOG").unwrap_or_else(|_| "warn".to_owned());
     let log_config = LogSection { level: log_level, format: LogFormat::Text };
-    log::init(&log_config).map_err(|error| Failure::input(error.to_string()))?;
+    log::init(&log_config).map_err(|error| Failure::bad_input(error.to_string()))?;
     Ok(Launcher::InProcess(Arc::new(|config, shutdown_token| {
         Box::pin(async move { Box::pin(serve_node(config, shutdown_token)).await.map_err(NodeError::from) })
     })))

@@ -26,7 +26,7 @@ pub async fn selected_regions(target: &Target, retry_for: Duration) -> Result<Ve
     if let Some(requested_region) = target.region_name() {
         regions.retain(|region| region.name == requested_region);
         if regions.is_empty() {
-            return Err(Failure::input(format!("region {requested_region} does not exist")));
+            return Err(Failure::bad_input(format!("region {requested_region} does not exist")));
         }
     }
     Ok(regions)
@@ -61,7 +61,8 @@ pub async fn query_regions<'a, T, F: Future<Output = Result<T, SdkError>>>(
     }
 }
 
-/// Returns the results in request order. An entry is `None` if it timed out after another request succeeded.
+/// Runs the requests concurrently, and returns their results in request order. After the first success, the remaining
+/// requests have `straggler_timeout` to finish; the result of any that do not is `None`.
 async fn collect_responses<T, E>(
     requests: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     straggler_timeout: Duration,

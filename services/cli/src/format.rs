@@ -18,10 +18,11 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Outcome {
-    let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
+    let config = NodeConfig::load(&args.config).map_err(|error| Failure::bad_input(error.to_string()))?;
     reexec_as_owner(&config.data_dir());
-    let identity = data_dir::format(&config).map_err(|error| Failure::input(error.to_string()))?;
-    output::line(format_args!(
+    let identity =
+        data_dir::format_data_dir(&config).map_err(|error| Failure::bad_input(error.to_string()))?;
+    output::print_line(format_args!(
         "{}: formatted for node {} of cluster {}, disk {}",
         config.data_dir().display(),
         identity.node,
@@ -30,7 +31,7 @@ pub fn run(args: &Args) -> Outcome {
     ))?;
     let key_path = owner_key::path(&config);
     if key_path.exists() {
-        output::line(format_args!(
+        output::print_line(format_args!(
             "{}: API key of the cluster owner, readable only by this user. Store the file securely. To \
              authenticate, set MERIDIAN_API_KEY_FILE to the file's path",
             key_path.display()

@@ -1,5 +1,5 @@
-//! Implements `meridian gap list`. A gap is a range of events that a region lacks, because they were deleted elsewhere
-//! before it mirrored them or were dropped on a full disk.
+//! Implements `meridian gap list`. A gap is a range of events that a region lacks. Either the events were deleted in
+//! other regions before this region mirrored them, or they were dropped because a disk was full.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -100,7 +100,7 @@ pub async fn run(command: Command) -> Outcome {
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no gaps.
         let admin = args.target.any_region_client(args.timeout)?.admin();
-        suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+        suggest::with_stream_suggestions(&admin, stream, admin.get_stream(stream).await).await?;
     }
     let regions = selected_regions(&args.target, args.timeout).await?;
     let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_gaps());
@@ -114,13 +114,13 @@ pub async fn run(command: Command) -> Outcome {
         eprintln!("meridian: region {region} is unreachable; its gaps are not listed");
     }
     if args.json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
     } else if rows.is_empty() && responses.unreachable_regions.is_empty() {
         eprintln!("no events are missing");
     } else if rows.is_empty() {
         eprintln!("no events are missing in the other regions");
     } else {
-        output::text(render_page(&rows).text())?;
+        output::print_text(render_page(&rows).print_text())?;
     }
     Ok(Exit::Ok)
 }
@@ -131,21 +131,21 @@ fn render_page(rows: &[GapRow]) -> output::Page {
                        stream: &str,
                        partition: &str,
                        origin: &str,
-                       offsets: &str,
+                       offset_range_text: &str,
                        since: &str,
                        reason: &str| {
-        page.line(format_args!(
-            "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offsets:>25}  {since:<20}  {reason}"
+        page.print_line(format_args!(
+            "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offset_range_text:>25}  {since:<20}  {reason}"
         ));
     };
     add_row("REGION", "STREAM", "PARTITION", "ORIGIN", "MISSING", "SINCE", "REASON");
     for row in rows {
-        let offsets = match row.events {
-            1 => human::count(row.first),
-            _ => format!("{} to {}", human::count(row.first), human::count(row.last)),
+        let offset_range_text = match row.events {
+            1 => human::format_count(row.first),
+            _ => format!("{} to {}", human::format_count(row.first), human::format_count(row.last)),
         };
         let (partition, since) = (row.partition.to_string(), timestamp::format_utc(row.since_ms));
-        add_row(&row.region, &row.stream, &partition, &row.origin, &offsets, &since, &row.reason());
+        add_row(&row.region, &row.stream, &partition, &row.origin, &offset_range_text, &since, &row.reason());
     }
     page
 }
@@ -167,27 +167,27 @@ mod tests {
             ..RegionGap::default()
         };
         let recoverable_gap = RegionGap { held_by: vec!["ap".into()], ..build_gap(7, 8, &["ap"], true) };
-        let dropped_on_full_disk = RegionGap { dropped_early: true, ..build_gap(0, 7, &[], false) };
+        let full_disk_gap = RegionGap { dropped_early: true, ..build_gap(0, 7, &[], false) };
         let rows = [
             build_gap(1_000, 23_292, &[], true),
             build_gap(7, 8, &["ap"], false),
             recoverable_gap,
-            dropped_on_full_disk,
+            full_disk_gap,
         ];
-        let rows = rows.map(|build_gap| GapRow::new("eu", build_gap));
+        let rows = rows.map(|gap| GapRow::new("eu", gap));
         let page = render_page(&rows);
         let lines: Vec<Vec<&str>> =
-            page.text().lines().map(|line| line.split_whitespace().collect()).collect();
-        let line = |index: usize| lines[index].join(" ");
+            page.print_text().lines().map(|line| line.split_whitespace().collect()).collect();
+        let line_at = |index: usize| lines[index].join(" ");
         assert_eq!(
-            line(1),
+            line_at(1),
             "eu orders 0 us 1,000 to 23,291 2025-12-24T03:31:42Z deleted before eu had mirrored them; this region's retention would have deleted them by now anyway"
         );
         assert_eq!(
-            line(2),
+            line_at(2),
             "eu orders 0 us 7 2025-12-24T03:31:42Z deleted before eu had mirrored them, and ap could not be reached"
         );
-        assert!(line(3).ends_with("and ap could not be reached; readers fetch them from ap"));
-        assert!(line(4).ends_with("deleted early: a disk in eu was full"));
+        assert!(line_at(3).ends_with("and ap could not be reached; readers fetch them from ap"));
+        assert!(line_at(4).ends_with("deleted early: a disk in eu was full"));
     }
 }

@@ -18,7 +18,7 @@ pub fn run(args: &Args, command: Command) -> Outcome {
     let result =
         std::fs::create_dir_all(&args.out).and_then(|()| clap_mangen::generate_to(command, &args.out));
     result.map_err(|error| {
-        Failure::input(format!("cannot write the pages to {}: {error}", args.out.display()))
+        Failure::bad_input(format!("cannot write the pages to {}: {error}", args.out.display()))
     })?;
     Ok(Exit::Ok)
 }

@@ -82,7 +82,7 @@ pub struct Add {
     #[arg(long, value_name = "NODE")]
     replaces: Option<NodeArg>,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: ClusterTarget,
@@ -95,7 +95,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     /// How long to wait for a region before reporting it as unreachable.
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -113,7 +113,7 @@ pub struct Drain {
     #[arg(long)]
     wait: bool,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -125,7 +125,7 @@ pub struct Remove {
     /// Name or ID of the node.
     node: NodeArg,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -202,12 +202,12 @@ async fn drain(args: Drain) -> Outcome {
         );
         return Ok(Exit::Ok);
     }
-    let exit =
+    let exit_code =
         shard_wait::wait_until_settled(&region.admin, |shards| drain_status(id, &node, shards)).await?;
-    if exit == Exit::Ok {
+    if exit_code == Exit::Ok {
         eprintln!("node {node} of region {region_name} is empty and can be removed");
     }
-    Ok(exit)
+    Ok(exit_code)
 }
 
 /// Reports how many replicas a draining node still has. The drain also waits for shards whose membership is changing,
@@ -233,18 +233,18 @@ async fn add(args: Add) -> Outcome {
         Some(file) => request_from_config(file)?,
         None => {
             // clap guarantees that all of these arguments are present.
-            let text = |value: &Option<String>| value.clone().unwrap_or_default();
-            let url = |value: &Option<String>| {
-                let text = text(value);
+            let text_of = |value: &Option<String>| value.clone().unwrap_or_default();
+            let to_url = |value: &Option<String>| {
+                let text = text_of(value);
                 if text.contains("://") { text } else { format!("http://{text}") }
             };
             let request = AddNodeRequest {
                 cluster_uuid: String::new(),
                 node: args.node.unwrap_or_default(),
-                region: text(&args.region),
-                disk_uuid: text(&args.disk),
-                peer: url(&args.peer),
-                client: url(&args.client),
+                region: text_of(&args.region),
+                disk_uuid: text_of(&args.disk),
+                peer: to_url(&args.peer),
+                client: to_url(&args.client),
                 ..AddNodeRequest::default()
             };
             (request, Vec::new())
@@ -271,7 +271,7 @@ async fn add(args: Add) -> Outcome {
 }
 
 fn rebuild_index(file: &Path) -> Outcome {
-    let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
+    let input_error = |error: &dyn std::error::Error| Failure::bad_input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
     let had_index = data_dir::DataDir::open(&config).and_then(|dir| dir.discard_index());
     let summary = if had_index.map_err(|error| input_error(&error))? {
@@ -289,7 +289,7 @@ fn rebuild_index(file: &Path) -> Outcome {
 /// Builds an add-node request from the node's configuration and data directory, and returns it with the endpoints to
 /// send it to.
 pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
-    let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
+    let input_error = |error: &dyn std::error::Error| Failure::bad_input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
     let identity = data_dir::read_identity(&config).map_err(|error| input_error(&error))?;
     let (peer, client) = config.advertised_addresses();
@@ -306,8 +306,8 @@ pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>),
     Ok((request, seed_urls))
 }
 
-/// Returns the client addresses of the other nodes. A single-node cluster uses its own listen address, because the
-/// advertised address may be the one being corrected.
+/// Returns the endpoints for contacting the cluster: the client addresses of the other nodes. In a single-node cluster,
+/// returns the node's listen address, because the command may be correcting a wrong advertised address.
 fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
     let other_nodes = config.cluster.nodes.iter().filter(|other_node| other_node.id != config.node.id);
     let seed_urls: Vec<String> = other_nodes.map(|other_node| other_node.client.clone()).collect();
@@ -343,33 +343,33 @@ async fn list(args: List) -> Outcome {
         }
     }
     if topologies.is_empty() {
-        let exit = errors.first().map_or(Exit::Unreachable, |(exit, _)| *exit);
+        let exit_code = errors.first().map_or(Exit::Unreachable, |(exit_code, _)| *exit_code);
         let lines: Vec<String> = errors.into_iter().map(|(_, text)| text).collect();
-        return Err(Failure { exit, message: lines.join("\n") });
+        return Err(Failure { exit_code, message: lines.join("\n") });
     }
     let names = args.target.node_names(&topologies[0])?;
     let rows = merge_topologies(&topologies, &names);
     if args.json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
         return Ok(Exit::Ok);
     }
-    output::text(render_page(&rows, &names).text())?;
+    output::print_text(render_page(&rows, &names).print_text())?;
     for (_, text) in errors {
-        output::line(format_args!("cannot get the state of the nodes in {text}"))?;
+        output::print_line(format_args!("cannot get the state of the nodes in {text}"))?;
     }
     Ok(Exit::Ok)
 }
 
 /// Renders the node list as JSON and as text.
-pub fn render(topologies: &[GetTopologyResponse], names: &NodeNames) -> (Value, Page) {
-    let rows = merge_topologies(topologies, names);
-    (json!(rows), render_page(&rows, names))
+pub fn render_node_list(topologies: &[GetTopologyResponse], names: &NodeNames) -> (Value, Page) {
+    let node_rows = merge_topologies(topologies, names);
+    (json!(node_rows), render_page(&node_rows, names))
 }
 
 fn render_page(rows: &[NodeRow], names: &NodeNames) -> Page {
     let mut page = Page::default();
     let mut add_row = |node: &str, region: &str, state: &str, endpoint: &str, disk: &str, name: &str| {
-        page.line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
+        page.print_line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
     };
     add_row("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", "NAME");
     for row in rows {
@@ -378,7 +378,7 @@ fn render_page(rows: &[NodeRow], names: &NodeNames) -> Page {
     }
     for row in rows {
         for UnreachableAddress { listener, address, why } in &row.unreached {
-            page.line(Tone::Error.paint(format_args!(
+            page.print_line(Tone::Error.paint(format_args!(
                 "node {} is running but unreachable at its advertised {listener} address {address}: {why}",
                 names.label(row.node)
             )));
@@ -474,28 +474,31 @@ mod tests {
                  [listen]\nclient = \"0.0.0.0:9\"\ninsecure_non_loopback = true\n"
             )
         };
-        let seeds_for = |extra_nodes: &str| {
+        let seed_endpoints_for = |extra_nodes: &str| {
             seed_endpoints(&NodeConfig::parse(Path::new("node.toml"), &file(extra_nodes)).unwrap())
         };
-        assert_eq!(seeds_for(""), ["http://127.0.0.1:9"]);
+        assert_eq!(seed_endpoints_for(""), ["http://127.0.0.1:9"]);
         let other_node =
             r#"{ id = 2, region = "us", peer = "http://b.example:1", client = "http://b.example:2" },"#;
-        assert_eq!(seeds_for(other_node), ["http://b.example:2"]);
+        assert_eq!(seed_endpoints_for(other_node), ["http://b.example:2"]);
     }
 
     #[test]
     fn prefers_state_from_nodes_own_region() {
-        let eu = topology("eu", vec![node(1, "us", None), node(2, "eu", Some(false)), node(3, "ap", None)]);
-        let us = topology("us", vec![node(1, "us", Some(true)), node(2, "eu", None), node(3, "ap", None)]);
-        let rows = merge_topologies(&[eu, us], &NodeNames::default());
+        let eu_topology =
+            topology("eu", vec![node(1, "us", None), node(2, "eu", Some(false)), node(3, "ap", None)]);
+        let us_topology =
+            topology("us", vec![node(1, "us", Some(true)), node(2, "eu", None), node(3, "ap", None)]);
+        let rows = merge_topologies(&[eu_topology, us_topology], &NodeNames::default());
         let states: Vec<(u32, &str)> = rows.iter().map(|row| (row.node, row.state)).collect();
         assert_eq!(states, [(3, "unknown"), (2, "dead"), (1, "live")]);
 
-        let not_joined = v1::Node { joined: Some(false), ..node(4, "us", Some(false)) };
-        let joining = v1::Node { joining: true, ..node(5, "us", None) };
-        let isolated = v1::Node { cut_off: true, ..node(6, "us", Some(true)) };
-        assert_eq!(state_name(&isolated), "cut off", "only the node itself reports that it is live");
-        let rows = merge_topologies(&[topology("us", vec![not_joined, joining])], &NodeNames::default());
+        let unjoined_node = v1::Node { joined: Some(false), ..node(4, "us", Some(false)) };
+        let joining_node = v1::Node { joining: true, ..node(5, "us", None) };
+        let cut_off_node = v1::Node { cut_off: true, ..node(6, "us", Some(true)) };
+        assert_eq!(state_name(&cut_off_node), "cut off", "only the node itself reports that it is live");
+        let rows =
+            merge_topologies(&[topology("us", vec![unjoined_node, joining_node])], &NodeNames::default());
         assert_eq!((rows[0].state, rows[1].state), ("not joined", "joining"));
     }
 

@@ -1,5 +1,5 @@
-//! Fetches the overview of all regions from one node. If that node runs version 0.1.0, each node is queried for its
-//! part instead.
+//! Fetches the overview of all regions from one node. Version 0.1.0 does not support that request, so the fallback is
+//! to query every node and merge the responses.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ pub struct OverviewClient {
 }
 
 impl OverviewClient {
-    /// Creates a client for `target`. `single_timeout` applies when one node reports on all regions, and `timeout` when
-    /// each node is queried.
+    /// Creates a client for `target`. `single_timeout` applies when one node is asked to report on all regions, and
+    /// `per_node_timeout` when each node is queried separately.
     pub fn new(
         target: &Target,
         single_timeout: Duration,
@@ -77,19 +77,21 @@ impl OverviewClient {
             slot => slot.insert(self.target.node_clients(self.per_node_timeout).await?),
         };
         let requests = regions.iter().map(|(name, nodes)| async {
-            let results = join_all(nodes.iter().map(Admin::lag)).await;
-            (name.clone(), results)
+            let lag_results = join_all(nodes.iter().map(Admin::lag)).await;
+            (name.clone(), lag_results)
         });
         let responses = join_all(requests).await;
-        let is_rejection = |results: &Result<_, _>| {
-            results.as_ref().is_err_and(|error| client_exit_code(error) == Exit::Rejected)
+        let is_rejection = |lag_results: &Result<_, _>| {
+            lag_results.as_ref().is_err_and(|error| client_exit_code(error) == Exit::Rejected)
         };
-        let is_rejected = responses.iter().any(|(_, results)| results.iter().any(is_rejection));
-        let statuses = responses.into_iter().map(|(name, results)| {
-            let results =
-                results.into_iter().map(|results| results.map_err(|error| error.to_string())).collect();
+        let is_rejected = responses.iter().any(|(_, lag_results)| lag_results.iter().any(is_rejection));
+        let statuses = responses.into_iter().map(|(name, lag_results)| {
+            let lag_results = lag_results
+                .into_iter()
+                .map(|lag_results| lag_results.map_err(|error| error.to_string()))
+                .collect();
             let catalog_entry = WorldRegion { name: name.clone(), ..WorldRegion::default() };
-            match merge_lag_reports(results) {
+            match merge_lag_reports(lag_results) {
                 Ok(lag) => {
                     let region = Region { name, ..Region::default() };
                     let status = RegionStatusParts::from_lag(region, lag, Vec::new()).into_status();

@@ -68,7 +68,7 @@ impl RetentionArgs {
 }
 
 fn parse_age(text: &str) -> Result<u64, String> {
-    let age = human::parse_time(text)?;
+    let age = human::parse_duration(text)?;
     if age < MIN_RETENTION {
         return Err(format!(
             "{text} is too short: the minimum retention is 1m; to delete existing events, use `meridian \
@@ -92,23 +92,23 @@ fn parse_size(text: &str) -> Result<u64, String> {
 
 fn parse_limit(
     text: &str,
-    unlimited_word: &str,
+    keyword_for_unlimited: &str,
     parse: fn(&str) -> Result<u64, String>,
 ) -> Result<u64, String> {
-    if text == unlimited_word { Ok(UNLIMITED) } else { parse(text) }
+    if text == keyword_for_unlimited { Ok(UNLIMITED) } else { parse(text) }
 }
 
 fn parse_region_limit(
     text: &str,
-    unlimited_word: &str,
-    parse: fn(&str) -> Result<u64, String>,
+    unlimited_keyword: &str,
+    parse_value: fn(&str) -> Result<u64, String>,
 ) -> Result<(String, u64), String> {
     match text.split_once('=').map(|(region, limit)| (region.trim(), limit.trim())) {
         Some((region, limit)) if !region.is_empty() => {
-            Ok((region.to_owned(), self::parse_limit(limit, unlimited_word, parse)?))
+            Ok((region.to_owned(), self::parse_limit(limit, unlimited_keyword, parse_value)?))
         }
         _ => Err(format!(
-            "missing region in {text:?}: expected REGION=TIME, REGION=SIZE or REGION={unlimited_word}"
+            "missing region in {text:?}: expected REGION=TIME, REGION=SIZE or REGION={unlimited_keyword}"
         )),
     }
 }
@@ -151,7 +151,7 @@ pub fn to_cli_flags(settings: &StreamSettings) -> String {
 struct RegionResponses {
     responses: Vec<GetRetentionResponse>,
     /// Names of the regions that did not respond.
-    unreachable: Vec<String>,
+    unreachable_regions: Vec<String>,
 }
 
 /// Queries each region's retention, and reports unreachable regions on stderr. After the first response, the other
@@ -167,7 +167,7 @@ async fn query_retention(
     let results = match results.await {
         Ok(results) => results,
         Err((region, error @ SdkError::Refused(_))) => {
-            return Err(suggest::stream_failure(&region.admin, stream, error).await);
+            return Err(suggest::failure_with_stream_suggestions(&region.admin, stream, error).await);
         }
         Err((_, error)) => return Err(error.into()),
     };
@@ -179,21 +179,21 @@ async fn query_retention(
     let responses = results.responses.into_iter().map(|(_, response)| response).collect();
     Ok(RegionResponses {
         responses,
-        unreachable: results.unreachable_regions.into_iter().map(str::to_owned).collect(),
+        unreachable_regions: results.unreachable_regions.into_iter().map(str::to_owned).collect(),
     })
 }
 
-fn expiring_events(lane: &KeptLane) -> u64 {
+fn expiring_event_count(lane: &KeptLane) -> u64 {
     lane.kept_from.saturating_sub(lane.first)
 }
 
 /// Describes the events that would be deleted, such as `1,234 events in us, 200 events in eu`. Returns `None` if there
 /// are none.
-fn describe_losses(RegionResponses { responses, unreachable }: &RegionResponses) -> Option<String> {
+fn describe_losses(RegionResponses { responses, unreachable_regions }: &RegionResponses) -> Option<String> {
     let unknown_losses =
-        unreachable.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
+        unreachable_regions.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
     let losses = responses.iter().filter_map(|response| {
-        let events: u64 = response.lanes.iter().map(expiring_events).sum();
+        let events: u64 = response.lanes.iter().map(expiring_event_count).sum();
         (events > 0).then(|| format!("{} in {}", human::events(events), response.region))
     });
     let losses: Vec<String> = losses.chain(unknown_losses).collect();
@@ -222,22 +222,22 @@ pub async fn confirm_settings(
     assume_yes: bool,
 ) -> Result<(), Failure> {
     let what_if = WhatIf::Settings(settings.clone());
-    let preview = async {
+    let preview_future = async {
         let regions = target.all_region_clients(PREVIEW_TIMEOUT).await?;
         query_retention(&regions, stream, Some(&what_if), PREVIEW_TIMEOUT).await
     };
-    let preview = match preview.await {
-        Ok(preview) => preview,
+    let preview_future = match preview_future.await {
+        Ok(preview_future) => preview_future,
         Err(failure) if shortens_retention => return Err(failure),
         // Ignore a failed preview, because retention is not being shortened and so no events are deleted.
         Err(_) => return Ok(()),
     };
-    for response in &preview.responses {
+    for response in &preview_future.responses {
         if let Some(full_at_ms) = response.disk_full_at_ms {
             eprintln!("meridian: warning: {}", disk_full_warning(&response.region, full_at_ms));
         }
     }
-    match describe_losses(&preview).filter(|_| shortens_retention) {
+    match describe_losses(&preview_future).filter(|_| shortens_retention) {
         Some(losses) => {
             confirm(&format!("the new retention of stream {stream} will delete {losses}"), assume_yes)
         }
@@ -268,13 +268,13 @@ fn parse_trim_point(text: &str) -> Result<TrimPoint, String> {
         Err(error) if consume::looks_like_cursor(text) => Err(error.to_string()),
         Err(_) => {
             let now = jiff::Timestamp::now();
-            let time = timestamp::parse(text, now).map_err(|error| {
+            let trim_time = timestamp::parse(text, now).map_err(|error| {
                 format!("{error}. You can also use a cursor from `consume --print-cursor`")
             })?;
-            if i128::from(time.0) > i128::from(now.as_millisecond()) {
+            if i128::from(trim_time.0) > i128::from(now.as_millisecond()) {
                 return Err(format!("{text} is in the future; only existing events can be trimmed"));
             }
-            Ok(TrimPoint::Time(time))
+            Ok(TrimPoint::Time(trim_time))
         }
     }
 }
@@ -295,7 +295,7 @@ pub struct Trim {
     #[arg(long, short)]
     yes: bool,
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -303,22 +303,23 @@ pub struct Trim {
 
 /// Deletes the start of a stream in every region.
 pub async fn trim(args: Trim) -> Outcome {
-    let what_if = match &args.before {
+    let proposed_trim = match &args.before {
         TrimPoint::Time(time) => WhatIf::ReceivedBeforeMs(time.0),
         TrimPoint::Cursor(cursor) => WhatIf::TrimmedBefore(cursor.to_bytes().into()),
     };
-    // Unless this is a dry run, wait the full timeout, because trimming by time needs a response from every region.
+    // Give slow regions the full timeout, because trimming by time needs a response from every region. A dry run uses
+    // the straggler timeout instead.
     let straggler_timeout = if args.dry_run { STRAGGLER_TIMEOUT } else { args.timeout };
     let regions = args.target.all_region_clients(args.timeout).await?;
-    let preview = query_retention(&regions, &args.stream, Some(&what_if), straggler_timeout).await?;
+    let preview = query_retention(&regions, &args.stream, Some(&proposed_trim), straggler_timeout).await?;
     let responses = &preview.responses;
-    match (&args.before, &preview.unreachable[..]) {
+    match (&args.before, &preview.unreachable_regions[..]) {
         (TrimPoint::Time(_), [region, ..]) if !args.dry_run => {
             let message = format!(
                 "cannot trim by time: region {region} is unreachable. Retry when the region is \
                  reachable, or trim by cursor; nothing was deleted"
             );
-            return Err(Failure { exit: Exit::Unreachable, message });
+            return Err(Failure { exit_code: Exit::Unreachable, message });
         }
         (TrimPoint::Cursor(cursor), []) => check_cursor_in_range(cursor, responses)?,
         _ => {}
@@ -336,7 +337,7 @@ pub async fn trim(args: Trim) -> Outcome {
         return Ok(Exit::Ok);
     };
     if args.dry_run {
-        output::line(format_args!("would delete {losses} ({cutoff_text})"))?;
+        output::print_line(format_args!("would delete {losses} ({cutoff_text})"))?;
         return Ok(Exit::Ok);
     }
     confirm(&format!("trimming stream {} will delete {losses} ({cutoff_text})", args.stream), args.yes)?;
@@ -345,7 +346,8 @@ pub async fn trim(args: Trim) -> Outcome {
         TrimPoint::Time(_) => furthest_trim_cursor(responses)?,
     };
     let admin: Admin = args.target.any_region_client(args.timeout)?.admin();
-    suggest::for_stream(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await).await?;
+    suggest::with_stream_suggestions(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await)
+        .await?;
     eprintln!("trimmed stream {}", args.stream);
     Ok(Exit::Ok)
 }
@@ -354,11 +356,11 @@ pub async fn trim(args: Trim) -> Outcome {
 fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) -> Result<(), Failure> {
     let mut end_offsets = Cursor::start(cursor.stream);
     for retained_lane in responses.iter().flat_map(|response| &response.lanes) {
-        let lane = lane_of(retained_lane)?;
+        let lane = parse_lane(retained_lane)?;
         end_offsets.advance(lane.origin, lane.partition, Offset(retained_lane.next));
     }
     match cursor.lanes().find(|(lane, next)| *next > end_offsets.next(lane.origin, lane.partition)) {
-        Some((lane, next)) => Err(Failure::input(format!(
+        Some((lane, next)) => Err(Failure::bad_input(format!(
             "cannot trim beyond the end of the stream: the cursor points to offset {next} of lane \
              {lane}, but that offset does not exist yet in any region"
         ))),
@@ -373,18 +375,18 @@ fn furthest_trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Fa
     for retained_lane in responses
         .iter()
         .flat_map(|response| &response.lanes)
-        .filter(|retained_lane| expiring_events(retained_lane) > 0)
+        .filter(|retained_lane| expiring_event_count(retained_lane) > 0)
     {
-        let lane = lane_of(retained_lane)?;
+        let lane = parse_lane(retained_lane)?;
         cursor.advance(lane.origin, lane.partition, Offset(retained_lane.kept_from));
     }
     Ok(cursor)
 }
 
-fn lane_of(retained_lane: &KeptLane) -> Result<Lane, Failure> {
+fn parse_lane(retained_lane: &KeptLane) -> Result<Lane, Failure> {
     let lane = retained_lane.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     lane.ok_or_else(|| {
-        Failure::input(
+        Failure::bad_input(
             "invalid retention response from a node: the `lane` field is missing or invalid; upgrade the \
          `meridian` CLI",
         )
@@ -393,14 +395,14 @@ fn lane_of(retained_lane: &KeptLane) -> Result<Lane, Failure> {
 
 /// Arguments for `stream explain`.
 #[derive(Debug, Args)]
-pub struct Explain {
+pub struct ExplainArgs {
     /// Name of the stream.
     stream: String,
     /// Print JSON.
     #[arg(long)]
     json: bool,
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -428,7 +430,7 @@ struct LaneRow {
     /// Offset of the last event. `None` if the lane is empty.
     last: Option<u64>,
     bytes: u64,
-    /// Time at which the cluster received the first event.
+    /// Time at which the cluster received the lane's oldest retained event, in Unix milliseconds.
     oldest_ms: Option<u64>,
     /// Time at which the first event expires. If it is in the past, deletion is imminent.
     goes_at_ms: Option<u64>,
@@ -445,10 +447,10 @@ impl RegionRow {
         let mut latest_incarnations: BTreeMap<&str, u16> = BTreeMap::new();
         for retained_lane in &response.lanes {
             let incarnation = latest_incarnations.entry(&retained_lane.origin_region).or_default();
-            *incarnation = lane_of(retained_lane)?.origin.incarnation.0.max(*incarnation);
+            *incarnation = parse_lane(retained_lane)?.origin.incarnation.0.max(*incarnation);
         }
         let to_lane_row = |retained_lane: &KeptLane| {
-            let lane = lane_of(retained_lane)?;
+            let lane = parse_lane(retained_lane)?;
             let latest_incarnation =
                 latest_incarnations.get(retained_lane.origin_region.as_str()).copied().unwrap_or_default();
             Ok(LaneRow {
@@ -466,7 +468,7 @@ impl RegionRow {
                     .oldest_ms
                     .zip(response.retention_ms)
                     .and_then(|(oldest, age)| oldest.checked_add(age)),
-                going: expiring_events(retained_lane),
+                going: expiring_event_count(retained_lane),
                 unread_by: retained_lane.unread_by.clone(),
                 held: retained_lane.is_held,
             })
@@ -483,7 +485,7 @@ impl RegionRow {
 
 impl LaneRow {
     /// Returns whether expired events may be retained longer because they were mirrored after they expired.
-    fn may_have_arrived_late(&self, region: &RegionRow, now_ms: u64) -> bool {
+    fn may_hold_late_events(&self, region: &RegionRow, now_ms: u64) -> bool {
         let is_local = self.origin.split('@').next() == Some(region.region.as_str());
         let is_expired = self.goes_at_ms.is_some_and(|deadline| deadline <= now_ms);
         !is_local && is_expired && region.retention_ms.is_some_and(|age| age > LATE_EVENT_RETENTION_MS)
@@ -497,7 +499,7 @@ impl LaneRow {
         if self.going > 0 {
             let (events, regions) = (human::events(self.going), self.unread_by.join(" and "));
             return match self.unread_by.len() {
-                0 if self.may_have_arrived_late(region, now_ms) => {
+                0 if self.may_hold_late_events(region, now_ms) => {
                     format!("now, or one hour after arrival in {}: {events}", region.region)
                 }
                 0 => format!("now: {events}"),
@@ -507,8 +509,8 @@ impl LaneRow {
             };
         }
         let age_condition = self.goes_at_ms.map(|deadline| {
-            let remaining = Duration::from_millis(deadline.saturating_sub(now_ms));
-            format!("in {}", human::approx_time(remaining))
+            let time_until_expiry = Duration::from_millis(deadline.saturating_sub(now_ms));
+            format!("in {}", human::format_approx_duration(time_until_expiry))
         });
         let size_condition = region.retention_bytes.map(|limit| format!("at {}", human::bytes(limit)));
         let conditions: Vec<String> = age_condition.into_iter().chain(size_condition).collect();
@@ -517,23 +519,23 @@ impl LaneRow {
 }
 
 /// Runs `stream explain`, which shows each region's retained events and when they expire.
-pub async fn explain(args: Explain) -> Outcome {
+pub async fn explain(args: ExplainArgs) -> Outcome {
     let regions = selected_regions(&args.target, args.timeout).await?;
     let responses = query_retention(&regions, &args.stream, None, STRAGGLER_TIMEOUT).await?.responses;
     let rows: Vec<RegionRow> = responses.iter().map(RegionRow::new).collect::<Result<_, _>>()?;
     if args.json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
         return Ok(Exit::Ok);
     }
     for (row, response) in rows.iter().zip(&responses) {
-        output::text(render_page(row, response.now_ms).text())?;
+        output::print_text(render_page(row, response.now_ms).print_text())?;
     }
     Ok(Exit::Ok)
 }
 
 fn render_page(row: &RegionRow, now_ms: u64) -> output::Page {
     let mut page = output::Page::default();
-    page.line(format_args!(
+    page.print_line(format_args!(
         "region {} retains events {}; size limit per lane: {}",
         row.region,
         row.retention_ms
@@ -541,24 +543,24 @@ fn render_page(row: &RegionRow, now_ms: u64) -> output::Page {
         format_size_limit(row.retention_bytes)
     ));
     if let Some(full_at_ms) = row.disk_full_at_ms {
-        page.line(format_args!("WARNING: {}", disk_full_warning(&row.region, full_at_ms)));
+        page.print_line(format_args!("WARNING: {}", disk_full_warning(&row.region, full_at_ms)));
     }
     let mut add_row =
         |partition: &str, origin: &str, first: &str, last: &str, size: &str, oldest: &str, expiry: &str| {
-            page.line(format_args!(
+            page.print_line(format_args!(
                 "  {partition:>9}  {origin:<10} {first:>13} {last:>13} {size:>11}  {oldest:<20}  {expiry}"
             ));
         };
     add_row("PARTITION", "ORIGIN", "FIRST", "LAST", "SIZE", "OLDEST EVENT", "EXPIRES");
     for lane in &row.lanes {
-        let dash = || "-".to_owned();
+        let make_placeholder = || "-".to_owned();
         add_row(
             &lane.partition.to_string(),
             &lane.origin,
-            &human::count(lane.first),
-            &lane.last.map_or_else(dash, human::count),
+            &human::format_count(lane.first),
+            &lane.last.map_or_else(make_placeholder, human::format_count),
             &human::bytes(lane.bytes),
-            &lane.oldest_ms.map_or_else(dash, timestamp::format_utc),
+            &lane.oldest_ms.map_or_else(make_placeholder, timestamp::format_utc),
             &lane.describe_expiry(row, now_ms),
         );
     }
@@ -648,19 +650,22 @@ mod tests {
             lane(Some(3), 1, &["eu", "ap"]).describe_expiry(&both_limits, 5),
             "now: 1 event, not yet mirrored by eu and ap"
         );
-        let describe_held = |unread_by| {
+        let describe_retention_hold = |unread_by| {
             LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both_limits, 5)
         };
-        assert_eq!(describe_held(&["eu"]), "retained until eu has mirrored them: 12 events");
-        assert_eq!(describe_held(&["eu", "ap"]), "retained until eu and ap have mirrored them: 12 events");
+        assert_eq!(describe_retention_hold(&["eu"]), "retained until eu has mirrored them: 12 events");
+        assert_eq!(
+            describe_retention_hold(&["eu", "ap"]),
+            "retained until eu and ap have mirrored them: 12 events"
+        );
         let late_lane = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };
         assert_eq!(
             late_lane.describe_expiry(&both_limits, 5),
             "now, or one hour after arrival in us: 12 events"
         );
-        let size_condition = LaneRow { goes_at_ms: Some(9), ..late_lane };
+        let lane_with_expiry_time = LaneRow { goes_at_ms: Some(9), ..late_lane };
         assert_eq!(
-            size_condition.describe_expiry(&both_limits, 5),
+            lane_with_expiry_time.describe_expiry(&both_limits, 5),
             "now: 12 events",
             "a size limit applies immediately"
         );

@@ -23,10 +23,11 @@ pub struct Args {
 /// Runs the node. The node has its own runtime; the one built here only waits for signals.
 pub fn run(args: &Args) -> Outcome {
     abort_on_panic();
-    let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
-    log::init(&config.log).map_err(|error| Failure::input(format!("{}: {error}", args.config.display())))?;
+    let config = NodeConfig::load(&args.config).map_err(|error| Failure::bad_input(error.to_string()))?;
+    log::init(&config.log)
+        .map_err(|error| Failure::bad_input(format!("{}: {error}", args.config.display())))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
-        Failure::input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
+        Failure::bad_input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
     })?;
     let shutdown_token = CancellationToken::new();
     if args.until_stdin_ends {
@@ -39,7 +40,7 @@ pub fn run(args: &Args) -> Outcome {
         // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
         return Err(Failure {
-            exit: Exit::Rejected,
+            exit_code: Exit::Rejected,
             message: format!(
                 "cannot restart after the region was restored: {error}; start the node manually"
             ),
@@ -47,7 +48,7 @@ pub fn run(args: &Args) -> Outcome {
     }
     // Do not wait for the remaining tasks, because all acknowledged events are already on disk.
     runtime.shutdown_background();
-    result.map_err(serve_failure).map(|()| Exit::Ok)
+    result.map_err(to_serve_failure).map(|()| Exit::Ok)
 }
 
 /// Starts a graceful shutdown when stdin closes, which means that the parent process has exited.
@@ -60,8 +61,8 @@ pub fn cancel_on_stdin_eof(shutdown_token: CancellationToken) {
 }
 
 /// Converts a node error to a `Failure`. Configuration errors count as bad input, because a restart would not fix them.
-fn serve_failure(error: ServeError) -> Failure {
-    let exit = match &error {
+fn to_serve_failure(error: ServeError) -> Failure {
+    let exit_code = match &error {
         // The listen address may be assigned to this machine later, so use an exit code that makes the service manager
         // restart the node.
         ServeError::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrNotAvailable => {
@@ -73,5 +74,5 @@ fn serve_failure(error: ServeError) -> Failure {
         | ServeError::Bootstrap(_) => Exit::BadInput,
         _ => Exit::Rejected,
     };
-    Failure { exit, message: error.to_string() }
+    Failure { exit_code, message: error.to_string() }
 }

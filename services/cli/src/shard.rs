@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::shard_wait;
 use crate::shard_wait::WaitStatus;
 
-/// How long a scheduled replica move may appear not to have started before it counts as cancelled.
+/// How long to wait for a scheduled replica move to start before treating the move as cancelled.
 const MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Shard commands.
@@ -41,7 +41,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     /// How long to wait for each region to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -63,7 +63,7 @@ pub struct Move {
     #[arg(long)]
     wait: bool,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -134,7 +134,7 @@ async fn move_replica(args: Move) -> Outcome {
         return Ok(Exit::Ok);
     }
     let mut idle_since = None;
-    let exit = shard_wait::wait_until_settled(&region.admin, |shards| match replica_move.stage(shards) {
+    let exit_code = shard_wait::wait_until_settled(&region.admin, |shards| match replica_move.stage(shards) {
         MoveStage::Done => WaitStatus::Settled,
         MoveStage::InProgress => {
             idle_since = None;
@@ -150,10 +150,10 @@ async fn move_replica(args: Move) -> Outcome {
         )),
     })
     .await?;
-    if exit == Exit::Ok {
+    if exit_code == Exit::Ok {
         eprintln!("{replica_label} is now on node {destination_node}");
     }
-    Ok(exit)
+    Ok(exit_code)
 }
 
 /// A requested move of one replica between two nodes.
@@ -190,12 +190,12 @@ impl ReplicaMove {
 
 /// Resolves an origin given as `us`, as `us@1` for a past incarnation, or numerically as `r1.1`.
 fn resolve_origin<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1::Region, u32)> {
-    let region = |name: &str| topology.regions.iter().find(|row| row.name == name);
-    if let Some(row) = region(origin) {
+    let find_region = |name: &str| topology.regions.iter().find(|row| row.name == name);
+    if let Some(row) = find_region(origin) {
         return Some((row, row.incarnation));
     }
     let (row, incarnation) = match (origin.rsplit_once('@'), origin.parse::<Origin>()) {
-        (Some((name, incarnation)), _) => (region(name)?, incarnation.parse().ok()?),
+        (Some((name, incarnation)), _) => (find_region(name)?, incarnation.parse().ok()?),
         (None, Ok(Origin { region, incarnation })) => {
             let row = topology.regions.iter().find(|row| row.id == u32::from(region.0))?;
             (row, u32::from(incarnation.0))
@@ -212,7 +212,7 @@ fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> R
         return Err(suggest::unknown_region_error(origin, &names));
     };
     if u32::from(number) >= row.shards {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "shard {origin}/{number} does not exist: region {origin} has shards {origin}/0 to {origin}/{}",
             row.shards.saturating_sub(1)
         )));
@@ -223,7 +223,7 @@ fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> R
             no: ShardNo(number),
         }),
         _ => Err(Failure {
-            exit: Exit::Rejected,
+            exit_code: Exit::Rejected,
             message: format!(
                 "invalid response from the node: the ID ({}) or incarnation number of region {origin} is out of range",
                 row.id
@@ -245,11 +245,11 @@ async fn list(args: List) -> Outcome {
         try_join_all(regions.iter().map(query_region)).await?.into_iter().unzip();
     let rows: Vec<ShardRow> = rows.into_iter().flatten().collect();
     if args.json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
         return Ok(Exit::Ok);
     }
     let names = topologies.first().map(|topology| args.target.node_names(topology)).transpose()?;
-    output::text(render_page(&rows, &names.unwrap_or_default()).text())?;
+    output::print_text(render_page(&rows, &names.unwrap_or_default()).print_text())?;
     Ok(Exit::Ok)
 }
 
@@ -271,7 +271,7 @@ async fn query_region(region: &RegionClient) -> Result<(GetTopologyResponse, Vec
 
 fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> Vec<ShardRow> {
     let regions: BTreeMap<u32, &v1::Region> = topology.regions.iter().map(|row| (row.id, row)).collect();
-    let row = |shard: &Shard| {
+    let to_shard_row = |shard: &Shard| {
         let v1::Origin { region, incarnation } = shard.origin.unwrap_or_default();
         let (origin, origin_label) = match regions.get(&region) {
             Some(row) => (row.name.clone(), writer_name(&row.name, incarnation, row.incarnation)),
@@ -303,7 +303,7 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
             damaged: shard.damaged,
         }
     };
-    let mut rows: Vec<ShardRow> = response.shards.iter().map(row).collect();
+    let mut rows: Vec<ShardRow> = response.shards.iter().map(to_shard_row).collect();
     // List a region's own shards before mirrored ones.
     rows.sort_by(|a, b| {
         let sort_key =
@@ -318,8 +318,12 @@ fn render_page(rows: &[ShardRow], names: &NodeNames) -> Page {
     let mut last_heading = None;
     for row in rows {
         if last_heading.replace((&row.region, row.node)) != Some((&row.region, row.node)) {
-            page.line(format_args!("region {}, as reported by node {}:", row.region, names.label(row.node)));
-            page.line(format_args!(
+            page.print_line(format_args!(
+                "region {}, as reported by node {}:",
+                row.region,
+                names.label(row.node)
+            ));
+            page.print_line(format_args!(
                 "{:<12} {:>6} {:>6} {:<16} {:>7} {:<9} {:>12} {:>12} {:>12}  {}",
                 "SHARD",
                 "LEADER",
@@ -334,10 +338,10 @@ fn render_page(rows: &[ShardRow], names: &NodeNames) -> Page {
             ));
         }
         let has_local_replica = row.role != "not here";
-        let format_seq = |seq: u64| if has_local_replica { human::count(seq) } else { "-".to_owned() };
+        let format_seq = |seq: u64| if has_local_replica { human::format_count(seq) } else { "-".to_owned() };
         let leader = row.leader.map_or_else(|| "none".to_owned(), |node| node.to_string());
         let tone = if row.leader.is_none() { Tone::Error } else { Tone::Normal };
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{:<12} {} {:>6} {:<16} {:>7} {:<9} {:>12} {:>12} {:>12}  {}{}",
             row.name,
             tone.paint(format_args!("{leader:>6}")),
@@ -405,7 +409,7 @@ mod tests {
             assert_eq!(resolve_shard(&topology(), origin, 3).unwrap().to_string(), expected);
         }
         for (origin, number) in [("sa", 0), ("us", 4), ("us@3", 0), ("us@0", 0), ("r2.3", 0), ("r3.1", 0)] {
-            assert_eq!(resolve_shard(&topology(), origin, number).unwrap_err().exit, Exit::BadInput);
+            assert_eq!(resolve_shard(&topology(), origin, number).unwrap_err().exit_code, Exit::BadInput);
         }
     }
 
@@ -436,7 +440,7 @@ mod tests {
             source_node: NodeId(1),
             destination_node: NodeId(4),
         };
-        let stage = |members: &[u32], changing| {
+        let stage_for = |members: &[u32], changing| {
             let origin = Some(v1::Origin { region: 2, incarnation: 2 });
             replica_move.stage(&[Shard {
                 origin,
@@ -446,11 +450,11 @@ mod tests {
                 ..Shard::default()
             }])
         };
-        assert_eq!(stage(&[1, 2], false), MoveStage::Idle);
-        assert_eq!(stage(&[1, 2], true), MoveStage::InProgress);
-        assert_eq!(stage(&[2, 4], true), MoveStage::InProgress, "the old set may still count");
-        assert_eq!(stage(&[2, 4], false), MoveStage::Done);
-        assert_eq!(stage(&[1, 4], false), MoveStage::Idle, "it was at both before");
+        assert_eq!(stage_for(&[1, 2], false), MoveStage::Idle);
+        assert_eq!(stage_for(&[1, 2], true), MoveStage::InProgress);
+        assert_eq!(stage_for(&[2, 4], true), MoveStage::InProgress, "the old set may still count");
+        assert_eq!(stage_for(&[2, 4], false), MoveStage::Done);
+        assert_eq!(stage_for(&[1, 4], false), MoveStage::Idle, "it was at both before");
         assert_eq!(replica_move.stage(&[]), MoveStage::Idle);
     }
 }

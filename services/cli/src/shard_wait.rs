@@ -8,7 +8,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of checking the shards once.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,10 +33,10 @@ pub async fn wait_until_settled(admin: &Admin, mut check: impl FnMut(&[Shard]) -
         };
         match check(&shards) {
             WaitStatus::Settled => return Ok(Exit::Ok),
-            WaitStatus::Failed(message) => return Err(Failure { exit: Exit::Rejected, message }),
+            WaitStatus::Failed(message) => return Err(Failure { exit_code: Exit::Rejected, message }),
             WaitStatus::Waiting(progress)
                 if last_report_at
-                    .is_none_or(|last_report_at| last_report_at.elapsed() >= REPORT_INTERVAL) =>
+                    .is_none_or(|last_report_at| last_report_at.elapsed() >= PROGRESS_REPORT_INTERVAL) =>
             {
                 eprintln!("{progress}");
                 last_report_at = Some(Instant::now());

@@ -21,7 +21,7 @@ use crate::topic_settings::TopicSettings;
 use crate::transaction::SkipStalledArgs;
 
 /// The permission to change and delete streams.
-const MANAGE_PERMISSION: &str = "manage-streams";
+const MANAGE_STREAMS_PERMISSION: &str = "manage-streams";
 
 /// Subcommands of `meridian stream`.
 #[derive(Debug, Subcommand)]
@@ -42,7 +42,7 @@ pub enum Command {
     /// Show which of a stream's events each region stores and when they expire. Also explains why expired events are
     /// still stored.
     #[command(visible_alias = "retention")]
-    Explain(retention::Explain),
+    Explain(retention::ExplainArgs),
     /// Republish the leftover events of a deleted stream. Leftover events were published in a disconnected region that
     /// had not yet received the deletion.
     Recover(deletions::Recover),
@@ -56,7 +56,7 @@ pub enum Command {
 #[derive(Debug, Args)]
 struct TimeoutArgs {
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
 }
 
@@ -224,11 +224,12 @@ pub async fn run(command: Command) -> Outcome {
         Command::Get(args) => {
             let admin = args.target.any_region_client(args.timeout_args.timeout)?.admin();
             let stream =
-                suggest::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
+                suggest::with_stream_suggestions(&admin, &args.stream, admin.get_stream(&args.stream).await)
+                    .await?;
             print_stream(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,
-        Command::Update(args) => update(args).await,
+        Command::Update(args) => parse_update_args(args).await,
         Command::Trim(args) => retention::trim(args).await,
         Command::Explain(args) => retention::explain(args).await,
         Command::Recover(args) => deletions::recover(args).await,
@@ -244,12 +245,12 @@ async fn delete(args: Delete) -> Outcome {
             eprintln!("stream {} does not exist", args.stream);
             return Ok(Exit::Ok);
         }
-        delete_response => suggest::for_stream(&admin, &args.stream, delete_response).await?,
+        delete_response => suggest::with_stream_suggestions(&admin, &args.stream, delete_response).await?,
     };
     eprintln!("deleted stream {}", args.stream);
     let consequence = "until a node has applied the deletion, it still accepts events for the deleted stream. To find such \
      events, run `meridian stream list --deleted`";
-    warn_unconfirmed(&delete_response.unheard, consequence, &args.target, &admin).await;
+    warn_about_unconfirmed_nodes(&delete_response.unheard, consequence, &args.target, &admin).await;
     Ok(Exit::Ok)
 }
 
@@ -266,7 +267,7 @@ async fn confirm_and_delete(
         return Ok(admin.delete(&args.stream).await);
     }
     // A stream that does not exist needs no confirmation.
-    let stream = match admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await {
+    let stream = match admin.get_stream_to(MANAGE_STREAMS_PERMISSION, &args.stream).await {
         Ok(stream) => stream,
         Err(error) => return Ok(Err(error)),
     };
@@ -291,7 +292,7 @@ async fn create(args: Create) -> Outcome {
     args.topic_settings.apply(&mut settings);
     let admin = client.admin();
     let response = admin.create(&args.stream, settings).await?;
-    warn_unconfirmed(
+    warn_about_unconfirmed_nodes(
         &response.unheard,
         "until a node has applied the change, it may reject events for the new stream",
         &args.target,
@@ -311,7 +312,7 @@ async fn create(args: Create) -> Outcome {
     {
         eprintln!("meridian: warning: {warning}");
     }
-    row.check_protection(args.deletion_protection)?;
+    row.check_protection_enabled(args.deletion_protection)?;
     print_stream(&row, args.json)
 }
 
@@ -327,7 +328,7 @@ fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
 }
 
 /// Warns about nodes that have not confirmed a change, and explains the consequence.
-async fn warn_unconfirmed(
+async fn warn_about_unconfirmed_nodes(
     unconfirmed_nodes: &[UnheardNode],
     consequence: &str,
     target: &Target,
@@ -353,11 +354,13 @@ async fn list(args: List) -> Outcome {
     let rows: Vec<StreamRow> =
         client.admin().list_streams().await?.into_iter().map(StreamRow::from).collect();
     if args.json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
         return Ok(Exit::Ok);
     }
     let print_row = |name: &str, partitions: &str, time_limit: &str, size_limit: &str, id: &str| {
-        output::line(format_args!("{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}"))
+        output::print_line(format_args!(
+            "{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}"
+        ))
     };
     print_row("STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID")?;
     for row in rows {
@@ -367,11 +370,11 @@ async fn list(args: List) -> Outcome {
     Ok(Exit::Ok)
 }
 
-async fn update(args: Update) -> Outcome {
+async fn parse_update_args(args: Update) -> Outcome {
     let client = args.target.any_region_client(args.timeout_args.timeout)?;
     let admin = client.admin();
-    let current_stream = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
-    let current_stream = suggest::for_stream(&admin, &args.stream, current_stream).await?;
+    let current_stream = admin.get_stream_to(MANAGE_STREAMS_PERMISSION, &args.stream).await;
+    let current_stream = suggest::with_stream_suggestions(&admin, &args.stream, current_stream).await?;
     let old_settings = current_stream.settings.unwrap_or_default();
     for region in args
         .remove_region_retention
@@ -381,10 +384,10 @@ async fn update(args: Update) -> Outcome {
         eprintln!("meridian: stream {} has no retention override for region {region}", args.stream);
     }
     let settings = apply_update(old_settings.clone(), &args);
-    let retention_of = |source: &StreamSettings| {
+    let retention_settings_of = |source: &StreamSettings| {
         (source.retention_ms, source.retention_bytes, source.region_retention.clone())
     };
-    if retention_of(&old_settings) != retention_of(&settings) {
+    if retention_settings_of(&old_settings) != retention_settings_of(&settings) {
         let is_retention_shorter = shortens_retention(&old_settings, &settings);
         retention::confirm_settings(&args.target, &args.stream, &settings, is_retention_shorter, args.yes)
             .await?;
@@ -394,7 +397,7 @@ async fn update(args: Update) -> Outcome {
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
     }
-    row.check_protection(args.deletion_protection == Some(true))?;
+    row.check_protection_enabled(args.deletion_protection == Some(true))?;
     print_stream(&row, args.json)
 }
 
@@ -473,7 +476,7 @@ impl From<Stream> for StreamRow {
 
 impl StreamRow {
     /// Fails if deletion protection was requested but is off, which happens when an older node ignores the setting.
-    fn check_protection(&self, is_requested: bool) -> Result<(), Failure> {
+    fn check_protection_enabled(&self, is_requested: bool) -> Result<(), Failure> {
         if self.deletion_protection || !is_requested {
             return Ok(());
         }
@@ -482,14 +485,14 @@ impl StreamRow {
              upgrade the cluster",
             self.name
         );
-        Err(Failure { exit: Exit::Rejected, message })
+        Err(Failure { exit_code: Exit::Rejected, message })
     }
 
     fn event_size_text(&self) -> String {
-        let limit = format!("at most {}", human::bytes(limits::event_bytes(&self.labels) as u64));
+        let limit_text = format!("at most {}", human::bytes(limits::event_bytes(&self.labels) as u64));
         match self.max_message_bytes.filter(|bytes| *bytes < limits::EVENT_BYTES) {
-            Some(bytes) => format!("{limit} (Kafka batches: {})", human::bytes(bytes as u64)),
-            None => limit,
+            Some(bytes) => format!("{limit_text} (Kafka batches: {})", human::bytes(bytes as u64)),
+            None => limit_text,
         }
     }
 
@@ -500,37 +503,37 @@ impl StreamRow {
 
 fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     if as_json {
-        output::json(row)?;
+        output::print_json(row)?;
         return Ok(Exit::Ok);
     }
-    let (time_limit, size_limit) = row.retention_text();
-    output::line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
-    output::line(format_args!("partitions:  {}", row.partitions))?;
-    output::line(format_args!("retention:   {time_limit}, size limit per lane: {size_limit}"))?;
+    let (time_limit, size_limit_text) = row.retention_text();
+    output::print_line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
+    output::print_line(format_args!("partitions:  {}", row.partitions))?;
+    output::print_line(format_args!("retention:   {time_limit}, size limit per lane: {size_limit_text}"))?;
     for (region, overrides) in &row.region_retention {
         // Print only the limits that this region overrides.
         let time_limit = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
-        let size_limit = overrides.retention_bytes.map(|size_limit| {
-            format!("size limit per lane: {}", retention::format_size_limit(Some(size_limit)))
+        let size_limit_text = overrides.retention_bytes.map(|size_limit_text| {
+            format!("size limit per lane: {}", retention::format_size_limit(Some(size_limit_text)))
         });
-        let overrides: Vec<String> = time_limit.into_iter().chain(size_limit).collect();
-        output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
+        let overrides: Vec<String> = time_limit.into_iter().chain(size_limit_text).collect();
+        output::print_line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
-    output::line(format_args!("event size:  {}", row.event_size_text()))?;
-    output::line(format_args!("cleanup:     {} (Kafka's cleanup.policy)", row.cleanup_policy))?;
+    output::print_line(format_args!("event size:  {}", row.event_size_text()))?;
+    output::print_line(format_args!("cleanup:     {} (Kafka's cleanup.policy)", row.cleanup_policy))?;
     if row.min_regions > 1 {
-        output::line(format_args!(
+        output::print_line(format_args!(
             "min regions: {} (regions that must store an event before it is acknowledged)",
             row.min_regions
         ))?;
     }
     if row.deletion_protection {
-        output::line("protected:   against deletion")?;
+        output::print_line("protected:   against deletion")?;
     }
     for (key, value) in &row.labels {
-        output::line(format_args!("label:       {key}={value}"))?;
+        output::print_line(format_args!("label:       {key}={value}"))?;
     }
-    output::line(format_args!("version:     {}", row.version))?;
+    output::print_line(format_args!("version:     {}", row.version))?;
     Ok(Exit::Ok)
 }
 
@@ -541,9 +544,9 @@ mod tests {
     use super::*;
     use crate::commands::{Cli, Command as CliCommand};
 
-    fn update(options: &str) -> Update {
-        let line = format!("meridian stream update s --endpoint a:1 {options}");
-        match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
+    fn parse_update_args(options: &str) -> Update {
+        let command_line = format!("meridian stream update s --endpoint a:1 {options}");
+        match Cli::try_parse_from(command_line.split_whitespace()).unwrap().command {
             CliCommand::Stream(Command::Update(args)) => args,
             _ => panic!("an update"),
         }
@@ -567,22 +570,27 @@ mod tests {
             labels: [("a".to_owned(), "1".to_owned()), ("b".to_owned(), "2".to_owned())].into(),
             ..StreamSettings::default()
         };
-        assert_eq!(apply_update(old_settings.clone(), &update("")), old_settings);
-        let new_settings =
-            apply_update(old_settings.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
+        assert_eq!(apply_update(old_settings.clone(), &parse_update_args("")), old_settings);
+        let new_settings = apply_update(
+            old_settings.clone(),
+            &parse_update_args("--partitions 8 --label a=3 --remove-label b"),
+        );
         assert_eq!(new_settings.partitions, 8);
         let protection_after =
-            |options| apply_update(old_settings.clone(), &update(options)).deletion_protection;
+            |options| apply_update(old_settings.clone(), &parse_update_args(options)).deletion_protection;
         assert_eq!(protection_after("--deletion-protection"), Some(true));
         assert_eq!(protection_after("--deletion-protection=false"), Some(false));
         assert_eq!(new_settings.labels, [("a".to_owned(), "3".to_owned())].into());
         assert_eq!((new_settings.retention_ms, new_settings.retention_bytes), (Some(5), Some(6)));
-        let overrides =
-            apply_update(old_settings.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
-        assert_eq!(overrides.region_retention["eu"].retention_ms, Some(86_400_000));
-        let without_eu = apply_update(overrides.clone(), &update("--remove-region-retention eu"));
+        let settings_with_overrides = apply_update(
+            old_settings.clone(),
+            &parse_update_args("--region-retention eu=1d --region-retention ap=2d"),
+        );
+        assert_eq!(settings_with_overrides.region_retention["eu"].retention_ms, Some(86_400_000));
+        let without_eu =
+            apply_update(settings_with_overrides.clone(), &parse_update_args("--remove-region-retention eu"));
         assert_eq!(without_eu.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
-        let unlimited_settings = apply_update(overrides, &update("--no-retention"));
+        let unlimited_settings = apply_update(settings_with_overrides, &parse_update_args("--no-retention"));
         assert_eq!(
             unlimited_settings,
             StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings }
@@ -591,27 +599,31 @@ mod tests {
 
     #[test]
     fn topic_settings_are_shown_as_settings() {
-        let row = |options: &str| {
-            let settings = apply_update(StreamSettings::default(), &update(options));
+        let row_for_options = |options: &str| {
+            let settings = apply_update(StreamSettings::default(), &parse_update_args(options));
             StreamRow::from(Stream { settings: Some(settings), ..Stream::default() })
         };
-        let json = serde_json::to_value(row("--max-message-bytes 5MiB --cleanup-policy compact")).unwrap();
+        let json = serde_json::to_value(row_for_options("--max-message-bytes 5MiB --cleanup-policy compact"))
+            .unwrap();
         assert_eq!(json["max_message_bytes"], 5_242_880);
         assert_eq!(json["cleanup_policy"], "compact");
         assert_eq!(json["labels"]["kafka.cleanup.policy"], "compact");
-        assert_eq!(row("--cleanup-policy compact --retention 1d").cleanup_policy, "compact,delete");
-        let defaults = row("--partitions 1");
-        assert_eq!((defaults.max_message_bytes, defaults.cleanup_policy.as_str()), (None, "delete"));
-        assert_eq!(row("--max-message-bytes 5MiB").event_size_text(), "at most 5.0 MiB");
         assert_eq!(
-            row("--max-message-bytes 2KiB").event_size_text(),
+            row_for_options("--cleanup-policy compact --retention 1d").cleanup_policy,
+            "compact,delete"
+        );
+        let default_row = row_for_options("--partitions 1");
+        assert_eq!((default_row.max_message_bytes, default_row.cleanup_policy.as_str()), (None, "delete"));
+        assert_eq!(row_for_options("--max-message-bytes 5MiB").event_size_text(), "at most 5.0 MiB");
+        assert_eq!(
+            row_for_options("--max-message-bytes 2KiB").event_size_text(),
             "at most 1.0 MiB (Kafka batches: 2.0 KiB)"
         );
     }
 
     #[test]
     fn topic_settings_are_sent_as_labels() {
-        let options = update("--max-message-bytes 5MiB --cleanup-policy compact");
+        let options = parse_update_args("--max-message-bytes 5MiB --cleanup-policy compact");
         let labels = apply_update(StreamSettings::default(), &options).labels;
         assert_eq!(labels["kafka.max.message.bytes"], "5242880");
         assert_eq!(labels["kafka.cleanup.policy"], "compact");
@@ -619,15 +631,18 @@ mod tests {
 
     #[test]
     fn detects_shorter_retention_in_any_region() {
-        let settings = |options: &str| apply_update(StreamSettings::default(), &update(options));
-        let shortens = |old_settings: &str, new_settings: &str| {
+        let settings = |options: &str| apply_update(StreamSettings::default(), &parse_update_args(options));
+        let update_shortens_retention = |old_settings: &str, new_settings: &str| {
             shortens_retention(&settings(old_settings), &settings(new_settings))
         };
-        assert!(shortens("", "--retention 7d") && !shortens("--retention 7d", ""));
-        assert!(!shortens("--retention 7d", "--retention 8d --partitions 9"));
-        assert!(shortens("--retention 7d", "--retention 8d --retention-bytes 1GiB"));
-        assert!(shortens("--retention 7d", "--retention 7d --region-retention eu=1d"));
-        assert!(!shortens("--retention 7d --region-retention eu=1d", "--retention 7d"));
-        assert!(shortens("--retention 7d --region-retention eu=forever", "--retention 7d"));
+        assert!(
+            update_shortens_retention("", "--retention 7d")
+                && !update_shortens_retention("--retention 7d", "")
+        );
+        assert!(!update_shortens_retention("--retention 7d", "--retention 8d --partitions 9"));
+        assert!(update_shortens_retention("--retention 7d", "--retention 8d --retention-bytes 1GiB"));
+        assert!(update_shortens_retention("--retention 7d", "--retention 7d --region-retention eu=1d"));
+        assert!(!update_shortens_retention("--retention 7d --region-retention eu=1d", "--retention 7d"));
+        assert!(update_shortens_retention("--retention 7d --region-retention eu=forever", "--retention 7d"));
     }
 }

@@ -6,12 +6,12 @@ use meridian_terminal::human;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting};
 
-/// The event size limit and the cleanup policy.
+/// Options for a stream's event size limit and Kafka cleanup policy.
 #[derive(Debug, Args)]
 pub struct TopicSettings {
     /// Maximum size of an event, such as 5MiB. Default: 1MiB; at most 8MiB. For Kafka producers, this also limits the
     /// batch size. A value below 1MiB applies only to Kafka producers.
-    #[arg(long, value_name = "SIZE", value_parser = parse_message_bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_max_message_bytes)]
     max_message_bytes: Option<u64>,
     /// Kafka's cleanup policy: `delete`, `compact` or `compact,delete`. With `compact`, Kafka producers must set a key.
     /// Events are never compacted, and the stream's retention applies with every policy.
@@ -31,7 +31,7 @@ impl TopicSettings {
     }
 }
 
-fn parse_message_bytes(text: &str) -> Result<u64, String> {
+fn parse_max_message_bytes(text: &str) -> Result<u64, String> {
     match human::parse_bytes(text)? {
         0 => Err(format!(
             "expected at least 1 byte; to reset the limit, pass --remove-label {}",
@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn rejects_sizes_that_cannot_take_effect() {
-        assert_eq!(parse_message_bytes("8MiB"), Ok(BATCH_BYTES as u64));
-        assert!(parse_message_bytes("9MiB").unwrap_err().contains("at most 8MiB"));
-        assert!(parse_message_bytes("0").is_err());
+        assert_eq!(parse_max_message_bytes("8MiB"), Ok(BATCH_BYTES as u64));
+        assert!(parse_max_message_bytes("9MiB").unwrap_err().contains("at most 8MiB"));
+        assert!(parse_max_message_bytes("0").is_err());
     }
 }

@@ -38,7 +38,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     /// Omit any region that does not respond within this time.
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -65,13 +65,13 @@ pub struct Skip {
     #[arg(long)]
     json: bool,
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
 }
 
-/// The automatic skip option of `stream create` and `stream update`.
+/// The option of `stream create` and `stream update` that skips stalled transactions automatically.
 #[derive(Debug, Args)]
 pub struct SkipStalledArgs {
     /// Automatically skip a Kafka transaction from an unreachable region after it has blocked readers for this long
@@ -81,7 +81,7 @@ pub struct SkipStalledArgs {
 }
 
 fn parse_skip_after(text: &str) -> Result<Duration, String> {
-    if text == "never" { Ok(Duration::MAX) } else { human::parse_time(text) }
+    if text == "never" { Ok(Duration::MAX) } else { human::parse_duration(text) }
 }
 
 impl SkipStalledArgs {
@@ -186,41 +186,42 @@ async fn skip(args: Skip) -> Outcome {
             dry_run,
         };
         let response = admin.skip_transactions(&args.stream, request).await;
-        let response = suggest::for_stream(admin, &args.stream, response).await?;
-        let rows = response
+        let response = suggest::with_stream_suggestions(admin, &args.stream, response).await?;
+        let dry_run_rows = response
             .transactions
             .iter()
             .map(|transaction| TransactionRow::new(&response.region, transaction));
-        Ok::<Vec<_>, Failure>(rows.collect())
+        Ok::<Vec<_>, Failure>(dry_run_rows.collect())
     };
-    let empty_message = format!("stream {} has no matching stalled transaction in this region", args.stream);
+    let no_match_message =
+        format!("stream {} has no matching stalled transaction in this region", args.stream);
     if args.dry_run {
-        return print(&send_skip(true).await?, args.json, &empty_message);
+        return print(&send_skip(true).await?, args.json, &no_match_message);
     }
     if !args.yes && prompt::is_interactive() {
-        let rows = send_skip(true).await?;
-        if rows.is_empty() {
-            return print(&rows, args.json, &empty_message);
+        let dry_run_rows = send_skip(true).await?;
+        if dry_run_rows.is_empty() {
+            return print(&dry_run_rows, args.json, &no_match_message);
         }
-        eprint!("{}", render_table(&rows).text());
+        eprint!("{}", render_table(&dry_run_rows).print_text());
         prompt::confirm("skip these transactions? If they were committed, readers will miss their events.")?;
     } else if !args.yes {
         prompt::abort_on_piped_no()?;
     }
-    let mut rows = send_skip(false).await?;
-    for row in &mut rows {
+    let mut dry_run_rows = send_skip(false).await?;
+    for row in &mut dry_run_rows {
         (row.state, row.age_ms) = ("skipped", 0);
     }
-    print(&rows, args.json, &empty_message)
+    print(&dry_run_rows, args.json, &no_match_message)
 }
 
 fn print(rows: &[TransactionRow], as_json: bool, empty_message: &str) -> Outcome {
     if as_json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
     } else if rows.is_empty() {
         eprintln!("{empty_message}");
     } else {
-        output::text(render_table(rows).text())?;
+        output::print_text(render_table(rows).print_text())?;
     }
     Ok(Exit::Ok)
 }
@@ -252,7 +253,7 @@ fn render_table(rows: &[TransactionRow]) -> Page {
             },
         ]
     };
-    table::page(&columns, rows.iter().map(to_cells))
+    table::table_page(&columns, rows.iter().map(to_cells))
 }
 
 /// Awaits `read_future`, and prints to stderr each transaction that stalls the read.

@@ -27,11 +27,11 @@ pub struct Args {
     #[arg(long)]
     json: bool,
     /// How long to keep retrying while mirrors are behind or unreachable.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = human::parse_duration)]
     wait: Duration,
     /// How long to wait for a response before reporting a region as unreachable. This does not limit the total read
     /// time.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -39,29 +39,34 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Outcome {
     let regions = args.target.all_region_clients(args.timeout).await?;
-    let copies: Vec<RemoteCopy> = regions
+    let region_copies: Vec<RemoteCopy> = regions
         .iter()
         .map(|region| RemoteCopy::at(&region.name, &args.stream, region.admin.clone()))
         .collect();
     let deadline = Instant::now() + args.wait;
     let read_progress = ReadProgress::new();
     let report = loop {
-        let report = verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await;
+        let report =
+            verify_telling(&args.stream, &region_copies, &|progress| read_progress.update(progress)).await;
         if report.agree || Instant::now() >= deadline || !may_converge(&report) {
             break report;
         }
-        wait_for_equal_ends(&copies, deadline).await;
+        wait_for_equal_offsets(&region_copies, deadline).await;
     };
     read_progress.finish();
     if let Some(failure) = no_response_failure(&report) {
-        if let Some(region) = regions.first().filter(|_| failure.exit == Exit::Rejected) {
-            suggest::for_stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await)
-                .await?;
+        if let Some(region) = regions.first().filter(|_| failure.exit_code == Exit::Rejected) {
+            suggest::with_stream_suggestions(
+                &region.admin,
+                &args.stream,
+                region.admin.get_stream(&args.stream).await,
+            )
+            .await?;
         }
         return Err(failure);
     }
     if args.json {
-        output::json(&report)?;
+        output::print_json(&report)?;
     } else {
         print_report(&report)?;
     }
@@ -70,7 +75,7 @@ pub async fn run(args: Args) -> Outcome {
 
 /// Waits until all regions report the same end offsets, or until the deadline, so that the stream is not reread while
 /// mirrors are still behind.
-async fn wait_for_equal_ends(copies: &[RemoteCopy], deadline: Instant) {
+async fn wait_for_equal_offsets(copies: &[RemoteCopy], deadline: Instant) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let lanes = join_all(copies.iter().map(Copies::lanes)).await;
@@ -103,19 +108,19 @@ fn no_response_failure(report: &Report) -> Option<Failure> {
     if report.silent_regions() < report.regions.len() {
         return None;
     }
-    let mut exit = Exit::Unreachable;
+    let mut exit_code = Exit::Unreachable;
     let mut lines = Vec::new();
     for region in &report.regions {
         match &region.status {
             RegionStatus::Refused { error } => {
-                exit = Exit::Rejected;
+                exit_code = Exit::Rejected;
                 lines.push(format!("region {}: {error}", region.region));
             }
             RegionStatus::Unreachable { error } => lines.push(format!("region {}: {error}", region.region)),
             RegionStatus::Answered => {}
         }
     }
-    Some(Failure { exit, message: lines.join("\n") })
+    Some(Failure { exit_code, message: lines.join("\n") })
 }
 
 /// Prints a report as text.
@@ -126,47 +131,48 @@ pub fn print_report(report: &Report) -> Result<(), Failure> {
     for region in &regions {
         header += &format!(" {region:>16}");
     }
-    output::line(format_args!("{header}  BLAKE3"))?;
+    output::print_line(format_args!("{header}  BLAKE3"))?;
     for lane in &report.lanes {
         let mut row = format!("{:>9} {:<10}", lane.partition, origins.name(lane));
         for copy in &lane.copies {
             row += &format!(" {}", status_tone(copy).paint(format_args!("{:>16}", status_cell(copy))));
         }
-        let digest = lane.copies.iter().find_map(|copy| copy.digest.as_deref()).unwrap_or_default();
-        let digest = if lane.agree { digest.get(..16).unwrap_or_default() } else { "-" };
-        output::line(format_args!("{row}  {digest}"))?;
+        let short_digest = lane.copies.iter().find_map(|copy| copy.digest.as_deref()).unwrap_or_default();
+        let short_digest = if lane.agree { short_digest.get(..16).unwrap_or_default() } else { "-" };
+        output::print_line(format_args!("{row}  {short_digest}"))?;
     }
     for region in &report.regions {
         match &region.status {
             RegionStatus::Answered => {}
             RegionStatus::Unreachable { error } => {
-                output::line(format_args!("region {} is unreachable: {error}", region.region))?;
+                output::print_line(format_args!("region {} is unreachable: {error}", region.region))?;
             }
             RegionStatus::Refused { error } => {
-                output::line(format_args!("region {} rejected the request: {error}", region.region))?;
+                output::print_line(format_args!("region {} rejected the request: {error}", region.region))?;
             }
         }
     }
     for lane in report.disagreeing() {
         for problem in lane.copies.iter().filter_map(|copy| describe_problem(lane, &origins.name(lane), copy))
         {
-            output::line(problem)?;
+            output::print_line(problem)?;
         }
     }
-    output::line(format_args!("{}: {}", report.stream, format_summary(report)))
+    output::print_line(format_args!("{}: {}", report.stream, format_summary(report)))
 }
 
-/// The latest incarnation of each origin in a report, used to label lanes written before a restore.
+/// The latest incarnation of each origin region in a report. Used to label the lanes that were written before a
+/// restore.
 struct OriginNames<'a>(BTreeMap<&'a str, u16>);
 
 impl<'a> OriginNames<'a> {
     fn from_report(report: &'a Report) -> Self {
-        let mut latest_incarnation = BTreeMap::new();
+        let mut latest_incarnation_by_region = BTreeMap::new();
         for lane in &report.lanes {
-            let incarnation: &mut u16 = latest_incarnation.entry(lane.origin.as_str()).or_default();
+            let incarnation: &mut u16 = latest_incarnation_by_region.entry(lane.origin.as_str()).or_default();
             *incarnation = lane.incarnation.max(*incarnation);
         }
-        Self(latest_incarnation)
+        Self(latest_incarnation_by_region)
     }
 
     fn name(&self, lane: &LaneReport) -> String {
@@ -181,7 +187,7 @@ fn format_summary(report: &Report) -> String {
         let names: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
         let regions = format!("{} ({})", human::pluralise(names.len() as u64, "region"), names.join(", "));
         let lanes = human::pluralise(report.lanes.len() as u64, "lane");
-        let (events, notes) = (human::events(report.events), retention_notes(report));
+        let (events, notes) = (human::events(report.events), format_retention_notes(report));
         return match report.events {
             _ if report.lanes.is_empty() => format!("no events yet in {regions}"),
             _ if notes.is_empty() => format!("{events} in {lanes}, byte-identical in {regions}"),
@@ -192,11 +198,12 @@ fn format_summary(report: &Report) -> String {
     if !may_converge(report) {
         return "the data DIFFERS between regions".to_owned();
     }
-    let copies = || report.lanes.iter().flat_map(|lane| &lane.copies);
-    let some_behind = copies().any(|copy| matches!(copy.status, CopyStatus::Behind { .. }));
-    let some_unavailable = report.silent_regions() > 0
-        || copies().any(|copy| matches!(copy.status, CopyStatus::Unreachable | CopyStatus::Refused { .. }));
-    let reason = match (some_behind, some_unavailable) {
+    let iter_copies = || report.lanes.iter().flat_map(|lane| &lane.copies);
+    let any_copy_behind = iter_copies().any(|copy| matches!(copy.status, CopyStatus::Behind { .. }));
+    let has_unavailable_copies = report.silent_regions() > 0
+        || iter_copies()
+            .any(|copy| matches!(copy.status, CopyStatus::Unreachable | CopyStatus::Refused { .. }));
+    let reason = match (any_copy_behind, has_unavailable_copies) {
         (true, true) => "some mirrors are behind and some regions are unavailable",
         (true, false) => "some mirrors are behind (use `--wait 30s` to wait for them)",
         _ => "some regions are unavailable",
@@ -205,7 +212,7 @@ fn format_summary(report: &Report) -> String {
 }
 
 /// Describes the events that only some regions still retain. Empty if all regions retain the same events.
-fn retention_notes(report: &Report) -> String {
+fn format_retention_notes(report: &Report) -> String {
     let (mut deleted_by_region, mut retained_events) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
         let first_offset = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
@@ -241,14 +248,14 @@ fn status_tone(copy: &CopyReport) -> Tone {
 }
 
 fn status_cell(copy: &CopyReport) -> String {
-    let range = match (copy.start, copy.end) {
+    let range_text = match (copy.start, copy.end) {
         (Some(0), Some(end)) => end.to_string(),
         (Some(start), Some(end)) => format!("{start}..{end}"),
         _ => String::new(),
     };
     match copy.status {
-        CopyStatus::Ok => range,
-        CopyStatus::Behind { behind_by } => format!("{range} (-{behind_by})"),
+        CopyStatus::Ok => range_text,
+        CopyStatus::Behind { behind_by } => format!("{range_text} (-{behind_by})"),
         CopyStatus::Differs { .. } => "DIFFERS".to_owned(),
         CopyStatus::Damaged { .. } => "DAMAGED".to_owned(),
         CopyStatus::Unreachable => "unreachable".to_owned(),
@@ -260,14 +267,14 @@ fn status_cell(copy: &CopyReport) -> String {
 /// unreachable.
 fn describe_problem(lane: &LaneReport, origin: &str, copy: &CopyReport) -> Option<String> {
     let location = format!("partition {} from {origin}: region {}", lane.partition, copy.region);
-    let range = || format!("{}..{}", copy.start.unwrap_or_default(), copy.end.unwrap_or_default());
+    let format_range = || format!("{}..{}", copy.start.unwrap_or_default(), copy.end.unwrap_or_default());
     match &copy.status {
         CopyStatus::Ok | CopyStatus::Unreachable => None,
         CopyStatus::Behind { behind_by } if copy.start == copy.end => {
             Some(format!("{location} is behind by {behind_by} (it has no events yet)"))
         }
         CopyStatus::Behind { behind_by } => {
-            Some(format!("{location} is behind by {behind_by} (it has offsets {})", range()))
+            Some(format!("{location} is behind by {behind_by} (it has offsets {})", format_range()))
         }
         CopyStatus::Differs { differs_at, from } => {
             Some(format!("{location} differs from {from} at offset {differs_at}"))
@@ -315,14 +322,14 @@ mod tests {
     #[test]
     fn names_region_with_shorter_retention() {
         let summary_for = |regions: &[&str], events| {
-            let copy = |region: &&str| CopyReport {
+            let make_copy_report = |region: &&str| CopyReport {
                 region: (*region).to_owned(),
                 start: Some(if *region == "eu" { 50 } else { 0 }),
                 end: Some(50),
                 digest: None,
                 status: CopyStatus::Ok,
             };
-            let lane = LaneReport { copies: regions.iter().map(copy).collect(), ..lane("us", 1) };
+            let lane = LaneReport { copies: regions.iter().map(make_copy_report).collect(), ..lane("us", 1) };
             format_summary(&Report { events, ..report(regions, vec![lane]) })
         };
         assert_eq!(

@@ -1,13 +1,14 @@
-//! Generates the table of permissions, the audit functions and the billing dispatch from the proto methods and their options.
+//! Generates code from the protobuf service methods and their options: the table of required permissions, the audit
+//! functions, and the code that dispatches billing calls.
 //!
 //! The options are documented in `common.proto`.
 
 use protox::prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
 
 /// The value of a method option: an `AccessRule` or an `AuditRule`.
-struct MethodRule(DynamicMessage);
+struct MethodRuleOption(DynamicMessage);
 
-impl MethodRule {
+impl MethodRuleOption {
     fn from_method(method: &MethodDescriptor, option: &str) -> Option<Self> {
         let extension = method.parent_pool().get_extension_by_name(&format!("meridian.v1.{option}"))?;
         let options = method.options();
@@ -40,7 +41,7 @@ fn camel_case(name: &str) -> String {
 }
 
 /// Converts `PutBudget` to `put_budget`.
-fn snake_case(name: &str) -> String {
+fn to_snake_case(name: &str) -> String {
     let mut snake_case_name = String::new();
     for letter in name.chars() {
         if letter.is_uppercase() && !snake_case_name.is_empty() {
@@ -56,7 +57,7 @@ fn snake_case(name: &str) -> String {
 pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
     let (mut permission_rows, mut billing_rows) = (String::new(), String::new());
     for method in methods {
-        if let Some(access) = MethodRule::from_method(method, "access") {
+        if let Some(access) = MethodRuleOption::from_method(method, "access") {
             let permission_and_scope = if access.0.has_field_by_name("any_principal") {
                 String::new()
             } else {
@@ -72,13 +73,13 @@ pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
             permission_rows += &format!(
                 "{:?}, {}, [{permission_and_scope}];\n",
                 http_path(method),
-                MethodRule::from_method(method, "audit").is_some()
+                MethodRuleOption::from_method(method, "audit").is_some()
             );
         }
         if method.parent_service().name() == "BillingService" {
             let (input, output) = (method.input(), method.output());
             billing_rows +=
-                &format!("{}({}) -> {};\n", snake_case(method.name()), input.name(), output.name());
+                &format!("{}({}) -> {};\n", to_snake_case(method.name()), input.name(), output.name());
         }
     }
     let generate_table_macro = |name: &str, row: &str, rows: &str| {
@@ -96,20 +97,20 @@ pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, 
     let (mut request_arms, mut response_arms) = (String::new(), String::new());
     for method in methods {
         let (Some(access), Some(audit)) =
-            (MethodRule::from_method(method, "access"), MethodRule::from_method(method, "audit"))
+            (MethodRuleOption::from_method(method, "access"), MethodRuleOption::from_method(method, "audit"))
         else {
             continue;
         };
         let path = http_path(method);
-        let summary = summary_code(&method.input(), &access, &audit);
+        let summary = generate_summary_code(&method.input(), &access, &audit);
         let summary =
             summary.map_err(|error| format!("invalid options of {}: {error}", method.full_name()))?;
         request_arms += &format!("{path:?} => {{\n{summary}}}\n");
         for (option, negation) in [("changed_if", "!"), ("unchanged_if", "")] {
             let (field, output) = (audit.string_field(option), method.output());
             if !field.is_empty() {
-                let value = format!("decode::<v1::{}>(message)?.r#{field}", output.name());
-                response_arms += &format!("{path:?} => {negation}is_set(&{value}),\n");
+                let field_expression = format!("decode::<v1::{}>(message)?.r#{field}", output.name());
+                response_arms += &format!("{path:?} => {negation}is_set(&{field_expression}),\n");
             }
         }
     }
@@ -123,64 +124,75 @@ pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, 
     ))
 }
 
-/// Generates code that decodes a request, fills in the audit record's `details`, and evaluates to its resource and
-/// target.
-fn summary_code(
+/// Generates code that decodes a request, fills in the audit record's `details`, and evaluates to the request's
+/// resource and target.
+fn generate_summary_code(
     request: &MessageDescriptor,
-    access: &MethodRule,
-    audit: &MethodRule,
+    access_rule: &MethodRuleOption,
+    audit_rule: &MethodRuleOption,
 ) -> Result<String, String> {
-    let mut code = format!("let request: v1::{} = decode(message)?;\n", request.name());
+    let mut generated_code = format!("let request: v1::{} = decode(message)?;\n", request.name());
     for option in ["details", "details_if_set", "counts"] {
-        for entry in audit.string_list_field(option) {
+        for entry in audit_rule.string_list_field(option) {
             let (key, path) = match entry.split_once('=') {
                 Some((key, path)) => (Some(key), path),
                 None => (None, entry.as_str()),
             };
             for (expression, field) in resolve_path(request, path)? {
                 let detail_expression = format!("details[{:?}]", key.unwrap_or(field.name()));
-                code += &match option {
-                    "details" => format!("{detail_expression} = {};\n", json_code(&expression, &field)),
+                generated_code += &match option {
+                    "details" => {
+                        format!("{detail_expression} = {};\n", generate_json_conversion(&expression, &field))
+                    }
                     "counts" => format!("{detail_expression} = json!({expression}.len());\n"),
                     _ => format!(
                         "if is_set(&{expression}) {{ {detail_expression} = {}; }}\n",
-                        json_code(&expression, &field)
+                        generate_json_conversion(&expression, &field)
                     ),
                 };
             }
         }
     }
 
-    let field_expression = |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
-    let resource = match access.string_field("scope").as_str() {
+    let resolve_field_expression =
+        |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
+    let resource_variant_code = match access_rule.string_field("scope").as_str() {
         "cluster" => "Cluster".to_owned(),
-        "tenant" if !audit.string_field("target").starts_with("{tenant}") => {
+        "tenant" if !audit_rule.string_field("target").starts_with("{tenant}") => {
             return Err("with the scope \"tenant\", the target must start with {tenant}".to_owned());
         }
-        "tenant" => format!("Tenant({}.clone())", field_expression("tenant")?),
-        "stream" => format!("Stream({}.clone())", field_expression("stream")?),
+        "tenant" => format!("Tenant({}.clone())", resolve_field_expression("tenant")?),
+        "stream" => format!("Stream({}.clone())", resolve_field_expression("stream")?),
         "group" => {
-            format!("Group({}.clone(), {}.clone())", field_expression("stream")?, field_expression("group")?)
+            format!(
+                "Group({}.clone(), {}.clone())",
+                resolve_field_expression("stream")?,
+                resolve_field_expression("group")?
+            )
         }
-        "grant" => format!("Grant({}.clone())", field_expression("grant.resource")?),
+        "grant" => format!("Grant({}.clone())", resolve_field_expression("grant.resource")?),
         "owned" => {
-            format!("Organisation({}.clone())", field_expression(&access.string_field("organisation"))?)
+            format!(
+                "Organisation({}.clone())",
+                resolve_field_expression(&access_rule.string_field("organisation"))?
+            )
         }
         scope => return Err(format!("an audited method cannot have the scope {scope:?}")),
     };
 
     // When the audit target template is split at braces, the parts alternate between literal text and field paths.
     let (mut template, mut arguments) = (String::new(), String::new());
-    for (index, part) in audit.string_field("target").split(['{', '}']).enumerate() {
+    for (index, part) in audit_rule.string_field("target").split(['{', '}']).enumerate() {
         if index % 2 == 0 {
             template += part;
         } else {
             template += "{}";
-            arguments += &format!(", {}", field_expression(part)?);
+            arguments += &format!(", {}", resolve_field_expression(part)?);
         }
     }
-    code += &format!("(RequestResource::{resource}, format!({template:?}{arguments}))\n");
-    Ok(code)
+    generated_code +=
+        &format!("(RequestResource::{resource_variant_code}, format!({template:?}{arguments}))\n");
+    Ok(generated_code)
 }
 
 /// Resolves a dotted field `path` to its fields, each paired with Rust code that reads it from `request`. That code
@@ -201,20 +213,22 @@ fn resolve_path(request: &MessageDescriptor, path: &str) -> Result<Vec<(String, 
 
 /// Generates an expression that converts a field to JSON. A message becomes an object with all of its fields. An enum becomes the
 /// lower-case name of its value, or null if it is unspecified or unknown.
-fn json_code(expression: &str, field: &FieldDescriptor) -> String {
+fn generate_json_conversion(expression: &str, field: &FieldDescriptor) -> String {
     match field.kind() {
         Kind::Message(entry) if field.is_map() => {
             let value = match entry.map_entry_value_field().kind() {
-                Kind::Message(message) => object_code("item", &message),
+                Kind::Message(message) => generate_json_object_code("item", &message),
                 _ => "json!(item)".to_owned(),
             };
             format!(
                 "Value::Object({expression}.iter().map(|(key, item)| (key.to_string(), {value})).collect())"
             )
         }
-        Kind::Message(message) => object_code(&format!("{expression}.clone().unwrap_or_default()"), &message),
+        Kind::Message(message) => {
+            generate_json_object_code(&format!("{expression}.clone().unwrap_or_default()"), &message)
+        }
         Kind::Enum(values) => {
-            let enum_value_prefix = snake_case(values.name()) + "_";
+            let enum_value_prefix = to_snake_case(values.name()) + "_";
             let mut match_arms = String::new();
             for value in values.values().filter(|value| value.number() != 0) {
                 let name = value.name().to_lowercase();
@@ -230,9 +244,13 @@ fn json_code(expression: &str, field: &FieldDescriptor) -> String {
     }
 }
 
-fn object_code(expression: &str, message: &MessageDescriptor) -> String {
+fn generate_json_object_code(expression: &str, message: &MessageDescriptor) -> String {
     let member = |field: FieldDescriptor| {
-        format!("{:?}: ({}), ", field.name(), json_code(&format!("{expression}.r#{}", field.name()), &field))
+        format!(
+            "{:?}: ({}), ",
+            field.name(),
+            generate_json_conversion(&format!("{expression}.r#{}", field.name()), &field)
+        )
     };
     format!("json!({{ {} }})", message.fields().map(member).collect::<String>())
 }

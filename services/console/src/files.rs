@@ -33,14 +33,15 @@ struct EmbeddedAsset {
     hash: &'static str,
     uncompressed: &'static [u8],
     /// Compressed content, or `None` if gzip does not make the file smaller.
-    gzip: Option<&'static [u8]>,
+    gzipped_content: Option<&'static [u8]>,
 }
 
 static FILES: &[EmbeddedAsset] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Returns the response to a GET request for `path`.
 pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
-    let mut response = find_asset(FILES, path, headers).map_or_else(not_found, |file| file.respond(headers));
+    let mut response =
+        find_asset(FILES, path, headers).map_or_else(not_found_response, |file| file.respond(headers));
     response.headers_mut().extend(PAGE_HEADERS);
     response
 }
@@ -52,15 +53,17 @@ fn find_asset(
     headers: &HeaderMap,
 ) -> Option<&'static EmbeddedAsset> {
     let find_by_path = |path: &str| files.iter().find(|file| file.path == path);
-    let has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
-    // A path with a dot usually names a file, but it may also contain a stream name. So any request that accepts HTML
-    // counts as a page request too.
-    let is_page = !has_dot || header_values(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
-    find_by_path(path)
-        .or_else(|| find_by_path(INDEX_PATH).filter(|_| is_page && !path.starts_with(HASHED_ASSETS_PREFIX)))
+    let file_name_has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
+    // A path with a dot usually names a file, but the dot may also be part of a stream name in a page's path. Such a
+    // path therefore counts as a page if the request accepts HTML.
+    let is_page_request =
+        !file_name_has_dot || header_values(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
+    find_by_path(path).or_else(|| {
+        find_by_path(INDEX_PATH).filter(|_| is_page_request && !path.starts_with(HASHED_ASSETS_PREFIX))
+    })
 }
 
-fn not_found() -> Response<Bytes> {
+fn not_found_response() -> Response<Bytes> {
     let mut response = Response::new(Bytes::from_static(b"file not found\n"));
     *response.status_mut() = StatusCode::NOT_FOUND;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
@@ -69,11 +72,12 @@ fn not_found() -> Response<Bytes> {
 
 impl EmbeddedAsset {
     fn respond(&self, headers: &HeaderMap) -> Response<Bytes> {
-        let gzip = self.gzip.filter(|_| accepts_gzip(headers));
+        let gzip_body = self.gzipped_content.filter(|_| accepts_gzip(headers));
         // Give the gzip version its own ETag, because its bytes differ.
-        let etag = format!("\"{}{}\"", self.hash, if gzip.is_some() { "-gzip" } else { "" });
-        let is_cached = header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
-        let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.uncompressed) };
+        let etag = format!("\"{}{}\"", self.hash, if gzip_body.is_some() { "-gzip" } else { "" });
+        let is_cached_by_client =
+            header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
+        let body = if is_cached_by_client { &[][..] } else { gzip_body.unwrap_or(self.uncompressed) };
         let mut response = Response::new(Bytes::from_static(body));
         let cache_control = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
             "public, max-age=31536000, immutable"
@@ -84,12 +88,12 @@ impl EmbeddedAsset {
         response_headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control));
         response_headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
         response_headers.extend(HeaderValue::try_from(etag).map(|etag| (ETAG, etag)));
-        if is_cached {
+        if is_cached_by_client {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             return response;
         }
         response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.media_type()));
-        response_headers.extend(gzip.map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
+        response_headers.extend(gzip_body.map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
         response
     }
 
@@ -132,9 +136,9 @@ mod tests {
             path: "/assets/app-1.js",
             hash: "abc",
             uncompressed: b"let a = 1",
-            gzip: Some(b"zipped"),
+            gzipped_content: Some(b"zipped"),
         },
-        EmbeddedAsset { path: "/index.html", hash: "def", uncompressed: b"<html>", gzip: None },
+        EmbeddedAsset { path: "/index.html", hash: "def", uncompressed: b"<html>", gzipped_content: None },
     ];
 
     fn headers(headers: &[(HeaderName, &str)]) -> HeaderMap {

@@ -20,8 +20,9 @@ pub struct RequestGuard {
 }
 
 impl RequestGuard {
-    /// Returns the reason to reject a request before it is routed, or `None` if it is allowed. Pages reveal nothing
-    /// about the node, so they are exempt from the cross-site check.
+    /// Returns the reason to reject a request before it is routed, or `None` if the request is allowed. Requests for
+    /// the console's static pages (`is_page`) are exempt from the cross-site check, because those pages reveal nothing
+    /// about the node.
     pub fn rejection_reason<B>(
         &self,
         request: &Request<B>,
@@ -33,9 +34,10 @@ impl RequestGuard {
              `auth.required` in node.toml, or use an SSH tunnel";
             return Some(reason.to_owned());
         }
-        let is_configured = |name: &str| self.trusted_hosts.iter().any(|host| host == name);
+        let is_configured_host = |name: &str| self.trusted_hosts.iter().any(|host| host == name);
         if !self.auth_required
-            && let Some(host) = request_host(request).filter(|host| !is_trusted_host(host, is_configured))
+            && let Some(host) =
+                request_host(request).filter(|host| !is_trusted_host(host, is_configured_host))
         {
             return Some(format!(
                 "authentication is disabled on this node, so its console accepts only trusted host \
@@ -57,7 +59,8 @@ fn request_host<B>(request: &Request<B>) -> Option<&str> {
 fn is_cross_site<B>(request: &Request<B>) -> bool {
     let header_value =
         |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    // Prefer `Sec-Fetch-Site`, because proxies do not change it. Browsers send it over TLS and on loopback.
+    // Prefer `Sec-Fetch-Site` to comparing `Origin` with the host, because proxies do not change `Sec-Fetch-Site`.
+    // Browsers send that header over TLS and on loopback.
     if let Some(site) = header_value("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
@@ -66,22 +69,22 @@ fn is_cross_site<B>(request: &Request<B>) -> bool {
     origin_host.is_none() || origin_host != request_host(request)
 }
 
-/// Returns whether `host` is safe from DNS rebinding.
+/// Returns whether `host` is safe from DNS rebinding. `is_configured` is called with the host name in lower case.
 ///
-/// In that attack, a domain's owner points the domain at 127.0.0.1 after its page has loaded, so the browser treats the
-/// page and this node as one site. `is_configured` receives names in lower case.
+/// In DNS rebinding, an attacker points a domain at 127.0.0.1 after a page from that domain has loaded, so the browser
+/// treats the page and this node as one site.
 fn is_trusted_host(host: &str, is_configured: impl Fn(&str) -> bool) -> bool {
     let Some(name) = host_name(host) else { return false };
     is_loopback_name(&name) || name.parse::<IpAddr>().is_ok() || is_configured(&name)
 }
 
-/// The kind of session cookie that is safe for a page.
+/// The kind of session cookie that is safe to set, given how the browser loaded the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CookieMode {
     /// `Secure` cookies, which browsers never send in plain text.
     Secure,
-    /// Cookies without `Secure`, for a page served over plain HTTP on loopback. Some browsers reject `Secure` cookies
-    /// there.
+    /// Cookies without the `Secure` attribute, for a page served over plain HTTP on a loopback address. Some browsers
+    /// reject `Secure` cookies from such a page.
     LoopbackOnly,
     /// No cookies. The page was served over plain HTTP from another machine, so an eavesdropper could read them.
     Disabled,

@@ -14,10 +14,10 @@ use meridian_tls::{
 
 use crate::config::TlsSection;
 
-/// File stems (before `.crt` and `.key`) of the client listener's, the peer listener's and the CA's certificates.
-const CLIENT_STEM: &str = "client";
-const PEER_STEM: &str = "peer";
-const CA_STEM: &str = "ca";
+/// The file name, without `.crt` or `.key`, of the client listener's certificate and key.
+const CLIENT_FILE_STEM: &str = "client";
+const PEER_FILE_STEM: &str = "peer";
+const CA_FILE_STEM: &str = "ca";
 /// Subdirectory with a copy of every issued certificate.
 const ISSUED_DIR: &str = "issued";
 
@@ -40,9 +40,9 @@ pub struct AuthorityDir {
 
 /// Whether a `ca.crl` in the certificate's directory, or in its parent, lists the certificate as revoked.
 pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
-    let crls = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_STEM).with_extension("crl"));
+    let crls = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_FILE_STEM).with_extension("crl"));
     let mut crls = crls.filter_map(|crl| std::fs::read_to_string(crl).ok());
-    crls.any(|crl| CertificateAuthority::has_revoked(&crl, certificate).unwrap_or(false))
+    crls.any(|crl| CertificateAuthority::is_revoked_in_list(&crl, certificate).unwrap_or(false))
 }
 
 impl AuthorityDir {
@@ -51,11 +51,11 @@ impl AuthorityDir {
     /// # Errors
     /// The trust domain is invalid, or the files cannot be written.
     pub fn create(dir: &Path, trust_domain: &str, lifetime: Duration) -> Result<Self, TlsError> {
-        let authority = CertificateAuthority::new(trust_domain, Validity::lasting(lifetime))?;
+        let authority = CertificateAuthority::new(trust_domain, Validity::from_now_for(lifetime))?;
         std::fs::create_dir_all(dir).map_err(io_error(dir))?;
         let ca = Self { dir: dir.to_owned(), authority };
         ca.write_crl(&ca.authority.sign_revocation_list(None, &[])?)?;
-        ca.authority.certificate_and_key().write(dir, CA_STEM)?;
+        ca.authority.certificate_and_key().write(dir, CA_FILE_STEM)?;
         Ok(ca)
     }
 
@@ -64,23 +64,23 @@ impl AuthorityDir {
     /// # Errors
     /// A file is missing, readable by other users, or malformed.
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
-        let file = |extension: &str| dir.join(CA_STEM).with_extension(extension);
+        let file = |extension: &str| dir.join(CA_FILE_STEM).with_extension(extension);
         Ok(Self { dir: dir.to_owned(), authority: CertificateAuthority::read(&file("crt"), &file("key"))? })
     }
 
     /// Whether `dir` contains a CA.
     pub fn exists(dir: &Path) -> bool {
-        dir.join(CA_STEM).with_extension("crt").exists()
+        dir.join(CA_FILE_STEM).with_extension("crt").exists()
     }
 
     /// Path of the CA certificate, which nodes and clients must trust.
     pub fn certificate_path(&self) -> PathBuf {
-        self.dir.join(CA_STEM).with_extension("crt")
+        self.dir.join(CA_FILE_STEM).with_extension("crt")
     }
 
     /// Path of the revocation list, which all nodes need.
     pub fn crl_path(&self) -> PathBuf {
-        self.dir.join(CA_STEM).with_extension("crl")
+        self.dir.join(CA_FILE_STEM).with_extension("crl")
     }
 
     /// Directory with a copy of every issued certificate.
@@ -92,7 +92,7 @@ impl AuthorityDir {
     ///
     /// # Errors
     /// The CA has expired, the subject is invalid, or the files cannot be written.
-    pub fn issue(
+    pub fn issue_certificate(
         &self,
         subject: &CertificateSubject,
         lifetime: Duration,
@@ -114,11 +114,11 @@ impl AuthorityDir {
         target_dir: &Path,
     ) -> Result<[IssuedCertificate; 2], TlsError> {
         let name = format!("node-{}", node.node);
-        let issue =
+        let issue_certificate =
             |subject: CertificateSubject, file| self.issue_into(&subject, lifetime, target_dir, file, &name);
         Ok([
-            issue(CertificateSubject::Server(hosts), CLIENT_STEM)?,
-            issue(CertificateSubject::Node(node), PEER_STEM)?,
+            issue_certificate(CertificateSubject::Server(hosts), CLIENT_FILE_STEM)?,
+            issue_certificate(CertificateSubject::Node(node), PEER_FILE_STEM)?,
         ])
     }
 
@@ -131,27 +131,27 @@ impl AuthorityDir {
         archive_name: &str,
     ) -> Result<IssuedCertificate, TlsError> {
         std::fs::create_dir_all(target_dir).map_err(io_error(target_dir))?;
-        let validity = Validity::lasting(lifetime);
-        let issued = self.authority.issue(subject, validity)?;
+        let validity = Validity::from_now_for(lifetime);
+        let issued_certificate = self.authority.issue(subject, validity)?;
         // Archive the certificate before overwriting it, because older releases did not archive certificates when
         // issuing them.
         let path = target_dir.join(format!("{file_stem}.crt"));
         let replaced_certificate = match path.exists() && self.authority.has_issued(&path).unwrap_or(false) {
-            true => Some(self.archive(&path, archive_name)?),
+            true => Some(self.archive_certificate(&path, archive_name)?),
             false => None,
         };
-        let files = issued.write(target_dir, file_stem)?;
-        self.archive(&path, archive_name)?;
+        let files = issued_certificate.write(target_dir, file_stem)?;
+        self.archive_certificate(&path, archive_name)?;
         let ca_expiry = self.authority.validity().not_after;
         Ok(IssuedCertificate {
             files,
-            replaced_certificate: replaced_certificate.filter(|names| self.is_valid(names)),
+            replaced_certificate: replaced_certificate.filter(|names| self.is_unexpired_and_unrevoked(names)),
             capped_expiry: (ca_expiry < validity.not_after).then_some(ca_expiry),
         })
     }
 
     /// Copies a certificate to `issued/NAME.SERIAL.crt`.
-    fn archive(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
+    fn archive_certificate(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
         let certificate_names = CertificateNames::from_file(certificate)?;
         let (dir, serial) = (self.issued_dir(), normalise_serial(&certificate_names.serial_text()));
         let archived_file = dir.join(format!("{name}.{serial}.crt"));
@@ -164,10 +164,10 @@ impl AuthorityDir {
     }
 
     /// Whether a certificate has neither expired nor been revoked.
-    fn is_valid(&self, certificate: &CertificateNames) -> bool {
+    fn is_unexpired_and_unrevoked(&self, certificate: &CertificateNames) -> bool {
         let crl = std::fs::read_to_string(self.crl_path()).unwrap_or_default();
         certificate.not_after > SystemTime::now()
-            && !CertificateAuthority::has_revoked(&crl, certificate).unwrap_or(false)
+            && !CertificateAuthority::is_revoked_in_list(&crl, certificate).unwrap_or(false)
     }
 
     /// Revokes certificates. A selector is a file, a serial number, or a name such as `node-3` or `service:billing`,
@@ -179,7 +179,7 @@ impl AuthorityDir {
         let mut certificates = Vec::new();
         for selectors in selectors {
             if selectors.is_file() {
-                certificates.push(self.read_issued(selectors)?);
+                certificates.push(self.read_issued_certificate(selectors)?);
             } else {
                 certificates.extend(self.find_archived(selectors)?);
             }
@@ -193,7 +193,7 @@ impl AuthorityDir {
         Ok(certificates)
     }
 
-    fn read_issued(&self, file: &Path) -> Result<CertificateNames, TlsError> {
+    fn read_issued_certificate(&self, file: &Path) -> Result<CertificateNames, TlsError> {
         if self.authority.has_issued(file)? {
             return CertificateNames::from_file(file);
         }
@@ -223,7 +223,7 @@ impl AuthorityDir {
                 continue;
             };
             if issued_serial == serial || [&*selector_text, &*name].contains(&issued_name) {
-                let certificate = self.read_issued(&self.issued_dir().join(archived_file))?;
+                let certificate = self.read_issued_certificate(&self.issued_dir().join(archived_file))?;
                 let matched_certificates = matched_certificates.get_or_insert_with(Vec::new);
                 if issued_serial == serial || certificate.not_after > now {
                     matched_certificates.push(certificate);
@@ -259,14 +259,14 @@ fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> TlsError {
 pub fn tls_section(node_dir: &Path, ca_dir: &Path) -> TlsSection {
     let file = |dir: &Path, name: &str, extension: &str| Some(dir.join(name).with_extension(extension));
     TlsSection {
-        client_cert: file(node_dir, CLIENT_STEM, "crt"),
-        client_key: file(node_dir, CLIENT_STEM, "key"),
-        client_ca: file(ca_dir, CA_STEM, "crt"),
-        client_crl: file(ca_dir, CA_STEM, "crl"),
-        peer_cert: file(node_dir, PEER_STEM, "crt"),
-        peer_key: file(node_dir, PEER_STEM, "key"),
-        peer_ca: file(ca_dir, CA_STEM, "crt"),
-        peer_crl: file(ca_dir, CA_STEM, "crl"),
+        client_cert: file(node_dir, CLIENT_FILE_STEM, "crt"),
+        client_key: file(node_dir, CLIENT_FILE_STEM, "key"),
+        client_ca: file(ca_dir, CA_FILE_STEM, "crt"),
+        client_crl: file(ca_dir, CA_FILE_STEM, "crl"),
+        peer_cert: file(node_dir, PEER_FILE_STEM, "crt"),
+        peer_key: file(node_dir, PEER_FILE_STEM, "key"),
+        peer_ca: file(ca_dir, CA_FILE_STEM, "crt"),
+        peer_crl: file(ca_dir, CA_FILE_STEM, "crl"),
         ..TlsSection::default()
     }
 }
@@ -280,7 +280,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     /// Revokes the matching certificates and returns their sorted serial numbers.
-    fn revoke_serials(ca: &AuthorityDir, selector: &str) -> Vec<String> {
+    fn revoke_and_list_serials(ca: &AuthorityDir, selector: &str) -> Vec<String> {
         let mut serials: Vec<String> =
             ca.revoke(&[selector.into()]).unwrap().iter().map(CertificateNames::serial_text).collect();
         serials.sort();
@@ -294,17 +294,21 @@ mod tests {
         let billing_subject = CertificateSubject::Service("billing".into());
         // Returns the serial numbers of the new and the replaced certificate.
         let issue_certificate = || {
-            let issued = ca.issue(&billing_subject, DAY, "service-billing").unwrap();
-            assert!(issued.capped_expiry.is_none());
-            let new_certificate = CertificateNames::from_file(&issued.files.certificate.unwrap()).unwrap();
-            (new_certificate.serial_text(), issued.replaced_certificate.map(|names| names.serial_text()))
+            let issued_certificate = ca.issue_certificate(&billing_subject, DAY, "service-billing").unwrap();
+            assert!(issued_certificate.capped_expiry.is_none());
+            let new_certificate =
+                CertificateNames::from_file(&issued_certificate.files.certificate.unwrap()).unwrap();
+            (
+                new_certificate.serial_text(),
+                issued_certificate.replaced_certificate.map(|names| names.serial_text()),
+            )
         };
         let (first_serial, first_replaced) = issue_certificate();
         assert_eq!(first_replaced, None);
         let (second_serial, replaced) = issue_certificate();
         assert_eq!(replaced.as_ref(), Some(&first_serial));
         assert_eq!(
-            revoke_serials(&ca, &first_serial.to_uppercase()),
+            revoke_and_list_serials(&ca, &first_serial.to_uppercase()),
             std::slice::from_ref(&first_serial),
             "as other tools print it"
         );
@@ -326,13 +330,17 @@ mod tests {
         assert_eq!(replaced.as_ref(), Some(&second_serial));
         let mut expected_serials = [second_serial, third_serial];
         expected_serials.sort();
-        assert_eq!(revoke_serials(&ca, "service:billing"), expected_serials);
+        assert_eq!(revoke_and_list_serials(&ca, "service:billing"), expected_serials);
         assert_eq!(issue_certificate().1, None, "it is good no more");
 
         let node = NodeName { cluster: ClusterUuid::default(), node: NodeId(3) };
-        let issued = ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();
-        assert!(issued.iter().all(|issued| issued.capped_expiry.is_some()), "they end with their CA");
-        assert_eq!(revoke_serials(&ca, "node-3").len(), 2);
+        let issued_certificate =
+            ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();
+        assert!(
+            issued_certificate.iter().all(|issued_certificate| issued_certificate.capped_expiry.is_some()),
+            "they end with their CA"
+        );
+        assert_eq!(revoke_and_list_serials(&ca, "node-3").len(), 2);
         let error = ca.revoke(&["node-4".into()]).unwrap_err().to_string();
         assert!(error.contains("node-4: is not a file, and does not match"), "{error}");
     }

@@ -17,19 +17,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Time for the TLS handshake and the headers of the first request.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum time from the end of a response to the next request's complete headers. Longer than load balancers' usual 60
-/// seconds, so that they close the connection first.
+/// Maximum time for a new connection to complete the TLS handshake and send the headers of its first request.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time from the end of a response to the next request's complete headers. It exceeds the usual 60-second idle
+/// timeout of load balancers, so that the load balancer closes an idle connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_TIME_BETWEEN_WARNINGS: Duration = Duration::from_secs(60);
 
 /// A plaintext connection, or one that has completed its TLS handshake.
-pub(crate) type AcceptedStream = MaybeTlsStream<LimitedStream>;
+pub(crate) type AcceptedStream = MaybeTlsStream<ClosableTcpStream>;
 
-/// Keeps at most `limit` incoming connections open, and runs their TLS handshakes concurrently. `tls` logs failed
-/// handshakes. Timeouts are enforced only while the returned stream is polled.
+/// Keeps at most `max_connections` incoming connections open, and runs their TLS handshakes concurrently. `tls` logs
+/// failed handshakes. Timeouts are enforced only while the returned stream is polled.
 pub(crate) fn limit_connections(
     incoming: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
     listener_name: &'static str,
@@ -39,21 +39,24 @@ pub(crate) fn limit_connections(
     let mut incoming = incoming.boxed();
     let mut table =
         ConnectionTable { listener_name, max_connections, open_connections: Vec::new(), warned_at: None };
-    let mut timeout_checks = interval(TIMEOUT_CHECK_INTERVAL);
+    let mut timeout_checks = interval(IDLE_CHECK_INTERVAL);
     timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let admitted_connection = futures::stream::poll_fn(move |context| {
+    let admitted_connections = futures::stream::poll_fn(move |context| {
         while timeout_checks.poll_tick(context).is_ready() {
             table.close_expired(Instant::now());
         }
         incoming.poll_next_unpin(context).map(|accept_result| {
-            let tcp = accept_result?.ok();
-            Some(tcp.and_then(|tcp| Some((tcp.peer_addr().ok()?, table.admit(tcp)))))
+            let tcp_stream = accept_result?.ok();
+            Some(
+                tcp_stream
+                    .and_then(|tcp_stream| Some((tcp_stream.peer_addr().ok()?, table.admit(tcp_stream)))),
+            )
         })
     });
-    let handshakes = admitted_connection.map(move |admitted_connection| {
+    let handshakes = admitted_connections.map(move |admitted_connections| {
         let tls = tls.clone();
         async move {
-            let (peer_address, stream) = admitted_connection?;
+            let (peer_address, stream) = admitted_connections?;
             Some((tls.accept(stream, peer_address).await.ok()?, peer_address))
         }
     });
@@ -73,9 +76,9 @@ struct ConnectionTable {
 struct ConnectionSlot {
     /// `None` once the connection is closed.
     tcp: Option<TcpStream>,
-    /// The task that waits for the socket, to be woken when it is closed.
+    /// Wakes the task that is waiting on the socket when the connection is closed.
     waker: Option<Waker>,
-    /// Number of live [`InUseGuard`]s.
+    /// Number of live [`ConnectionInUseGuard`]s.
     in_use_count: usize,
     /// When the connection was accepted or last finished a request.
     idle_since: Instant,
@@ -92,7 +95,7 @@ impl ConnectionSlot {
 }
 
 impl ConnectionTable {
-    fn admit(&mut self, tcp: TcpStream) -> LimitedStream {
+    fn admit(&mut self, tcp: TcpStream) -> ClosableTcpStream {
         let now = Instant::now();
         if self.open_connections.len() >= self.max_connections {
             self.close_expired(now);
@@ -105,11 +108,11 @@ impl ConnectionTable {
             waker: None,
             in_use_count: 0,
             idle_since: now,
-            idle_timeout: HEADER_TIMEOUT,
+            idle_timeout: FIRST_REQUEST_TIMEOUT,
         };
         let slot = Arc::new(Mutex::new(slot));
         self.open_connections.push(Arc::downgrade(&slot));
-        LimitedStream(ConnectionActivity(slot))
+        ClosableTcpStream(ConnectionActivity(slot))
     }
 
     /// Closes the connections whose timeout has passed, and forgets all closed ones.
@@ -133,7 +136,7 @@ impl ConnectionTable {
         if let Some(evicted_slot) = evicted_slot {
             evicted_slot.lock().close();
         }
-        if self.warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
+        if self.warned_at.is_none_or(|at| now >= at + MIN_TIME_BETWEEN_WARNINGS) {
             self.warned_at = Some(now);
             tracing::warn!(
                 listener = self.listener_name,
@@ -151,16 +154,17 @@ pub(crate) struct ConnectionActivity(Arc<Mutex<ConnectionSlot>>);
 
 impl ConnectionActivity {
     /// Suspends the connection's timeout until the guard is dropped.
-    pub fn mark_in_use(&self) -> InUseGuard {
+    pub fn mark_in_use(&self) -> ConnectionInUseGuard {
         self.0.lock().in_use_count += 1;
-        InUseGuard(self.clone())
+        ConnectionInUseGuard(self.clone())
     }
 }
 
-/// Marks a connection as in use until dropped. See [`ConnectionActivity::mark_in_use`].
-pub(crate) struct InUseGuard(ConnectionActivity);
+/// A guard that marks a connection as in use until the guard is dropped. Created by
+/// [`ConnectionActivity::mark_in_use`].
+pub(crate) struct ConnectionInUseGuard(ConnectionActivity);
 
-impl Drop for InUseGuard {
+impl Drop for ConnectionInUseGuard {
     fn drop(&mut self) {
         let mut slot = self.0.0.lock();
         slot.in_use_count -= 1;
@@ -169,10 +173,11 @@ impl Drop for InUseGuard {
     }
 }
 
-/// A TCP connection that its listener can close. One task must do all its reads and writes.
-pub(crate) struct LimitedStream(ConnectionActivity);
+/// A TCP connection that its listener can close to enforce the connection limit. A single task must do all reads and
+/// writes, because only one waker is stored.
+pub(crate) struct ClosableTcpStream(ConnectionActivity);
 
-impl LimitedStream {
+impl ClosableTcpStream {
     pub fn activity(&self) -> &ConnectionActivity {
         &self.0
     }
@@ -192,14 +197,14 @@ impl LimitedStream {
     }
 }
 
-impl Drop for LimitedStream {
+impl Drop for ClosableTcpStream {
     /// Closes the socket, even if running requests still refer to the connection.
     fn drop(&mut self) {
         self.0.0.lock().tcp = None;
     }
 }
 
-impl AsyncRead for LimitedStream {
+impl AsyncRead for ClosableTcpStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -209,7 +214,7 @@ impl AsyncRead for LimitedStream {
     }
 }
 
-impl AsyncWrite for LimitedStream {
+impl AsyncWrite for ClosableTcpStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.with_socket(context, |tcp, context| tcp.poll_write(context, bytes))
     }
@@ -242,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    fn table(max_connections: usize) -> ConnectionTable {
+    fn empty_connection_table(max_connections: usize) -> ConnectionTable {
         ConnectionTable {
             listener_name: "test",
             max_connections,
@@ -252,31 +257,31 @@ mod tests {
     }
 
     /// The server's and the client's end of a new connection.
-    async fn connect(table: &mut ConnectionTable) -> (LimitedStream, TcpStream) {
+    async fn connect(table: &mut ConnectionTable) -> (ClosableTcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         (table.admit(listener.accept().await.unwrap().0), client)
     }
 
-    fn is_open(stream: &LimitedStream) -> bool {
+    fn is_open(stream: &ClosableTcpStream) -> bool {
         stream.0.0.lock().tcp.is_some()
     }
 
     #[tokio::test]
     async fn a_full_listener_closes_the_longest_idle_connection() {
-        let mut table = table(3);
-        let (busy_stream, _client) = connect(&mut table).await;
+        let mut connection_table = empty_connection_table(3);
+        let (busy_stream, _client) = connect(&mut connection_table).await;
         let _request = busy_stream.activity().mark_in_use();
-        let (mut oldest_stream, mut client) = connect(&mut table).await;
+        let (mut oldest_stream, mut client) = connect(&mut connection_table).await;
         let read_task = tokio::spawn(async move { oldest_stream.read_u8().await });
-        let (newer_stream, _client) = connect(&mut table).await;
-        let (newest_stream, _client) = connect(&mut table).await;
+        let (newer_stream, _client) = connect(&mut connection_table).await;
+        let (newest_stream, _client) = connect(&mut connection_table).await;
         assert!(read_task.await.unwrap().is_err(), "the server's task is woken");
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0, "the socket is closed");
         assert!([&busy_stream, &newer_stream, &newest_stream].into_iter().all(is_open));
 
         drop(newest_stream);
-        let (accept_result, _client) = connect(&mut table).await;
+        let (accept_result, _client) = connect(&mut connection_table).await;
         assert!(
             [&busy_stream, &newer_stream, &accept_result].into_iter().all(is_open),
             "a closed connection frees its slot"
@@ -285,7 +290,7 @@ mod tests {
 
     #[tokio::test]
     async fn timeouts_apply_only_between_requests() {
-        let mut table = table(9);
+        let mut table = empty_connection_table(9);
         let (unused_stream, _client) = connect(&mut table).await;
         let (idle_stream, _client) = connect(&mut table).await;
         let (streaming, _client) = connect(&mut table).await;
@@ -296,7 +301,7 @@ mod tests {
             [&unused_stream, &idle_stream, &streaming].map(is_open)
         };
         assert_eq!(open_flags_after(Duration::ZERO), [true, true, true]);
-        assert_eq!(open_flags_after(HEADER_TIMEOUT), [false, true, true]);
+        assert_eq!(open_flags_after(FIRST_REQUEST_TIMEOUT), [false, true, true]);
         assert_eq!(open_flags_after(IDLE_TIMEOUT), [false, false, true]);
     }
 }

@@ -1,7 +1,8 @@
 //! The layout, formatting and locking of a node's data directory.
 //!
 //! Only [`format`] creates an identity, and only in an empty directory. An empty directory for a known node id means a
-//! lost disk, and silently reinitialising it would lose acknowledged data. The same applies to each subdirectory.
+//! lost disk, and silently reinitialising the directory would lose acknowledged data. For the same reason, a lost
+//! subdirectory is never silently reinitialised.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -81,7 +82,7 @@ pub enum DataDirError {
         "{}: split brain: this node stopped because an earlier cluster with the same UUID exists. To \
          start this node anyway, stop or isolate all nodes of the earlier cluster, and delete {}",
         dir.display(),
-        dir.join(SUPERSEDED_MARKER).display()
+        dir.join(SUPERSEDED_MARKER_FILE).display()
     )]
     Superseded { dir: PathBuf },
     /// The directory to be formatted is not empty.
@@ -138,8 +139,9 @@ impl DataDirLayout {
 const LOCK_FILE: &str = "node.lock";
 /// Marker file that exists once the node has learnt of its removal.
 const REMOVED_MARKER: &str = "removed";
-/// Marker file that exists once the node has discovered an earlier bootstrap of its cluster.
-const SUPERSEDED_MARKER: &str = "superseded";
+/// Marker file that prevents the node from starting, to avoid a split brain. It is written when the node discovers an
+/// earlier cluster with the same UUID.
+const SUPERSEDED_MARKER_FILE: &str = "superseded";
 /// Temporary name of an index that is being deleted.
 const DISCARDED_INDEX_DIR: &str = "index.discarded";
 
@@ -160,7 +162,7 @@ impl DataDir {
     /// The directory is unformatted, incomplete, another node's, from a newer release, or locked by another process.
     pub fn open(config: &NodeConfig) -> Result<Self, DataDirError> {
         let layout = DataDirLayout::from_config(config);
-        if is_removed(&layout.root) {
+        if has_removed_marker(&layout.root) {
             return Err(DataDirError::Removed { dir: layout.root, node: config.node.id });
         }
         if !layout.volume.is_dir() {
@@ -172,7 +174,7 @@ impl DataDir {
             Err(IdentityError::NotFormatted) => return Err(missing_volume_error(config, &layout)),
             Err(source) => return Err(DataDirError::Identity { dir: layout.root, source }),
         };
-        let lost_groups = lost_raft_groups(&layout.root, &disk).map_err(io_error(&layout.root))?;
+        let lost_groups = lost_raft_groups(&layout.root, &disk).map_err(io_error_mapper(&layout.root))?;
         if let Some(part) = lost_groups.first() {
             return Err(DataDirError::Lost { dir: layout.root, part: *part });
         }
@@ -188,17 +190,17 @@ impl DataDir {
     pub fn discard_index(&self) -> Result<bool, DataDirError> {
         let (index, discarded_dir) = (&self.layout.index, self.layout.root.join(DISCARDED_INDEX_DIR));
         if discarded_dir.exists() {
-            std::fs::remove_dir_all(&discarded_dir).map_err(io_error(&discarded_dir))?;
+            std::fs::remove_dir_all(&discarded_dir).map_err(io_error_mapper(&discarded_dir))?;
         }
         if !index.exists() {
             return Ok(false);
         }
         // Rename first, because a partly deleted index would look damaged.
-        std::fs::rename(index, &discarded_dir).map_err(io_error(index))?;
+        std::fs::rename(index, &discarded_dir).map_err(io_error_mapper(index))?;
         std::fs::File::open(&self.layout.root)
             .and_then(|root| root.sync_all())
-            .map_err(io_error(&self.layout.root))?;
-        std::fs::remove_dir_all(&discarded_dir).map_err(io_error(&discarded_dir))?;
+            .map_err(io_error_mapper(&self.layout.root))?;
+        std::fs::remove_dir_all(&discarded_dir).map_err(io_error_mapper(&discarded_dir))?;
         Ok(true)
     }
 
@@ -218,25 +220,26 @@ impl DataDir {
         )
     }
 
-    /// Records that the node discovered an earlier bootstrap of its cluster, so that it does not serve after a restart.
+    /// Records that the node found an earlier cluster with the same UUID, so that the node refuses to start again.
     ///
     /// # Errors
-    /// The marker file cannot be written.
+    /// Fails if the marker file cannot be written.
     pub fn mark_superseded(&self) -> io::Result<()> {
-        let text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
+        let marker_text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
         replace_atomically(
-            &self.layout.root.join(SUPERSEDED_MARKER),
-            text.as_bytes(),
+            &self.layout.root.join(SUPERSEDED_MARKER_FILE),
+            marker_text.as_bytes(),
             ReadAccess::SystemDefault,
         )
     }
 
-    /// Rejects a directory on which [`DataDir::mark_superseded`] was called.
+    /// Checks that this node has not discovered an earlier bootstrap of its cluster, which [`DataDir::mark_superseded`]
+    /// records.
     ///
     /// # Errors
-    /// [`DataDirError::Superseded`].
+    /// [`DataDirError::Superseded`] if the directory is marked as superseded.
     pub fn check_not_superseded(&self) -> Result<(), DataDirError> {
-        if self.layout.root.join(SUPERSEDED_MARKER).exists() {
+        if self.layout.root.join(SUPERSEDED_MARKER_FILE).exists() {
             return Err(DataDirError::Superseded { dir: self.layout.root.clone() });
         }
         Ok(())
@@ -244,7 +247,7 @@ impl DataDir {
 }
 
 /// Whether the data directory is marked as belonging to a removed node.
-pub fn is_removed(dir: &Path) -> bool {
+pub fn has_removed_marker(dir: &Path) -> bool {
     dir.join(REMOVED_MARKER).exists()
 }
 
@@ -253,7 +256,7 @@ pub fn is_removed(dir: &Path) -> bool {
 /// # Errors
 /// The lock file cannot be read.
 pub fn lock_holder(dir: &Path) -> Result<Option<String>, LockError> {
-    DirLock::holder(dir, LOCK_FILE)
+    DirLock::describe_lock_holder(dir, LOCK_FILE)
 }
 
 /// Whether `dir` contains a node's configuration, lock file or volume.
@@ -323,21 +326,21 @@ pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> 
 ///
 /// # Errors
 /// The directory already contains node data, or an I/O operation fails.
-pub fn format(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
+pub fn format_data_dir(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
     let layout = DataDirLayout::from_config(config);
-    let subdirs = non_volume_subdirs(&layout.root).map_err(io_error(&layout.root))?;
+    let subdirs = non_volume_subdirs(&layout.root).map_err(io_error_mapper(&layout.root))?;
     if let Some(part) = subdirs.first() {
         return Err(DataDirError::NotEmpty { dir: layout.root.join(part) });
     }
-    if is_removed(&layout.root) {
+    if has_removed_marker(&layout.root) {
         return Err(DataDirError::NotEmpty { dir: layout.root });
     }
-    std::fs::create_dir_all(&layout.root).map_err(io_error(&layout.root))?;
+    std::fs::create_dir_all(&layout.root).map_err(io_error_mapper(&layout.root))?;
     let (_lock, disk) = lock_and_open(&layout)?;
     let identity = DiskIdentity::format(&disk, config.cluster.uuid, config.node.id)
         .map_err(|source| DataDirError::Identity { dir: layout.root.clone(), source })?;
     if config.auth.required && config.is_founder() {
-        owner_key::create(config).map_err(io_error(&layout.root))?;
+        owner_key::create(config).map_err(io_error_mapper(&layout.root))?;
     }
     Ok(identity)
 }
@@ -356,7 +359,7 @@ pub fn is_formatted(config: &NodeConfig) -> Result<bool, DataDirError> {
 
 fn lock_and_open(layout: &DataDirLayout) -> Result<(DirLock, RealDisk), DataDirError> {
     let lock = DirLock::acquire(&layout.root, LOCK_FILE)?;
-    let disk = RealDisk::open(&layout.volume).map_err(io_error(&layout.volume))?;
+    let disk = RealDisk::open(&layout.volume).map_err(io_error_mapper(&layout.volume))?;
     Ok((lock, disk))
 }
 
@@ -376,7 +379,7 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(std::fs::read_dir(dir)?.next().is_none())
 }
 
-fn io_error(dir: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+fn io_error_mapper(dir: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let dir = dir.to_owned();
     move |source| DataDirError::Io { dir, source }
 }
@@ -396,9 +399,12 @@ mod tests {
 
         assert!(matches!(read_identity(&config), Err(DataDirError::Unformatted { .. })));
         assert!(!is_formatted(&config).unwrap());
-        let formatted_identity = format(&config).unwrap();
+        let formatted_identity = format_data_dir(&config).unwrap();
         assert!(is_formatted(&config).unwrap());
-        assert!(matches!(format(&config), Err(DataDirError::Identity { .. })), "never a second time");
+        assert!(
+            matches!(format_data_dir(&config), Err(DataDirError::Identity { .. })),
+            "never a second time"
+        );
 
         let data_dir = DataDir::open(&config).unwrap();
         assert_eq!(data_dir.identity, formatted_identity);
@@ -422,21 +428,24 @@ mod tests {
     fn rejects_directory_of_removed_node() {
         let dir = tempfile::tempdir().unwrap();
         let config = node_config(1, dir.path());
-        format(&config).unwrap();
+        format_data_dir(&config).unwrap();
         let data_dir = DataDir::open(&config).unwrap();
-        assert!(!is_removed(dir.path()));
+        assert!(!has_removed_marker(dir.path()));
         data_dir.mark_removed().unwrap();
         drop(data_dir);
-        assert!(is_removed(dir.path()));
+        assert!(has_removed_marker(dir.path()));
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
         std::fs::remove_dir_all(DataDirLayout::from_config(&config).volume).unwrap();
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
-        assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "it would never start");
+        assert!(
+            matches!(format_data_dir(&config), Err(DataDirError::NotEmpty { .. })),
+            "it would never start"
+        );
     }
 
-    /// Creates the data directory of a node that has served, with a file in each subdirectory.
+    /// Creates a data directory that looks as if a node has run in it, with a file in each subdirectory.
     fn populate_data_dir(config: &NodeConfig) -> DataDirLayout {
-        format(config).unwrap();
+        format_data_dir(config).unwrap();
         let layout = DataDirLayout::from_config(config);
         std::fs::write(layout.volume.join(meridian_storage::volume::file_name(1)), "x").unwrap();
         for part in [&layout.index, &layout.catalog, &layout.placement] {
@@ -473,7 +482,10 @@ mod tests {
                     );
                 }
                 assert!(is_formatted(&config).is_err(), "{remaining_subdir}");
-                assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "{remaining_subdir}");
+                assert!(
+                    matches!(format_data_dir(&config), Err(DataDirError::NotEmpty { .. })),
+                    "{remaining_subdir}"
+                );
             }
         }
     }

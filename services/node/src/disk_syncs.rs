@@ -14,14 +14,14 @@ use meridian_wire::v1;
 use parking_lot::Mutex;
 
 /// Length of one sample period. Latency samples are kept for the current and the previous period.
-const ROTATION_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const SAMPLE_PERIOD_LENGTH: Duration = Duration::from_secs(5 * 60);
 /// Minimum number of latency samples for a meaningful 99th percentile.
-const MIN_SAMPLES: u64 = 50;
-const MAX_PROBE_DURATION: Duration = Duration::from_secs(2);
+const MIN_LATENCY_SAMPLES: u64 = 50;
+const MAX_SYNC_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Bytes written before each probe sync.
 const PROBE_WRITE_BYTES: usize = 4096;
-/// Longer syncs are recorded as this value.
-const MAX_LATENCY_US: u64 = 60_000_000;
+/// Highest sync latency that the histogram records. Higher latencies are clamped to this value.
+const MAX_RECORDED_LATENCY_US: u64 = 60_000_000;
 
 /// Recent disk sync latencies.
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub(crate) struct DiskSyncLatencies {
     probe_lock: Mutex<()>,
 }
 
-/// The samples of the current and the previous period.
+/// Disk sync latencies in two consecutive periods: the current period and the previous one.
 struct RollingSamples {
     rotated_at: Instant,
     current_period: SamplePeriod,
@@ -46,7 +46,7 @@ struct SamplePeriod {
 impl Default for SamplePeriod {
     fn default() -> Self {
         // Two significant digits are precise enough, and keep the histogram at 10 KiB.
-        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 2);
+        let latencies = Histogram::new_with_bounds(1, MAX_RECORDED_LATENCY_US, 2);
         Self {
             latencies: latencies.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")),
             has_probe_samples: false,
@@ -65,19 +65,19 @@ impl Default for RollingSamples {
 }
 
 impl RollingSamples {
-    fn rotate(&mut self, now: Instant) {
+    fn rotate_if_due(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.rotated_at);
-        if elapsed < ROTATION_INTERVAL {
+        if elapsed < SAMPLE_PERIOD_LENGTH {
             return;
         }
         let finished_period = std::mem::take(&mut self.current_period);
         self.previous_period =
-            if elapsed < 2 * ROTATION_INTERVAL { finished_period } else { SamplePeriod::default() };
+            if elapsed < 2 * SAMPLE_PERIOD_LENGTH { finished_period } else { SamplePeriod::default() };
         self.rotated_at = now;
     }
 
     fn record(&mut self, now: Instant, latency: Duration, is_probed: bool) {
-        self.rotate(now);
+        self.rotate_if_due(now);
         self.current_period
             .latencies
             .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1));
@@ -85,7 +85,7 @@ impl RollingSamples {
     }
 
     fn summary(&mut self, now: Instant) -> Option<v1::DiskSyncs> {
-        self.rotate(now);
+        self.rotate_if_due(now);
         let mut merged_latencies = self.current_period.latencies.clone();
         // This cannot fail, because both histograms have the same bounds.
         let _ = merged_latencies.add(&self.previous_period.latencies);
@@ -105,7 +105,7 @@ impl DiskSyncLatencies {
     }
 
     /// Returns the median and 99th percentile, or `None` if there were no recent syncs.
-    pub fn summary(&self) -> Option<v1::DiskSyncs> {
+    pub fn latency_summary(&self) -> Option<v1::DiskSyncs> {
         self.samples.lock().summary(Instant::now())
     }
 
@@ -117,18 +117,19 @@ impl DiskSyncLatencies {
     pub fn probe_if_needed(&self, dir: &Path) -> io::Result<()> {
         // Concurrent callers wait, and then reuse this probe's samples.
         let _guard = self.probe_lock.lock();
-        let existing_samples = self.summary().map_or(0, |existing_samples| existing_samples.count);
-        if existing_samples >= MIN_SAMPLES {
+        let existing_sample_count =
+            self.latency_summary().map_or(0, |existing_sample_count| existing_sample_count.count);
+        if existing_sample_count >= MIN_LATENCY_SAMPLES {
             return Ok(());
         }
         // The file is unnamed, so nothing is left behind even after a crash.
         let file = tempfile::tempfile_in(dir)?;
         measure_sync(&file)?;
         let start = Instant::now();
-        for _ in existing_samples..MIN_SAMPLES {
+        for _ in existing_sample_count..MIN_LATENCY_SAMPLES {
             let latency = measure_sync(&file)?;
             self.samples.lock().record(Instant::now(), latency, true);
-            if start.elapsed() > MAX_PROBE_DURATION {
+            if start.elapsed() > MAX_SYNC_PROBE_DURATION {
                 break;
             }
         }
@@ -152,20 +153,20 @@ mod tests {
     #[test]
     fn old_samples_expire() {
         let (mut samples, start) = (RollingSamples::default(), Instant::now());
-        let minute = |minute: u32| start + Duration::from_secs(60) * minute;
+        let at_minute = |minute: u32| start + Duration::from_secs(60) * minute;
         for _ in 0..98 {
-            samples.record(minute(1), Duration::from_millis(1), false);
+            samples.record(at_minute(1), Duration::from_millis(1), false);
         }
-        samples.record(minute(6), Duration::from_millis(70), false);
-        samples.record(minute(6), Duration::from_millis(70), false);
-        let summary = samples.summary(minute(7)).unwrap();
+        samples.record(at_minute(6), Duration::from_millis(70), false);
+        samples.record(at_minute(6), Duration::from_millis(70), false);
+        let summary = samples.summary(at_minute(7)).unwrap();
         assert_eq!((summary.count, summary.measured), (100, false));
         assert!((990..=1_010).contains(&summary.median_us) && summary.p99_us > 69_000, "{summary:?}");
-        assert_eq!(samples.summary(minute(12)).unwrap().count, 2, "the first minute is over");
-        assert_eq!(samples.summary(minute(30)), None);
-        samples.record(minute(31), Duration::from_secs(3_600), false);
+        assert_eq!(samples.summary(at_minute(12)).unwrap().count, 2, "the first minute is over");
+        assert_eq!(samples.summary(at_minute(30)), None);
+        samples.record(at_minute(31), Duration::from_secs(3_600), false);
         assert!(
-            samples.summary(minute(31)).unwrap().p99_us >= MAX_LATENCY_US,
+            samples.summary(at_minute(31)).unwrap().p99_us >= MAX_RECORDED_LATENCY_US,
             "no longer than that, and not lost"
         );
     }
@@ -174,16 +175,16 @@ mod tests {
     fn probes_idle_disk_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let syncs = DiskSyncLatencies::default();
-        assert_eq!(syncs.summary(), None);
+        assert_eq!(syncs.latency_summary(), None);
         syncs.probe_if_needed(dir.path()).unwrap();
-        let summary = syncs.summary().unwrap();
+        let summary = syncs.latency_summary().unwrap();
         assert!(summary.measured && summary.count > 0 && summary.p99_us >= summary.median_us, "{summary:?}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
         let busy_disk = DiskSyncLatencies::default();
-        (0..MIN_SAMPLES).for_each(|_| busy_disk.record(Duration::from_millis(1)));
+        (0..MIN_LATENCY_SAMPLES).for_each(|_| busy_disk.record(Duration::from_millis(1)));
         busy_disk.probe_if_needed(Path::new("nowhere")).expect("no probe is needed with enough samples");
-        assert!(!busy_disk.summary().unwrap().measured);
+        assert!(!busy_disk.latency_summary().unwrap().measured);
         assert!(DiskSyncLatencies::default().probe_if_needed(Path::new("nowhere")).is_err());
     }
 }

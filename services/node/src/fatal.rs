@@ -1,7 +1,7 @@
 //! Aborts the process when continuing could break a guarantee.
 
 /// Logs the error and aborts the process.
-pub(crate) fn fatal(description: &str) -> ! {
+pub(crate) fn log_and_abort(description: &str) -> ! {
     tracing::error!(description, "fatal error: aborting the process");
     std::process::abort()
 }

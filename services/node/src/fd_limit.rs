@@ -8,18 +8,19 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 /// File descriptors needed besides client connections: volume files, index tables, links, and the minimum admin and
 /// peer connection limits.
 const RESERVED_FDS: u64 = 512;
-/// Cap on the requested open file limit, because some systems allow a billion.
-const MAX_FDS: u64 = 1 << 20;
+/// The highest open file limit that the node requests. Without this cap, the limit would be about a billion on some
+/// systems.
+const MAX_OPEN_FILE_LIMIT: u64 = 1 << 20;
 
 /// The open file limit is too low for the configuration.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the open file limit is {allowed}, but this node needs {needed}: raise the limit (`ulimit -n`, or \
+    "the open file limit is {allowed_fds}, but this node needs {required_fds}: raise the limit (`ulimit -n`, or \
      `LimitNOFILE=` in systemd), or lower `limits.connections`"
 )]
 pub struct FdLimitError {
-    allowed: u64,
-    needed: u64,
+    allowed_fds: u64,
+    required_fds: u64,
 }
 
 /// Raises the open file limit as far as possible.
@@ -27,28 +28,34 @@ pub struct FdLimitError {
 /// # Errors
 /// The limit is still too low for `connections` plus the node's own files.
 pub fn raise_fd_limit(connections: usize) -> Result<(), FdLimitError> {
-    let needed = RESERVED_FDS + connections as u64;
+    let needed_fds = RESERVED_FDS + connections as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return Ok(()) };
-    let target_limit = hard.min(MAX_FDS).max(soft);
+    let target_limit = hard.min(MAX_OPEN_FILE_LIMIT).max(soft);
     let was_raised = target_limit > soft && setrlimit(Resource::RLIMIT_NOFILE, target_limit, hard).is_ok();
-    let allowed = if was_raised { target_limit } else { soft };
-    tracing::debug!(allowed, needed, "open file limit");
-    if allowed < needed { Err(FdLimitError { allowed, needed }) } else { Ok(()) }
+    let allowed_fds = if was_raised { target_limit } else { soft };
+    tracing::debug!(allowed_fds, needed_fds, "open file limit");
+    if allowed_fds < needed_fds {
+        Err(FdLimitError { allowed_fds, required_fds: needed_fds })
+    } else {
+        Ok(())
+    }
 }
 
 /// The admin listener's connection limit, on a node that allows `client_connections` client connections.
 pub fn max_admin_connections(client_connections: usize) -> usize {
-    (spare_fds(client_connections) / 4).clamp(64, 256)
+    (surplus_fd_count(client_connections) / 4).clamp(64, 256)
 }
 
 /// The peer listener's connection limit, on a node that allows `client_connections` client connections.
 pub fn max_peer_connections(client_connections: usize) -> usize {
-    (spare_fds(client_connections) / 4).clamp(128, 4096)
+    (surplus_fd_count(client_connections) / 4).clamp(128, 4096)
 }
 
-/// Number of file descriptors beyond those that [`raise_fd_limit`] requires.
-fn spare_fds(client_connections: usize) -> usize {
-    let open_file_limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MAX_FDS));
+/// Returns how many file descriptors the process's limit leaves after `RESERVED_FDS` and one for each client
+/// connection.
+fn surplus_fd_count(client_connections: usize) -> usize {
+    let open_file_limit =
+        getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MAX_OPEN_FILE_LIMIT));
     open_file_limit.saturating_sub(RESERVED_FDS + client_connections as u64) as usize
 }
 

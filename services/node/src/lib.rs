@@ -27,5 +27,5 @@ pub use fatal::abort_on_panic;
 pub use meridian_mirror::FaultReason;
 pub use meridian_overview as world;
 pub use meridian_transport::metrics::{MetricDescription, list_metrics};
-pub use serve::{ServeError, serve, serve_on};
+pub use serve::{ServeError, serve, serve_with_environment};
 pub use tls::check_certificates;

@@ -34,7 +34,7 @@ impl DirLock {
     /// # Errors
     /// The lock is already held, possibly by this process, or an I/O operation fails.
     pub fn acquire(dir: &Path, name: &str) -> Result<Self, LockError> {
-        let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
+        let to_io_error = |source| LockError::Io { dir: dir.to_owned(), source };
         let path = dir.join(name);
         let mut file = OpenOptions::new()
             .create(true)
@@ -42,17 +42,17 @@ impl DirLock {
             .read(true)
             .write(true)
             .open(path)
-            .map_err(io_error)?;
+            .map_err(to_io_error)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(LockError::InUse { dir: dir.to_owned(), holder: describe_holder(file) });
+                return Err(LockError::InUse { dir: dir.to_owned(), holder: describe_lock_holder(file) });
             }
-            Err(TryLockError::Error(error)) => return Err(io_error(error)),
+            Err(TryLockError::Error(error)) => return Err(to_io_error(error)),
         }
-        file.set_len(0).map_err(io_error)?;
-        file.rewind().map_err(io_error)?;
-        file.write_all(std::process::id().to_string().as_bytes()).map_err(io_error)?;
+        file.set_len(0).map_err(to_io_error)?;
+        file.rewind().map_err(to_io_error)?;
+        file.write_all(std::process::id().to_string().as_bytes()).map_err(to_io_error)?;
         Ok(Self { file })
     }
 
@@ -60,27 +60,27 @@ impl DirLock {
     ///
     /// # Errors
     /// An I/O operation fails.
-    pub fn holder(dir: &Path, name: &str) -> Result<Option<String>, LockError> {
-        let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
+    pub fn describe_lock_holder(dir: &Path, name: &str) -> Result<Option<String>, LockError> {
+        let to_io_error = |source| LockError::Io { dir: dir.to_owned(), source };
         let file = match File::open(dir.join(name)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io_error(error)),
+            Err(error) => return Err(to_io_error(error)),
         };
         match file.try_lock_shared() {
             // Unlock immediately, because a concurrent `acquire` fails while this shared lock is held.
-            Ok(()) => file.unlock().map(|()| None).map_err(io_error),
-            Err(TryLockError::WouldBlock) => Ok(Some(describe_holder(file))),
-            Err(TryLockError::Error(error)) => Err(io_error(error)),
+            Ok(()) => file.unlock().map(|()| None).map_err(to_io_error),
+            Err(TryLockError::WouldBlock) => Ok(Some(describe_lock_holder(file))),
+            Err(TryLockError::Error(error)) => Err(to_io_error(error)),
         }
     }
 }
 
-/// Describes the holder from the process id in the lock file.
-fn describe_holder(file: File) -> String {
-    let mut pid = String::new();
-    let has_pid = file.take(32).read_to_string(&mut pid).is_ok() && !pid.trim().is_empty();
-    if has_pid { format!("process {}", pid.trim()) } else { "another process".to_owned() }
+/// Describes the process that holds the lock, using the process ID in the lock file.
+fn describe_lock_holder(file: File) -> String {
+    let mut pid_text = String::new();
+    let has_pid = file.take(32).read_to_string(&mut pid_text).is_ok() && !pid_text.trim().is_empty();
+    if has_pid { format!("process {}", pid_text.trim()) } else { "another process".to_owned() }
 }
 
 impl Drop for DirLock {
@@ -100,10 +100,10 @@ mod tests {
         let first_lock = DirLock::acquire(dir.path(), "x.lock").unwrap();
         let error = DirLock::acquire(dir.path(), "x.lock").unwrap_err().to_string();
         assert!(error.contains(&format!("in use by process {}", std::process::id())), "{error}");
-        let holder = || DirLock::holder(dir.path(), "x.lock").unwrap();
-        assert_eq!(holder(), Some(format!("process {}", std::process::id())));
+        let query_lock_holder = || DirLock::describe_lock_holder(dir.path(), "x.lock").unwrap();
+        assert_eq!(query_lock_holder(), Some(format!("process {}", std::process::id())));
         drop(first_lock);
-        assert_eq!(holder(), None);
+        assert_eq!(query_lock_holder(), None);
         DirLock::acquire(dir.path(), "x.lock").unwrap();
     }
 }

@@ -5,7 +5,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{
-    LogFormat, LogSection, check_level, expand_gateway_target, known_targets, unknown_targets,
+    LogFormat, LogSection, check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets,
 };
 use crate::recent_warnings::RecentWarningsLayer;
 
@@ -23,22 +23,22 @@ pub enum LogError {
 /// # Errors
 /// The level is invalid, or logging is already initialised.
 pub fn init(log: &LogSection) -> Result<(), LogError> {
-    check_level(&log.level).map_err(LogError::InvalidLevel)?;
+    check_log_filter(&log.level).map_err(LogError::InvalidLevel)?;
     // Limit openraft to errors unless `log.level` names it, because it logs failed heartbeats twice a second and the
     // node already reports unreachable regions.
-    let directives = if log.level.contains("openraft") {
+    let filter_directives = if log.level.contains("openraft") {
         log.level.clone()
     } else {
         format!("{},openraft=error", log.level)
     };
     let unknown_log_targets = unknown_targets(&log.level);
     // Make sure that the warning about unknown targets is not filtered out.
-    let directives = if unknown_log_targets.is_empty() {
-        directives
+    let filter_directives = if unknown_log_targets.is_empty() {
+        filter_directives
     } else {
-        format!("{directives},{}=warn", module_path!())
+        format!("{filter_directives},{}=warn", module_path!())
     };
-    let filter = EnvFilter::try_new(expand_gateway_target(&directives))
+    let filter = EnvFilter::try_new(expand_gateway_target(&filter_directives))
         .map_err(|error| LogError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let result = match log.format {
@@ -52,7 +52,7 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     for target in unknown_log_targets {
         tracing::warn!(
             "log.level contains the unknown log target {target:?}; known targets: {}",
-            known_targets()
+            format_known_log_targets()
         );
     }
     Ok(())

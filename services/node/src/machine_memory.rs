@@ -29,7 +29,7 @@ mod tests {
 
     #[test]
     fn uses_smallest_of_machine_and_cgroup_memory() {
-        let limit_with = |files: &[(&str, &str)]| {
+        let memory_limit_from_files = |files: &[(&str, &str)]| {
             let read_file = |file: &Path| {
                 let matching_file = files.iter().find(|(name, _)| Path::new(name) == file);
                 matching_file.map(|(_, text)| (*text).to_owned())
@@ -38,18 +38,29 @@ mod tests {
         };
         let meminfo_file = ("/proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n");
         let cgroup_file = ("/proc/self/cgroup", "1:name=x:/y\n0::/system.slice/meridian.service\n");
-        let own_cgroup = |text| ("/sys/fs/cgroup/system.slice/meridian.service/memory.max", text);
-        assert_eq!(limit_with(&[]), None);
-        assert_eq!(limit_with(&[meminfo_file]), Some(8_192));
-        assert_eq!(limit_with(&[meminfo_file, cgroup_file, own_cgroup("max\n")]), Some(8_192));
-        assert_eq!(limit_with(&[meminfo_file, cgroup_file, own_cgroup("4096\n")]), Some(4_096));
+        let own_limit_file = |text| ("/sys/fs/cgroup/system.slice/meridian.service/memory.max", text);
+        assert_eq!(memory_limit_from_files(&[]), None);
+        assert_eq!(memory_limit_from_files(&[meminfo_file]), Some(8_192));
+        assert_eq!(
+            memory_limit_from_files(&[meminfo_file, cgroup_file, own_limit_file("max\n")]),
+            Some(8_192)
+        );
+        assert_eq!(
+            memory_limit_from_files(&[meminfo_file, cgroup_file, own_limit_file("4096\n")]),
+            Some(4_096)
+        );
         let parent_limit_file = ("/sys/fs/cgroup/system.slice/memory.max", "2048\n");
         assert_eq!(
-            limit_with(&[meminfo_file, cgroup_file, own_cgroup("4096\n"), parent_limit_file]),
+            memory_limit_from_files(&[
+                meminfo_file,
+                cgroup_file,
+                own_limit_file("4096\n"),
+                parent_limit_file
+            ]),
             Some(2_048)
         );
-        let v1_limit = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1024\n");
-        assert_eq!(limit_with(&[meminfo_file, v1_limit]), Some(1_024));
+        let cgroup_v1_limit_file = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1024\n");
+        assert_eq!(memory_limit_from_files(&[meminfo_file, cgroup_v1_limit_file]), Some(1_024));
         assert!(available_bytes().is_some_and(|bytes| bytes > 1 << 20));
     }
 }

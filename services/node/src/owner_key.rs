@@ -21,7 +21,7 @@ const KEY_FILE: &str = "owner.key";
 const PENDING_KEY_FILE: &str = "owner.key.waiting";
 const OWNER_PRINCIPAL: &str = "user:owner";
 /// Interval between checks for an owner API key created while the node is running.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const OWNER_KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Path of the owner API key file that [`create`] writes.
 pub fn path(config: &NodeConfig) -> PathBuf {
@@ -40,12 +40,12 @@ pub fn create(config: &NodeConfig) -> io::Result<()> {
 }
 
 /// Whether an owner API key is still waiting to be registered in the catalog.
-pub fn is_pending(config: &NodeConfig) -> bool {
+pub fn has_pending_key(config: &NodeConfig) -> bool {
     config.data_dir().join(PENDING_KEY_FILE).exists()
 }
 
 /// Registers the pending owner API key in the catalog, if there is one.
-pub(crate) async fn register_pending(config: &NodeConfig, gateway: &Gateway) {
+pub(crate) async fn register_pending_key(config: &NodeConfig, gateway: &Gateway) {
     let pending_key_path = config.data_dir().join(PENDING_KEY_FILE);
     let Ok(text) = fs::read_to_string(&pending_key_path) else { return };
     let (Ok(key), Ok(owner)) = (text.trim().parse::<ApiKey>(), PrincipalName::new(OWNER_PRINCIPAL)) else {
@@ -67,8 +67,8 @@ pub(crate) async fn register_pending(config: &NodeConfig, gateway: &Gateway) {
 /// founder.
 pub(crate) async fn run_registration_loop(config: &NodeConfig, gateway: &Gateway) {
     while config.is_founder() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        register_pending(config, gateway).await;
+        tokio::time::sleep(OWNER_KEY_POLL_INTERVAL).await;
+        register_pending_key(config, gateway).await;
     }
 }
 
@@ -84,16 +84,19 @@ mod tests {
     fn formatting_founder_with_auth_creates_owner_key() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = node_config(1, &dir.path().join("open"));
-        data_dir::format(&config).unwrap();
+        data_dir::format_data_dir(&config).unwrap();
         assert!(!path(&config).exists());
         config = node_config(1, &dir.path().join("asks"));
         config.auth.required = true;
-        data_dir::format(&config).unwrap();
+        data_dir::format_data_dir(&config).unwrap();
         let read_key = || fs::read_to_string(path(&config)).unwrap();
         let first_key = read_key();
         assert!(first_key.trim().parse::<ApiKey>().is_ok());
         assert_eq!(fs::metadata(path(&config)).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(data_dir::format(&config).is_err() && read_key() == first_key, "a refusal makes no owner");
+        assert!(
+            data_dir::format_data_dir(&config).is_err() && read_key() == first_key,
+            "a refusal makes no owner"
+        );
         create(&config).unwrap();
         assert_ne!(read_key(), first_key);
     }

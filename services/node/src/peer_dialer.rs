@@ -33,16 +33,16 @@ use rand::RngExt as _;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::config::{NodeConfig, WanTable};
+use crate::config::{NodeConfig, WanRoundTripTable};
 use crate::tls::PeerTls;
 
 /// Connect timeout for connections that no client is waiting for.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connect timeout when another address remains to be tried. It is short because an unreachable host never refuses the
-/// connection.
-const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay between connecting and verifying the peer. It limits how often an address that leads to the wrong node is
-/// redialled.
+/// Connect timeout when another address remains to be tried. An unreachable host sends no refusal, so a long timeout
+/// would delay trying the next address.
+const ADDRESS_FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between connecting to a peer and verifying its identity. The delay limits how often an address that leads to
+/// the wrong node is redialled.
 const IDENTITY_CHECK_DELAY: Duration = Duration::from_millis(500);
 /// HTTP/2's maximum flow-control window.
 const MAX_FLOW_WINDOW_BYTES: usize = (1 << 31) - 1;
@@ -85,8 +85,8 @@ impl PeerAddress {
     ) -> bool {
         let mut client = PeerServiceClient::new(channel);
         let response = timeout(CONNECT_TIMEOUT, client.greet(hello)).await;
-        // Treat a rejected `Hello` as a response from the wrong node. A mistake costs little, because a suspect
-        // address is still tried, only last.
+        // Treat a rejected `Hello` as a response from the wrong node. Wrongly suspecting an address costs little,
+        // because the address is still tried, after the node's other addresses.
         let is_expected_node = matches!(&response, Ok(Ok(hello)) if hello.get_ref().node == node.0);
         let mut suspect_address = self.suspect_address.write();
         if is_expected_node {
@@ -100,13 +100,14 @@ impl PeerAddress {
     }
 }
 
-/// A channel for Raft or reads, and the time at which to renew it.
+/// A cached gRPC channel to another node, used for Raft messages or reads, and the time at which to renew the channel.
 struct CachedChannel {
     channel: Channel,
     renew_at: Option<Instant>,
 }
 
-/// Drops a cached channel unless its node answers on it, so that the next call resolves the address again.
+/// Checks that the expected node answers on a cached channel. If not, the channel is dropped, so that the next call
+/// resolves the node's address again.
 #[derive(Clone)]
 struct IdentityCheck {
     node: NodeId,
@@ -120,7 +121,8 @@ impl IdentityCheck {
         let Some(channels) = self.channels.upgrade() else { return };
         let channel = channels.lock().get(&self.node).map(|cached| cached.channel.clone());
         let Some(channel) = channel else { return };
-        // Dropping a good channel by mistake only costs a reconnect, because calls in flight keep the old connection.
+        // Drop the cached channel if the peer's identity cannot be verified. A false alarm costs only a reconnect,
+        // because calls in flight keep the old connection.
         if !peer.verify_identity(address, channel, self.node, self.hello).await {
             channels.lock().remove(&self.node);
         }
@@ -132,8 +134,8 @@ pub struct PeerDialer {
     /// This node's `Hello` message, sent to check that an address leads to the expected peer.
     hello: v1::Hello,
     local_region: RegionName,
-    wan: WanTable,
-    /// `None` if peers are dialled in plaintext.
+    wan_table: WanRoundTripTable,
+    /// The TLS configuration for peer connections, or `None` if peers are dialled in plaintext.
     tls: Option<PeerTls>,
     peers: RwLock<BTreeMap<NodeId, Arc<PeerAddress>>>,
     channels: Arc<Mutex<BTreeMap<NodeId, CachedChannel>>>,
@@ -147,17 +149,17 @@ impl PeerDialer {
         Self::with_timeout(config, local_node, tls, CONNECT_TIMEOUT)
     }
 
-    /// Creates a dialer with a custom connect timeout, for calls that clients wait for.
+    /// Creates a dialer with a custom connect timeout. Used for peer calls that hold up a client's request.
     pub fn with_timeout(
         config: &NodeConfig,
         local_node: &NodeIdentity,
         tls: Option<PeerTls>,
         connect_timeout: Duration,
     ) -> Arc<Self> {
-        let (local_region, wan) = (config.node.region.clone(), config.wan.clone());
+        let (local_region, wan_table) = (config.node.region.clone(), config.wan.clone());
         let new_peer_address = |region: &RegionName, seed: &str| PeerAddress {
             is_remote: *region != local_region,
-            connector: WanConnector::new(wan.round_trip(&local_region, region)),
+            connector: WanConnector::new(wan_table.round_trip(&local_region, region)),
             seed_address: Some(seed.to_owned()),
             catalog_address: RwLock::default(),
             suspect_address: RwLock::default(),
@@ -165,12 +167,12 @@ impl PeerDialer {
         let nodes = config.cluster.nodes.iter();
         let peers =
             nodes.map(|node| (node.id, Arc::new(new_peer_address(&node.region, &node.peer)))).collect();
-        let link_credit_bytes = config.limits.link_credit_usize();
+        let link_credit_bytes = config.limits.link_credit_bytes_usize();
         Arc::new(Self {
             hello: local_node.to_hello(),
             peers: RwLock::new(peers),
             local_region,
-            wan,
+            wan_table,
             tls,
             channels: Arc::default(),
             link_credit_bytes,
@@ -184,7 +186,8 @@ impl PeerDialer {
             let Some(region) = catalog.region(node.region) else { continue };
             let known_peer = self.peers.read().get(&node.id).cloned();
             let peer = known_peer.unwrap_or_else(|| {
-                let connector = WanConnector::new(self.wan.round_trip(&self.local_region, &region.name));
+                let connector =
+                    WanConnector::new(self.wan_table.round_trip(&self.local_region, &region.name));
                 let is_remote = region.name != self.local_region;
                 let (known_peer, suspect_address) = (RwLock::default(), RwLock::default());
                 let peer = Arc::new(PeerAddress {
@@ -217,11 +220,11 @@ impl PeerDialer {
     }
 
     fn endpoint(&self, node: NodeId) -> Result<(Endpoint, Connector), ConnectError> {
-        let connect_error = |reason: String| ConnectError { node, reason };
+        let to_connect_error = |reason: String| ConnectError { node, reason };
         let peer = self.peers.read().get(&node).cloned();
-        let peer = peer.ok_or_else(|| connect_error("its address is unknown".to_owned()))?;
+        let peer = peer.ok_or_else(|| to_connect_error("its address is unknown".to_owned()))?;
         let address = peer.addresses().into_iter().next().unwrap_or_default();
-        self.endpoint_at(node, &address, peer).map_err(connect_error)
+        self.endpoint_at(node, &address, peer).map_err(to_connect_error)
     }
 
     fn endpoint_at(
@@ -243,8 +246,8 @@ impl PeerDialer {
         Ok((endpoint, Connector { peer, tls, receive_buffer_bytes: None, identity_check: None }))
     }
 
-    /// The renewal time for a connection established now.
-    fn renew_at(&self) -> Option<Instant> {
+    /// Returns when a connection established now must be replaced, or `None` if connections have no maximum age.
+    fn next_renewal_time(&self) -> Option<Instant> {
         self.max_connection_age().map(|renewal_age| Instant::now() + renewal_age)
     }
 
@@ -316,7 +319,7 @@ impl Connector {
             connect_future.await?
         } else {
             let timeout_error = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
-            timeout(FALLBACK_TIMEOUT, connect_future).await.map_err(|_| timeout_error())??
+            timeout(ADDRESS_FALLBACK_TIMEOUT, connect_future).await.map_err(|_| timeout_error())??
         };
         match &self.tls {
             Some((tls, server_identity)) => {
@@ -332,7 +335,7 @@ impl PeerChannels for PeerDialer {
         let mut channels = self.channels.lock();
         if let Some(cached) = channels.get_mut(&node) {
             if cached.renew_at.is_some_and(|deadline| deadline <= Instant::now()) {
-                cached.renew_at = self.renew_at();
+                cached.renew_at = self.next_renewal_time();
                 self.renew_channel(node, cached.renew_at);
             }
             return Ok(cached.channel.clone());
@@ -344,12 +347,12 @@ impl PeerChannels for PeerDialer {
             connector.identity_check = Some(IdentityCheck { node, hello, channels });
         }
         let channel = endpoint.connect_with_connector_lazy(connector);
-        channels.insert(node, CachedChannel { channel: channel.clone(), renew_at: self.renew_at() });
+        channels.insert(node, CachedChannel { channel: channel.clone(), renew_at: self.next_renewal_time() });
         Ok(channel)
     }
 
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
-        // Use only this address, but keep the node's simulated latency.
+        // Dial only `address`, not the node's other known addresses, but keep the node's simulated latency.
         let known_peer = self.peers.read().get(&node).cloned();
         let peer = PeerAddress {
             is_remote: known_peer.as_ref().is_some_and(|peer| peer.is_remote),
@@ -361,12 +364,12 @@ impl PeerChannels for PeerDialer {
         };
         let endpoint = self.endpoint_at(node, address, Arc::new(peer));
         async move {
-            let connect_error = |reason: String| ConnectError { node, reason };
-            let (endpoint, connector) = endpoint.map_err(connect_error)?;
+            let to_connect_error = |reason: String| ConnectError { node, reason };
+            let (endpoint, connector) = endpoint.map_err(to_connect_error)?;
             endpoint
                 .connect_with_connector(connector)
                 .await
-                .map_err(|error| connect_error(root_cause(&error)))
+                .map_err(|error| to_connect_error(root_cause(&error)))
         }
         .boxed()
     }
@@ -445,7 +448,7 @@ mod tests {
     use super::*;
     use crate::config::tests_support::node_config;
 
-    fn dialer(config: &NodeConfig) -> Arc<PeerDialer> {
+    fn build_dialer(config: &NodeConfig) -> Arc<PeerDialer> {
         let local_node = NodeIdentity {
             cluster: config.cluster.uuid,
             region: config.node.region.clone(),
@@ -479,7 +482,7 @@ mod tests {
         }
     }
 
-    async fn start_greeter(node: u32) -> String {
+    async fn start_fake_peer(node: u32) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let server = Server::builder().add_service(PeerServiceServer::new(FakePeer(node)));
@@ -489,35 +492,35 @@ mod tests {
 
     #[tokio::test]
     async fn replaces_connection_to_wrong_node() {
-        let dialer = dialer(&node_config(1, std::path::Path::new("x")));
+        let dialer = build_dialer(&node_config(1, std::path::Path::new("x")));
         // Simulates a DNS change, which redirects new connections but not open ones.
-        let resolve_to =
+        let set_peer_address =
             |address: String| *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(address);
-        let responding_node = async || {
+        let query_node_id = async || {
             let mut client = PeerServiceClient::new(dialer.channel(NodeId(2)).unwrap());
             client.greet(v1::Hello::default()).await.unwrap().into_inner().node
         };
-        let (stale_address, current_address) = (start_greeter(3).await, start_greeter(2).await);
-        resolve_to(stale_address.clone());
-        assert_eq!(responding_node().await, 3);
-        resolve_to(current_address);
+        let (stale_address, current_address) = (start_fake_peer(3).await, start_fake_peer(2).await);
+        set_peer_address(stale_address.clone());
+        assert_eq!(query_node_id().await, 3);
+        set_peer_address(current_address);
         let deadline = Instant::now() + Duration::from_secs(20);
-        while responding_node().await != 2 {
+        while query_node_id().await != 2 {
             assert!(Instant::now() < deadline, "the channel stays at the wrong node");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        resolve_to(stale_address);
+        set_peer_address(stale_address);
         tokio::time::sleep(2 * IDENTITY_CHECK_DELAY).await;
-        assert_eq!(responding_node().await, 2, "a connection to the right node is kept");
+        assert_eq!(query_node_id().await, 2, "a connection to the right node is kept");
     }
 
     #[tokio::test]
     async fn a_foreign_node_at_the_old_address_does_not_block_the_configured_one() {
         let mut config = node_config(1, std::path::Path::new("x"));
-        let (foreign_address, configured_address) = (start_greeter(0).await, start_greeter(2).await);
+        let (foreign_address, configured_address) = (start_fake_peer(0).await, start_fake_peer(2).await);
         config.cluster.nodes.iter_mut().find(|node| node.id == NodeId(2)).unwrap().peer = configured_address;
         for is_link in [false, true] {
-            let dialer = dialer(&config);
+            let dialer = build_dialer(&config);
             *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(foreign_address.clone());
             let deadline = Instant::now() + Duration::from_secs(20);
             loop {
@@ -551,10 +554,10 @@ mod tests {
     #[test]
     fn prefers_catalog_address_over_configured() {
         let config = node_config(1, std::path::Path::new("x"));
-        let dialer = dialer(&config);
-        let addresses = |id| dialer.peers.read().get(&NodeId(id)).map(|peer| peer.addresses());
-        assert_eq!(addresses(2), Some(vec!["http://127.0.0.1:7502".to_owned()]));
-        assert_eq!(addresses(3), None);
+        let dialer = build_dialer(&config);
+        let lookup_addresses = |id| dialer.peers.read().get(&NodeId(id)).map(|peer| peer.addresses());
+        assert_eq!(lookup_addresses(2), Some(vec!["http://127.0.0.1:7502".to_owned()]));
+        assert_eq!(lookup_addresses(3), None);
         assert!(dialer.channel(NodeId(3)).is_err());
 
         let regions = config
@@ -576,26 +579,26 @@ mod tests {
         apply_and_update_dialer(Change::Genesis(genesis));
         apply_and_update_dialer(Change::RegisterNode(node_row(2, "http://127.0.0.1:8502")));
         apply_and_update_dialer(Change::RegisterNode(node_row(3, "http://127.0.0.1:8503")));
-        assert_eq!(addresses(2).unwrap(), ["http://127.0.0.1:8502", "http://127.0.0.1:7502"]);
-        assert_eq!(addresses(3).unwrap(), ["http://127.0.0.1:8503"]);
+        assert_eq!(lookup_addresses(2).unwrap(), ["http://127.0.0.1:8502", "http://127.0.0.1:7502"]);
+        assert_eq!(lookup_addresses(3).unwrap(), ["http://127.0.0.1:8503"]);
         apply_and_update_dialer(Change::RegisterNode(node_row(3, "http://127.0.0.1:9503")));
         apply_and_update_dialer(Change::RemoveNode(NodeId(2)));
-        assert_eq!(addresses(3).unwrap(), ["http://127.0.0.1:9503"]);
-        assert!(addresses(2).is_some(), "until Raft can do without it");
+        assert_eq!(lookup_addresses(3).unwrap(), ["http://127.0.0.1:9503"]);
+        assert!(lookup_addresses(2).is_some(), "until Raft can do without it");
     }
 
     #[tokio::test]
     async fn falls_back_when_address_times_out() {
         use tower::Service as _;
 
-        let black_hole = tokio::net::TcpSocket::new_v4().unwrap();
-        black_hole.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let black_hole = black_hole.listen(1).unwrap();
-        let black_hole_address = black_hole.local_addr().unwrap();
+        let black_hole_listener = tokio::net::TcpSocket::new_v4().unwrap();
+        black_hole_listener.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let black_hole_listener = black_hole_listener.listen(1).unwrap();
+        let black_hole_address = black_hole_listener.local_addr().unwrap();
         // Nothing accepts on this socket, so connections time out once its backlog is full.
         let mut backlog = Vec::new();
         while let Ok(Ok(connection)) =
-            timeout(FALLBACK_TIMEOUT / 4, tokio::net::TcpStream::connect(black_hole_address)).await
+            timeout(ADDRESS_FALLBACK_TIMEOUT / 4, tokio::net::TcpStream::connect(black_hole_address)).await
         {
             backlog.push(connection);
         }

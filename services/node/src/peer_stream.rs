@@ -8,7 +8,7 @@ use meridian_wire::ConnectedNode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use crate::connection_limit::{AcceptedStream, InUseGuard};
+use crate::connection_limit::{AcceptedStream, ConnectionInUseGuard};
 
 /// Length of HTTP/2's connection preface. The server sends no keepalive pings before it has read this much.
 const HTTP2_PREFACE_BYTES: usize = 24;
@@ -16,11 +16,11 @@ const HTTP2_PREFACE_BYTES: usize = 24;
 /// An inbound connection, identified by the peer's certificate if it has one.
 pub(crate) struct PeerStream {
     stream: AcceptedStream,
-    /// Bytes received, counted until the preface is complete.
+    /// Number of bytes received. Counting stops once the HTTP/2 preface is complete.
     received_bytes: usize,
-    /// Suspends the listener's timeouts once the HTTP/2 preface has arrived, because keepalive pings then detect dead
-    /// peers.
-    in_use_guard: Option<InUseGuard>,
+    /// Set once the HTTP/2 preface has arrived. The guard suspends the listener's timeouts, because keepalive pings
+    /// detect dead peers from then on.
+    in_use_guard: Option<ConnectionInUseGuard>,
 }
 
 impl PeerStream {

@@ -3,12 +3,13 @@
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
-/// The range to search for free ports. It is shortened if it overlaps the ephemeral port range.
+/// The start of the range that is searched for free ports. The range ends at `MAX_CANDIDATE_PORT`, or earlier if it
+/// would overlap the ephemeral port range.
 const MIN_CANDIDATE_PORT: u16 = 15_000;
 const MAX_CANDIDATE_PORT: u16 = 32_000;
 
 /// Checks that `port` can be bound now.
-pub fn check_free(port: u16) -> io::Result<()> {
+pub fn check_port_free(port: u16) -> io::Result<()> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map(drop)
 }
 
@@ -26,7 +27,7 @@ pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
     };
     let range_len = u32::from(last_port - first_port) + 1;
     // Start at a random port, so that clusters that start concurrently rarely collide.
-    let start_index = u32::from_le_bytes(first_four_bytes(uuid::Uuid::new_v4())) % range_len;
+    let start_index = u32::from_le_bytes(uuid_prefix_bytes(uuid::Uuid::new_v4())) % range_len;
     let mut reserved_ports = Vec::with_capacity(count);
     for step in 0..range_len {
         if reserved_ports.len() == count {
@@ -35,7 +36,7 @@ pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
         let port = first_port + ((start_index + step) % range_len) as u16;
         // Lock the port number across processes by binding it for UDP. The TCP port stays free for the node to bind.
         if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
-            && check_free(port).is_ok()
+            && check_port_free(port).is_ok()
         {
             reserved_ports.push((port, lock));
         }
@@ -47,7 +48,7 @@ pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
     })
 }
 
-fn first_four_bytes(uuid: uuid::Uuid) -> [u8; 4] {
+fn uuid_prefix_bytes(uuid: uuid::Uuid) -> [u8; 4] {
     let [a, b, c, d, ..] = uuid.into_bytes();
     [a, b, c, d]
 }
@@ -78,8 +79,8 @@ mod tests {
     fn detects_port_in_use() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(check_free(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(check_port_free(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop(listener);
-        check_free(port).unwrap();
+        check_port_free(port).unwrap();
     }
 }

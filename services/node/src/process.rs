@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use meridian_transport::metrics::{Metrics, SetCounter as _};
+use meridian_transport::metrics::{Metrics, SettableCounter as _};
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::statvfs::statvfs;
 use nix::sys::time::TimeValLike as _;
@@ -70,19 +70,21 @@ mod tests {
         let metrics = Metrics::default();
         collect_process_metrics(&metrics, Path::new("."));
         let encoded_metrics = metrics.encode();
-        let value = |name: &str| -> f64 {
+        let value_of = |name: &str| -> f64 {
             let line = encoded_metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             line.and_then(|value| value.parse().ok())
                 .unwrap_or_else(|| panic!("no {name} in\n{encoded_metrics}"))
         };
-        assert!(value("process_cpu_seconds_total") >= 0.0);
-        assert!(value("process_open_fds") >= 3.0 && value("process_max_fds") > value("process_open_fds"));
+        assert!(value_of("process_cpu_seconds_total") >= 0.0);
+        assert!(
+            value_of("process_open_fds") >= 3.0 && value_of("process_max_fds") > value_of("process_open_fds")
+        );
         let (resident_bytes, virtual_bytes) =
-            (value("process_resident_memory_bytes"), value("process_virtual_memory_bytes"));
+            (value_of("process_resident_memory_bytes"), value_of("process_virtual_memory_bytes"));
         assert!(resident_bytes > 100_000.0 && virtual_bytes > resident_bytes);
-        assert!(value("meridian_disk_size_bytes") > value("meridian_disk_free_bytes"));
+        assert!(value_of("meridian_disk_size_bytes") > value_of("meridian_disk_free_bytes"));
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-        let age_secs = now.as_secs_f64() - value("process_start_time_seconds");
+        let age_secs = now.as_secs_f64() - value_of("process_start_time_seconds");
         assert!((-2.0..Duration::from_secs(3600).as_secs_f64()).contains(&age_secs), "{age_secs}");
     }
 

@@ -15,17 +15,18 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// Together with `MAX_LINE_BYTES`, this limits the buffer to 512 KiB.
+/// Maximum number of recent warning and error lines kept. Together with `MAX_LINE_BYTES`, this limits the buffer to 512
+/// KiB.
 const MAX_BUFFERED_LINES: usize = 512;
 const MAX_LINE_BYTES: usize = 1024;
 /// Prefix of the log targets of Meridian's own crates.
-const TARGET_PREFIX: &str = "meridian";
+const OWN_LOG_TARGET_PREFIX: &str = "meridian";
 
-static RECENT_LINES: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
+static RECENT_WARNING_LINES: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
 
 /// Returns up to `limit` of the most recent lines, oldest first.
 pub(crate) fn latest_lines(limit: usize) -> Vec<LogLine> {
-    let lines = RECENT_LINES.lock();
+    let lines = RECENT_WARNING_LINES.lock();
     lines.range(lines.len().saturating_sub(limit)..).cloned().collect()
 }
 
@@ -36,10 +37,10 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
         // More severe levels compare as smaller.
-        if *metadata.level() > Level::WARN || !metadata.target().starts_with(TARGET_PREFIX) {
+        if *metadata.level() > Level::WARN || !metadata.target().starts_with(OWN_LOG_TARGET_PREFIX) {
             return;
         }
-        let mut visitor = LineVisitor::default();
+        let mut visitor = LogLineVisitor::default();
         event.record(&mut visitor);
         let line = LogLine {
             at_ms: SystemClock.now().0,
@@ -47,7 +48,7 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
             target: metadata.target().to_owned(),
             message: visitor.into_line(),
         };
-        let mut lines = RECENT_LINES.lock();
+        let mut lines = RECENT_WARNING_LINES.lock();
         if lines.len() == MAX_BUFFERED_LINES {
             lines.pop_front();
         }
@@ -57,12 +58,12 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
 
 /// Formats a `tracing` event as its message followed by its fields.
 #[derive(Default)]
-struct LineVisitor {
+struct LogLineVisitor {
     message: String,
     fields: String,
 }
 
-impl Visit for LineVisitor {
+impl Visit for LogLineVisitor {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.record_debug(field, &format_args!("{value}"));
     }
@@ -76,7 +77,7 @@ impl Visit for LineVisitor {
     }
 }
 
-impl LineVisitor {
+impl LogLineVisitor {
     fn into_line(self) -> String {
         let mut line = redact_secrets(&(self.message + &self.fields));
         if line.len() > MAX_LINE_BYTES {

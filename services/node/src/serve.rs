@@ -30,7 +30,7 @@ use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_restored};
 use meridian_shard::ShardHost;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
-use meridian_transport::connections::MAX_REJECTED_CONNECTIONS;
+use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 use meridian_transport::metrics::Metrics;
 use meridian_types::{Clock, Incarnation, Origin, SystemClock, Timestamp};
 use parking_lot::RwLock;
@@ -39,11 +39,11 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::ServeError;
 
-use self::admin::report_memory_bound;
+use self::admin::update_memory_bound_metric;
 use self::gateway::{ClientServers, build_services};
 use self::listeners::{ClientListeners, Listeners, wait_for_failure};
 use self::mirror::Mirror;
-use self::raft_groups::{RaftGroups, wait_for_exclusion};
+use self::raft_groups::{RaftGroups, wait_for_cluster_exclusion};
 use self::storage::Storage;
 use self::waiting::WaitReason;
 use crate::config::NodeConfig;
@@ -71,7 +71,7 @@ struct Node {
     /// Dials the connections for inter-region links and for frame repairs.
     link_dialer: Arc<PeerDialer>,
     /// Dials other nodes for requests that clients are waiting for.
-    read_dialer: Arc<PeerDialer>,
+    client_request_dialer: Arc<PeerDialer>,
     tls: NodeTls,
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
@@ -85,22 +85,22 @@ type ServingSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 
 /// Services that the peer and admin listeners use. The listeners start first, so the services are filled in later.
 #[derive(Default)]
-struct LateServices {
+struct LateInitialisedServices {
     shard_host: Arc<OnceLock<Arc<ShardHost>>>,
     admin: Arc<OnceLock<Admin>>,
     serving_slot: ServingSlot,
     wait_reason: WaitReason,
 }
 
-/// Runs a node until `stop` is cancelled, then drains it.
+/// Runs a node until `stop` is cancelled, then drains the node.
 ///
-/// The node runs on its own runtime of `runtime.workers` threads. When this returns, its tasks have ended and its files and sockets are
-/// closed. Dropping the future stops the node in the background.
+/// The node runs on its own runtime of `runtime.workers` threads. When this function returns, the node's tasks have
+/// ended and its files and sockets are closed. Dropping the future stops the node in the background.
 ///
 /// # Errors
-/// [`ServeError`] says what to do.
+/// Returns a [`ServeError`] if the node fails to start or run. The error's message tells the operator what to do.
 pub async fn serve(config: NodeConfig, stop: CancellationToken) -> Result<(), ServeError> {
-    serve_on(config, stop, Arc::new(SystemClock), |disk| disk).await
+    serve_with_environment(config, stop, Arc::new(SystemClock), |disk| disk).await
 }
 
 /// Like [`serve`], for tests: `clock` replaces the wall clock (except for TLS), and `wrap_disk` wraps the volume's
@@ -108,24 +108,24 @@ pub async fn serve(config: NodeConfig, stop: CancellationToken) -> Result<(), Se
 ///
 /// # Errors
 /// See [`serve`].
-pub async fn serve_on(
+pub async fn serve_with_environment(
     config: NodeConfig,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
     clock: Arc<dyn Clock>,
     wrap_disk: impl FnOnce(Arc<dyn Disk>) -> Arc<dyn Disk>,
 ) -> Result<(), ServeError> {
     let config = telemetry::apply_env_overrides(config);
-    fd_limit::raise_fd_limit(config.limits.connections + MAX_REJECTED_CONNECTIONS)?;
+    fd_limit::raise_fd_limit(config.limits.connections + MAX_OPEN_REJECTED_CONNECTIONS)?;
     let tls = NodeTls::read(&config).map_err(|(listener, source)| ServeError::Tls { listener, source })?;
     let mut data_dir = DataDir::open(&config)?;
     data_dir.check_not_superseded()?;
     data_dir.disk = wrap_disk(data_dir.disk);
-    let stop = stop.child_token();
-    let _stop_on_drop = stop.clone().drop_guard();
+    let stop_token = stop_token.child_token();
+    let _stop_on_drop = stop_token.clone().drop_guard();
     let node_task = tokio::task::spawn_blocking(move || {
         let worker_threads = config.runtime.workers;
         runtime::run_on_new_runtime(worker_threads, data_dir, async move |data_dir: &DataDir| {
-            Box::pin(run_components(config, tls, clock, data_dir, stop)).await
+            Box::pin(run_components(config, tls, clock, data_dir, stop_token)).await
         })
     });
     match node_task.await.map_err(JoinError::try_into_panic) {
@@ -142,7 +142,7 @@ async fn run_components(
     tls: NodeTls,
     clock: Arc<dyn Clock>,
     data_dir: &DataDir,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
 ) -> Result<(), ServeError> {
     tokio::spawn(tls.clone().run_reload_loop());
     let listeners = Listeners::bind(&config).await?;
@@ -160,18 +160,23 @@ async fn run_components(
     let telemetry = Telemetry::start(&node.config, &node.local_node, &node.catalog, &node.metrics);
     node.traces = telemetry.traces();
 
-    let services = LateServices::default();
+    let services = LateInitialisedServices::default();
     // This token closes the peer and admin listeners after the node has drained.
-    let close_listeners = CancellationToken::new();
-    let mut peer_server =
-        peers::serve(listeners.peer, &node, raft_groups.raft_router(), &services, close_listeners.clone());
-    let mut admin_server = admin::serve(listeners.admin, &node, &services, close_listeners.clone());
+    let close_listeners_token = CancellationToken::new();
+    let mut peer_server = peers::serve(
+        listeners.peer,
+        &node,
+        raft_groups.raft_router(),
+        &services,
+        close_listeners_token.clone(),
+    );
+    let mut admin_server = admin::serve(listeners.admin, &node, &services, close_listeners_token.clone());
     let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
     let join_result = tokio::select! {
         join_result = raft_groups.join(&node, &services.wait_reason) => Some(join_result.map_err(ServeError::from)),
         never = Box::pin(services.wait_reason.reject_clients(&listeners.clients.client, &node.config, tls, metrics)) => match never {},
         cause = wait_for_restore(&node) => Some(Err(cause)),
-        () = stop.cancelled() => None,
+        () = stop_token.cancelled() => None,
     };
     let serve_result = match join_result {
         Some(Ok(())) => {
@@ -179,33 +184,35 @@ async fn run_components(
                 tokio::select! {
                     cause = wait_for_failure("peer", &mut peer_server) => cause,
                     cause = wait_for_failure("admin", &mut admin_server) => cause,
-                    cause = wait_for_exclusion(&node) => cause.into(),
+                    cause = wait_for_cluster_exclusion(&node) => cause.into(),
                     cause = wait_for_restore(&node) => cause,
                 }
             };
-            run_with_storage(&node, data_dir, agent, &services, listeners.clients, first_failure, &stop).await
+            run_with_storage(&node, data_dir, agent, &services, listeners.clients, first_failure, &stop_token)
+                .await
         }
         Some(Err(error)) => Err(error),
         None => Ok(()),
     };
     telemetry.stop().await;
     raft_groups.stop_tasks().await;
-    close_listeners.cancel();
+    close_listeners_token.cancel();
     peer_server.abort();
     admin_server.abort();
     raft_groups.close().await;
-    let marker_result = match &serve_result {
+    let write_marker_result = match &serve_result {
         Err(ServeError::Bootstrap(BootstrapError::Superseded(_))) => data_dir.mark_superseded(),
         Err(ServeError::Bootstrap(error)) if error.is_removal() => data_dir.mark_removed(),
         _ => Ok(()),
     };
-    if let Err(error) = marker_result {
+    if let Err(error) = write_marker_result {
         tracing::warn!(%error, "failed to write the marker file that blocks a restart; do not restart this node");
     }
     serve_result
 }
 
-/// Waits until the region is restored under a new incarnation, after which this process must not write.
+/// Waits until the region is restored under a new incarnation, and returns the error that stops the node. This process
+/// belongs to the old incarnation, so it must not write after the restore.
 async fn wait_for_restore(node: &Node) -> ServeError {
     ServeError::Restored {
         origin: wait_until_restored(&node.catalog, &node.local_node.region, node.local_origin).await,
@@ -217,20 +224,22 @@ async fn run_with_storage(
     node: &Node,
     data_dir: &DataDir,
     agent: RegionAgent,
-    services: &LateServices,
+    late_services: &LateInitialisedServices,
     listeners: ClientListeners,
-    failure: impl Future<Output = ServeError>,
-    stop: &CancellationToken,
+    fatal_error: impl Future<Output = ServeError>,
+    stop_token: &CancellationToken,
 ) -> Result<(), ServeError> {
     gaps::load_and_persist(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
     let serve_result =
-        serve_shards(node, &storage.shard_host, agent, services, listeners, failure, stop).await;
+        serve_shards(node, &storage.shard_host, agent, late_services, listeners, fatal_error, stop_token)
+            .await;
     // Close the storage even after a failure, because RocksDB aborts a process that exits with its files open. Closing
-    // also flushes the index. After a region restore, the node keeps only the frames that it has applied.
+    // also flushes the index, which matters because after a region restore the node keeps only the frames that it has
+    // applied.
     node.region.close();
     storage.close().await;
-    *services.serving_slot.write() = None;
+    *late_services.serving_slot.write() = None;
     tracing::info!("stopped");
     serve_result
 }
@@ -241,9 +250,9 @@ async fn serve_shards(
     node: &Node,
     host: &Arc<ShardHost>,
     agent: RegionAgent,
-    late_services: &LateServices,
+    late_services: &LateInitialisedServices,
     listeners: ClientListeners,
-    failure: impl Future<Output = ServeError>,
+    fatal_error: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
     let _ = late_services.shard_host.set(host.clone());
@@ -254,17 +263,17 @@ async fn serve_shards(
     let admin = build_services(node, host, &mirror.links, &late_services.serving_slot);
     let _ = late_services.admin.set(admin.clone());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
-    tasks.spawn(report_memory_bound(config, node.region.clone(), node.catalog.clone(), metrics));
-    let mut clients = ClientServers::start(node, admin.clone(), listeners).await?;
-    *late_services.serving_slot.write() = Some((admin, clients.grpc_web_handler()));
-    let failure = tokio::select! {
-        error = clients.serve(node, host) => Some(error),
+    tasks.spawn(update_memory_bound_metric(config, node.region.clone(), node.catalog.clone(), metrics));
+    let mut client_servers = ClientServers::start(node, admin.clone(), listeners).await?;
+    *late_services.serving_slot.write() = Some((admin, client_servers.grpc_web_handler()));
+    let fatal_error = tokio::select! {
+        error = client_servers.serve(node, host) => Some(error),
         Err(error) = mirror.follow_catalog(node, host) => Some(error),
-        error = failure => Some(error),
+        error = fatal_error => Some(error),
         () = stop.cancelled() => None,
     };
     tracing::info!("draining");
-    clients.drain().await;
+    client_servers.drain().await;
     mirror.stop();
-    failure.map_or(Ok(()), Err)
+    fatal_error.map_or(Ok(()), Err)
 }

@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use meridian_tls::{ClientTls, ListenerAudience, NodeName, ServerTls, TlsError, TlsFiles};
-use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SetCounter as _};
+use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SettableCounter as _};
 use meridian_types::ClusterUuid;
 use meridian_wire::v1;
 
-use crate::config::{ClientMode, NodeConfig, PeerMode};
+use crate::config::{ClientMode, NodeConfig, PeerTlsMode};
 
 /// The TLS state of the node's listeners. Clones share it.
 #[derive(Clone)]
 pub(crate) struct NodeTls {
     pub client: ServerTls,
-    pub peer: ServerTls,
+    pub peer_listener_tls: ServerTls,
     pub admin: ServerTls,
     outbound_tls: Option<PeerTls>,
 }
@@ -65,7 +65,9 @@ pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> 
     let tls_listeners =
         listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
     tls_listeners
-        .filter_map(|(listener, audience, files)| Some((listener, ServerTls::check(audience, files).err()?)))
+        .filter_map(|(listener, audience, files)| {
+            Some((listener, ServerTls::check_files(audience, files).err()?))
+        })
         .collect()
 }
 
@@ -83,18 +85,18 @@ impl NodeTls {
             Some(_) => ServerTls::read(audience, files, allows_plaintext).map_err(|error| (listener, error)),
             None => Ok(ServerTls::disabled(audience)),
         };
-        let [client, peer, admin] = listener_files(config);
-        let peer = load_listener_tls(peer, tls.effective_peer_mode() != Some(PeerMode::Require))?;
-        let dials_tls = matches!(tls.effective_peer_mode(), Some(PeerMode::Prefer | PeerMode::Require));
+        let [client, peer_tls, admin] = listener_files(config);
+        let peer_tls = load_listener_tls(peer_tls, tls.effective_peer_mode() != Some(PeerTlsMode::Require))?;
+        let dials_tls = matches!(tls.effective_peer_mode(), Some(PeerTlsMode::Prefer | PeerTlsMode::Require));
         Ok(Self {
             client: load_listener_tls(client, tls.effective_client_mode() == Some(ClientMode::Allow))?,
             admin: load_listener_tls(admin, false)?,
             outbound_tls: dials_tls.then(|| PeerTls {
-                tls: peer.dialer(),
+                tls: peer_tls.dialer(),
                 cluster: config.cluster.uuid,
                 renew_after: tls.connection_age.into(),
             }),
-            peer,
+            peer_listener_tls: peer_tls,
         })
     }
 
@@ -104,14 +106,14 @@ impl NodeTls {
     }
 
     fn listeners(&self) -> [(&'static str, &ServerTls); 3] {
-        [("client", &self.client), ("peer", &self.peer), ("admin", &self.admin)]
+        [("client", &self.client), ("peer", &self.peer_listener_tls), ("admin", &self.admin)]
     }
 
     /// Reloads files when they change, and warns about certificates that expire soon. Never returns.
     pub async fn run_reload_loop(self) {
         tokio::join!(
             self.client.run_reload_loop(),
-            self.peer.run_reload_loop(),
+            self.peer_listener_tls.run_reload_loop(),
             self.admin.run_reload_loop()
         );
     }
@@ -121,9 +123,10 @@ impl NodeTls {
         let mut certificates = Vec::new();
         for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
-            for (is_ca, expires, rejection) in
-                [(false, status.certificate_expires, tls.rejection_reason()), (true, status.ca_expires, None)]
-            {
+            for (is_ca, expires, rejection) in [
+                (false, status.certificate_expires_at, tls.rejection_reason()),
+                (true, status.ca_expires_at, None),
+            ] {
                 certificates.extend(expires.map(|expires| {
                     v1::CertificateEnd {
                         listener: listener.to_owned(),
@@ -147,7 +150,9 @@ impl NodeTls {
         };
         for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
-            for (certificate, expires) in [("own", status.certificate_expires), ("ca", status.ca_expires)] {
+            for (certificate, expires) in
+                [("own", status.certificate_expires_at), ("ca", status.ca_expires_at)]
+            {
                 if let Some(expires) = expires {
                     let label = CertificateLabel { listener, certificate };
                     metrics.certificate_expires_seconds.get_or_create(&label).set(seconds_until(expires));

@@ -42,7 +42,7 @@ impl ClientRuntime {
         Ok(Self { runtime: Some(client_runtime()?) })
     }
 
-    /// Runs `work` to completion in the clients' namespace.
+    /// Runs `work` to completion in the clients' network namespace.
     ///
     /// # Errors
     /// Fails if the task panics.
@@ -74,7 +74,7 @@ impl ClientRuntime {
     }
 
     fn runtime(&self) -> Result<&Runtime, ChaosError> {
-        self.runtime.as_ref().ok_or_else(|| ChaosError::tool("the clients have ended"))
+        self.runtime.as_ref().ok_or_else(|| ChaosError::tool_failure("the clients have ended"))
     }
 }
 
@@ -86,7 +86,8 @@ impl Drop for ClientRuntime {
     }
 }
 
-/// Creates an SDK client for a region. Call it on the clients' runtime, so that its connections are in their namespace.
+/// Creates an SDK client for a region. Call this on the clients' runtime, so that the connections are opened in the
+/// clients' network namespace.
 ///
 /// # Errors
 /// Fails if an endpoint is invalid.
@@ -127,7 +128,7 @@ pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<(u16, String),
         let status =
             response.strip_prefix("HTTP/1.1 ").and_then(|status_text| status_text.get(..3)?.parse().ok());
         let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        let status = status.ok_or_else(|| ChaosError::tool("what answers does not speak HTTP"))?;
+        let status = status.ok_or_else(|| ChaosError::tool_failure("what answers does not speak HTTP"))?;
         Ok((status, body.to_owned()))
     })
 }

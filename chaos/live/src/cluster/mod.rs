@@ -47,7 +47,7 @@ pub struct CommandOutput {
 pub struct LiveCluster {
     nodes: Vec<Node>,
     /// Runtime for client tasks.
-    pub clients: ClientRuntime,
+    pub client_runtime: ClientRuntime,
     /// The simulated WAN between the regions.
     pub relay: Relay,
     /// Blocks traffic between any two hosts.
@@ -68,25 +68,25 @@ impl LiveCluster {
     /// Returns [`ChaosError::Skip`] if the host lacks a prerequisite. Also fails if a node does not start.
     pub fn start(spec: &ClusterSpec) -> Result<Self, ChaosError> {
         let lock = HostLock::acquire()?;
-        let namespaces = Namespaces::create(&lock, &spec.total_per_region())?;
+        let namespaces = Namespaces::create(&lock, &spec.node_counts_per_region())?;
         let relay = Relay::start(&namespaces, spec.seed, |_, _| LinkProfile::with_delay(spec.wan_delay))?;
         let dir =
             tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("create a temporary directory")?;
         let binary = binary::pin_binary(dir.path())?;
         let configs = config::node_configs(spec)?;
         let mut nodes = Vec::new();
-        for ((region, number), node_config) in spec.locations().into_iter().zip(configs) {
+        for ((region, number), node_config) in spec.region_and_node_numbers().into_iter().zip(configs) {
             let name = format!("{}-{number}", spec.regions[usize::from(region) - 1]);
             nodes.push(Node::create(name, (region, number), dir.path(), &node_config, spec)?);
         }
-        let clients = ClientRuntime::new()?;
+        let client_runtime = ClientRuntime::new()?;
         let regions = spec.regions.clone();
         let firewall = Firewall::default();
         let founder_count: usize = spec.founders_per_region().into_iter().map(usize::from).sum();
         let inactive_nodes = (founder_count..nodes.len()).collect();
         let mut cluster = Self {
             nodes,
-            clients,
+            client_runtime,
             relay,
             firewall,
             regions,
@@ -104,7 +104,8 @@ impl LiveCluster {
         Ok(cluster)
     }
 
-    /// Removes the directories of interrupted runs. Those kept for their logs contain no data and are left in place.
+    /// Removes the cluster directories that interrupted runs left behind. Directories that were kept only for their log
+    /// files have no node data, and are not removed.
     ///
     /// # Errors
     /// Fails if the temporary directory cannot be read.
@@ -149,10 +150,14 @@ impl LiveCluster {
     /// # Errors
     /// Fails if the region does not exist.
     pub fn first_node_of(&self, region: &str) -> Result<usize, ChaosError> {
-        let number = self.regions.iter().position(|name| name == region);
-        let number = number.ok_or_else(|| ChaosError::tool(format!("there is no region {region}")))?;
-        let index = self.nodes.iter().position(|node| usize::from(node.location().0) == number + 1);
-        index.ok_or_else(|| ChaosError::tool(format!("region {region} has no node")))
+        let region_index = self.regions.iter().position(|name| name == region);
+        let region_index =
+            region_index.ok_or_else(|| ChaosError::tool_failure(format!("there is no region {region}")))?;
+        let index = self
+            .nodes
+            .iter()
+            .position(|node| usize::from(node.region_and_node_number().0) == region_index + 1);
+        index.ok_or_else(|| ChaosError::tool_failure(format!("region {region} has no node")))
     }
 
     /// Returns the client URLs of the region's active nodes.
@@ -169,19 +174,22 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if the process does not exit.
-    pub fn retire(&mut self, index: usize) -> Result<(), ChaosError> {
+    pub fn retire_node(&mut self, index: usize) -> Result<(), ChaosError> {
         self.inactive_nodes.insert(index);
         self.kill(&[index])
     }
 
-    /// Marks a spare as active.
-    pub fn activate(&mut self, index: usize) {
+    /// Marks the spare node at `index` as an active member of the cluster.
+    pub fn activate_spare(&mut self, index: usize) {
         self.inactive_nodes.remove(&index);
     }
 
     /// Returns the indexes of the region's active nodes.
     pub fn nodes_of(&self, region: u8) -> Vec<usize> {
-        self.active_nodes().into_iter().filter(|index| self.nodes[*index].location().0 == region).collect()
+        self.active_nodes()
+            .into_iter()
+            .filter(|index| self.nodes[*index].region_and_node_number().0 == region)
+            .collect()
     }
 
     /// Returns the indexes of the region's spare and retired nodes.
@@ -189,13 +197,13 @@ impl LiveCluster {
         self.inactive_nodes
             .iter()
             .copied()
-            .filter(|index| self.nodes[*index].location().0 == region)
+            .filter(|index| self.nodes[*index].region_and_node_number().0 == region)
             .collect()
     }
 
     /// Returns the node's client URL.
     pub fn endpoint(&self, index: usize) -> String {
-        config::client_url(self.nodes[index].location())
+        config::client_url(self.nodes[index].region_and_node_number())
     }
 
     /// Drops the packets that node `from` sends to node `to`.
@@ -203,15 +211,15 @@ impl LiveCluster {
     /// # Errors
     /// Returns [`ChaosError::Skip`] without `nft`.
     pub fn block_traffic(&mut self, from: usize, to: usize) -> Result<(), ChaosError> {
-        let (region, node) = self.nodes[to].location();
+        let (region, node) = self.nodes[to].region_and_node_number();
         let from = self.address(from);
         self.firewall.block(from, NetHost::Node(region, node), BlockMode::Drop)
     }
 
-    /// Partitions a node from all other nodes in both directions. Clients can still reach it.
+    /// Partitions a node from all other nodes in both directions. Clients can still reach the node.
     ///
     /// # Errors
-    /// See [`LiveCluster::block_traffic`].
+    /// Fails if [`LiveCluster::block_traffic`] cannot block one of the connections.
     pub fn isolate_from_nodes(&mut self, index: usize) -> Result<(), ChaosError> {
         for other_index in (0..self.nodes.len()).filter(|other_index| *other_index != index) {
             self.block_traffic(other_index, index)?;
@@ -223,10 +231,10 @@ impl LiveCluster {
     /// Partitions a node from all other nodes and from clients.
     ///
     /// # Errors
-    /// See [`LiveCluster::block_traffic`].
+    /// Returns [`ChaosError::Skip`] if `nft` is not available.
     pub fn isolate(&mut self, index: usize) -> Result<(), ChaosError> {
         self.isolate_from_nodes(index)?;
-        let (region, node) = self.nodes[index].location();
+        let (region, node) = self.nodes[index].region_and_node_number();
         self.firewall.block(
             NetHost::Clients.address(region),
             NetHost::Node(region, node),
@@ -249,7 +257,7 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if the command fails.
-    pub fn format(&mut self, index: usize) -> Result<(), ChaosError> {
+    pub fn format_node_disk(&mut self, index: usize) -> Result<(), ChaosError> {
         let binary = self.binary.clone();
         self.nodes[index].format(&binary)
     }
@@ -277,7 +285,7 @@ impl LiveCluster {
             self.nodes[*index].signal(rustix::process::Signal::KILL);
         }
         for index in indices {
-            self.nodes[*index].wait_exit(Duration::from_secs(30))?;
+            self.nodes[*index].wait_for_exit(Duration::from_secs(30))?;
         }
         Ok(())
     }
@@ -329,11 +337,11 @@ impl LiveCluster {
     /// # Errors
     /// Fails if the node is unreachable.
     pub fn admin_get(&self, index: usize, path: &str) -> Result<(u16, String), ChaosError> {
-        clients::http_get(config::admin_address(self.nodes[index].location()), path)
+        clients::http_get(config::admin_address(self.nodes[index].region_and_node_number()), path)
     }
 
-    /// Sums the series of a metric whose line contains `labels`. Returns `None` if the node is unreachable or has no
-    /// such series.
+    /// Sums the series of metric `name` on node `index`, counting only the lines that contain the text `labels`.
+    /// Returns `None` if the node is unreachable or has no such series.
     pub fn metric(&self, index: usize, name: &str, labels: &str) -> Option<f64> {
         let (_, text) = self.admin_get(index, "/metrics").ok()?;
         let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(labels));
@@ -354,7 +362,7 @@ impl LiveCluster {
     pub fn keep_logs(&mut self) {
         for node in &mut self.nodes {
             node.signal(rustix::process::Signal::KILL);
-            let _ = node.wait_exit(Duration::from_secs(30));
+            let _ = node.wait_for_exit(Duration::from_secs(30));
             node.delete_data();
         }
         self.dir.disable_cleanup(true);
@@ -362,7 +370,7 @@ impl LiveCluster {
 
     /// Returns the node's IP address.
     pub fn address(&self, index: usize) -> std::net::Ipv4Addr {
-        let (region, node) = self.nodes[index].location();
+        let (region, node) = self.nodes[index].region_and_node_number();
         NetHost::node_address(region, node)
     }
 }
@@ -384,7 +392,7 @@ impl Node {
     pub fn power_fs(&self) -> Result<&PowerLossFs, ChaosError> {
         match self.disk() {
             Some(Disk::PowerLoss(power)) => Ok(power),
-            _ => Err(ChaosError::tool(format!("{} is not on a disk that loses power", self.name))),
+            _ => Err(ChaosError::tool_failure(format!("{} is not on a disk that loses power", self.name))),
         }
     }
 
@@ -395,7 +403,7 @@ impl Node {
     pub fn small_disk(&self) -> Result<&SmallDisk, ChaosError> {
         match self.disk() {
             Some(Disk::Small(small)) => Ok(small),
-            _ => Err(ChaosError::tool(format!("{} is not on a small disk", self.name))),
+            _ => Err(ChaosError::tool_failure(format!("{} is not on a small disk", self.name))),
         }
     }
 }

@@ -32,7 +32,7 @@ pub enum Disk {
 pub struct Node {
     /// Name used for the node's directory and in reports, such as `us-1`.
     pub name: String,
-    location: (u8, u8),
+    region_and_node_number: (u8, u8),
     dir: PathBuf,
     child: Option<Child>,
     last_exit: Option<ExitStatus>,
@@ -44,7 +44,7 @@ impl Node {
     /// Creates the node's directory, disk and config file.
     pub(super) fn create(
         name: String,
-        location: (u8, u8),
+        region_and_node_number: (u8, u8),
         cluster_dir: &Path,
         config: &str,
         spec: &ClusterSpec,
@@ -55,7 +55,7 @@ impl Node {
         std::fs::write(dir.join("node.toml"), config).context(dir.display())?;
         let disk = match spec.disk {
             DiskKind::PowerLoss => Disk::PowerLoss(PowerLossFs::mount(&dir.join("backing"), &data_dir)?),
-            DiskKind::Small(mebibytes) if location.0 == 1 => {
+            DiskKind::Small(mebibytes) if region_and_node_number.0 == 1 => {
                 Disk::Small(SmallDisk::create(&dir, &data_dir, mebibytes)?)
             }
             DiskKind::Plain | DiskKind::Small(_) => Disk::Plain,
@@ -64,16 +64,16 @@ impl Node {
         if matches!(disk, Disk::Small(_)) {
             let _ = std::fs::remove_dir(data_dir.join("lost+found"));
         }
-        let clock = if spec.fake_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
-        Ok(Self { name, location, dir, child: None, last_exit: None, clock, disk: Some(disk) })
+        let clock = if spec.has_steppable_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
+        Ok(Self { name, region_and_node_number, dir, child: None, last_exit: None, clock, disk: Some(disk) })
     }
 
     /// Returns the region number and the node's number within the region.
-    pub fn location(&self) -> (u8, u8) {
-        self.location
+    pub fn region_and_node_number(&self) -> (u8, u8) {
+        self.region_and_node_number
     }
 
-    /// Returns the data directory as the node sees it.
+    /// Returns the path that the node uses as its data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
@@ -91,7 +91,9 @@ impl Node {
     /// # Errors
     /// Fails if the cluster spec did not enable fake clocks.
     pub fn clock(&self) -> Result<&FakeClock, ChaosError> {
-        self.clock.as_ref().ok_or_else(|| ChaosError::tool(format!("{} has no clock of its own", self.name)))
+        self.clock
+            .as_ref()
+            .ok_or_else(|| ChaosError::tool_failure(format!("{} has no clock of its own", self.name)))
     }
 
     fn command(&self, binary: &Path, command: &str) -> Command {
@@ -106,31 +108,32 @@ impl Node {
             Ok(())
         } else {
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-            Err(ChaosError::tool(format!("{} cannot be formatted: {stderr}", self.name)))
+            Err(ChaosError::tool_failure(format!("{} cannot be formatted: {stderr}", self.name)))
         }
     }
 
     pub(super) fn launch(&mut self, binary: &Path) -> Result<(), ChaosError> {
         if self.is_running() {
-            return Err(ChaosError::tool(format!("{} runs already", self.name)));
+            return Err(ChaosError::tool_failure(format!("{} runs already", self.name)));
         }
         let path = self.dir.join("log");
-        let log = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
-        let stderr_log = log.try_clone().context(path.display())?;
-        let mut process = self.command(binary, "serve");
+        let log_file = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
+        let stderr_log = log_file.try_clone().context(path.display())?;
+        let mut serve_command = self.command(binary, "serve");
         // The node exits when its stdin closes, so it cannot outlive this process.
-        process
+        serve_command
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
-            .stdout(log)
+            .stdout(log_file)
             .stderr(stderr_log)
             .process_group(0);
         if let Some(clock) = &self.clock {
-            process.envs(clock.environment());
+            serve_command.envs(clock.env_vars());
         }
-        let (region, node) = self.location;
-        let child =
-            in_namespace(NetHost::Node(region, node), move || process.spawn().context("meridian serve"))?;
+        let (region, node) = self.region_and_node_number;
+        let child = in_namespace(NetHost::Node(region, node), move || {
+            serve_command.spawn().context("meridian serve")
+        })?;
         self.child = Some(child);
         Ok(())
     }
@@ -162,7 +165,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_exit(&mut self, timeout: Duration) -> Result<(), ChaosError> {
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> Result<(), ChaosError> {
         let deadline = Instant::now() + timeout;
         while self.is_running() {
             if Instant::now() > deadline {
@@ -182,17 +185,17 @@ impl Node {
 
     /// Returns the last lines of the log.
     pub fn log_tail(&self) -> String {
-        let text = self.log();
+        let text = self.read_log();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
     /// Returns the whole log.
-    pub fn log(&self) -> String {
+    pub fn read_log(&self) -> String {
         std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
-    /// Unmounts the disk and deletes the stored data, for a cluster whose logs are kept.
+    /// Unmounts the disk and deletes the node's stored data, but keeps its log files.
     pub(super) fn delete_data(&mut self) {
         self.disk = None;
         for name in ["data", "data.aside", "backing"] {
@@ -206,7 +209,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         if let Some(Disk::PowerLoss(power_fs)) = &self.disk {
             // Release blocked syncs first, because a process waiting in one cannot be killed.
-            power_fs.release_syncs(crate::disk::ReleaseMode::Abandon);
+            power_fs.release_syncs(crate::disk::SyncReleaseMode::Abandon);
         }
         self.signal(Signal::KILL);
         if let Some(child) = &mut self.child {

@@ -14,9 +14,9 @@ use crate::error::{ChaosError, Context as _};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Message that a node logs when it becomes the placement driver.
-const DRIVER_LOG_MESSAGE: &str = "now manages the region's shard placement";
+const BECAME_DRIVER_LOG_MESSAGE: &str = "now manages the region's shard placement";
 
-/// The state of a region's home shards, as reported by each node.
+/// The state of the shards whose origin is one region, as reported by each node of that region.
 #[derive(Clone, Debug, Default)]
 pub struct Leadership {
     /// The shards that each node reports, by node index. Unreachable nodes are absent.
@@ -38,25 +38,25 @@ impl Leadership {
 
     /// Returns the latest epoch that any node reports for each shard.
     pub fn epochs(&self) -> BTreeMap<u32, u32> {
-        let mut epochs = BTreeMap::new();
+        let mut latest_epoch_by_shard = BTreeMap::new();
         for shard in self.reports.values().flatten() {
-            let latest_epoch: &mut u32 = epochs.entry(shard.number).or_default();
+            let latest_epoch: &mut u32 = latest_epoch_by_shard.entry(shard.number).or_default();
             *latest_epoch = shard.epoch.max(*latest_epoch);
         }
-        epochs
+        latest_epoch_by_shard
     }
 
     /// Returns the node that leads the most shards.
     pub fn busiest_leader(&self) -> Option<usize> {
-        let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
+        let mut led_shard_counts: BTreeMap<usize, usize> = BTreeMap::new();
         for (_, index) in self.leaders().into_values() {
-            *counts.entry(index).or_default() += 1;
+            *led_shard_counts.entry(index).or_default() += 1;
         }
-        counts.into_iter().max_by_key(|(_, count)| *count).map(|(index, _)| index)
+        led_shard_counts.into_iter().max_by_key(|(_, count)| *count).map(|(index, _)| index)
     }
 
     /// Returns the shards that the node claims to lead, with their epochs.
-    pub fn led_by(&self, index: usize) -> BTreeMap<u32, u32> {
+    pub fn shards_led_by(&self, index: usize) -> BTreeMap<u32, u32> {
         let shards = self.reports.get(&index).into_iter().flatten();
         let led_shards = shards.filter(|shard| shard.role() == Role::Leader);
         led_shards.map(|shard| (shard.number, shard.epoch)).collect()
@@ -106,14 +106,14 @@ impl Leadership {
 }
 
 impl LiveCluster {
-    /// Queries all nodes of a region concurrently for its home shards.
+    /// Queries all nodes of a region concurrently for the leaders of the shards that originate in that region.
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
     pub fn leadership(&self, region: u8) -> Result<Leadership, ChaosError> {
         let nodes: Vec<(usize, String)> =
             self.nodes_of(region).into_iter().map(|index| (index, self.endpoint(index))).collect();
-        let reports = self.clients.run(async move {
+        let reports = self.client_runtime.run(async move {
             let mut requests = tokio::task::JoinSet::new();
             for (index, endpoint) in nodes {
                 requests.spawn(async move { Some((index, list_shards(endpoint).await?)) });
@@ -121,17 +121,17 @@ impl LiveCluster {
             requests.join_all().await
         })?;
         let reports: Vec<(usize, Vec<Shard>)> = reports.into_iter().flatten().collect();
-        let home_origin = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
+        let home_origin_of = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
         // Ignore the shards of past incarnations, which are now mirrors.
         let latest_incarnation = reports
             .iter()
             .flat_map(|(_, shards)| shards)
-            .filter_map(home_origin)
+            .filter_map(home_origin_of)
             .map(|home_origin| home_origin.incarnation)
             .max();
         let reports = reports.into_iter().map(|(index, mut shards)| {
             shards.retain(|shard| {
-                home_origin(shard).map(|home_origin| home_origin.incarnation) == latest_incarnation
+                home_origin_of(shard).map(|home_origin| home_origin.incarnation) == latest_incarnation
             });
             (index, shards)
         });
@@ -162,14 +162,14 @@ impl LiveCluster {
     /// Fails if no node has logged it.
     pub fn placement_driver(&self, region: u8) -> Result<usize, ChaosError> {
         let announcements = self.nodes_of(region).into_iter().filter_map(|index| {
-            let log = self.node(index).log();
-            let line = log.lines().rfind(|line| line.contains(DRIVER_LOG_MESSAGE))?;
+            let log = self.node(index).read_log();
+            let line = log.lines().rfind(|line| line.contains(BECAME_DRIVER_LOG_MESSAGE))?;
             Some((line.split_whitespace().next()?.to_owned(), index))
         });
         announcements
             .max()
             .map(|(_, index)| index)
-            .ok_or_else(|| ChaosError::tool("no node says that it drives placement"))
+            .ok_or_else(|| ChaosError::tool_failure("no node says that it drives placement"))
     }
 }
 

@@ -14,21 +14,21 @@ use crate::error::{ChaosError, Context as _};
 /// # Errors
 /// Fails if the offset is out of range or the file cannot be written.
 pub fn flip_bit_at(path: &Path, byte_offset: u64, bit: u8) -> Result<(), ChaosError> {
-    let file = open(path)?;
+    let file = open_read_write(path)?;
     let mut byte = [0];
     file.read_exact_at(&mut byte, byte_offset).context(path.display())?;
     file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], byte_offset).context(path.display())?;
     file.sync_all().context(path.display())
 }
 
-/// Flips a random bit in the file and returns its byte offset.
+/// Flips a random bit in the file and returns the offset of the changed byte.
 ///
 /// # Errors
-/// See [`flip_bit_at`].
+/// Fails if the file is empty, or cannot be read or written.
 pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, ChaosError> {
-    let len = open(path)?.metadata().context(path.display())?.len();
+    let len = open_read_write(path)?.metadata().context(path.display())?.len();
     if len == 0 {
-        return Err(ChaosError::tool(format!("{} is empty: it has no bit to flip", path.display())));
+        return Err(ChaosError::tool_failure(format!("{} is empty: it has no bit to flip", path.display())));
     }
     let byte_offset = rng.random_range(0..len);
     flip_bit_at(path, byte_offset, rng.random_range(0..8))?;
@@ -40,7 +40,7 @@ pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, ChaosError> {
 /// # Errors
 /// Fails if the file cannot be written.
 pub fn truncate_tail(path: &Path, bytes: u64) -> Result<(), ChaosError> {
-    let file = open(path)?;
+    let file = open_read_write(path)?;
     let len = file.metadata().context(path.display())?.len();
     file.set_len(len.saturating_sub(bytes)).context(path.display())?;
     file.sync_all().context(path.display())
@@ -51,7 +51,7 @@ pub fn truncate_tail(path: &Path, bytes: u64) -> Result<(), ChaosError> {
 /// # Errors
 /// Fails if the directory cannot be read.
 pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError> {
-    let mut words = WordLocations::new();
+    let mut locations_by_word = WordLocations::new();
     for entry in std::fs::read_dir(dir).context(dir.display())? {
         let path = entry.context(dir.display())?.path();
         // Skip a newly created file that was renamed since the listing.
@@ -61,11 +61,11 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
         {
             let word_bytes = content[byte_offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
             let word = word_bytes.get(..MAX_WORD_BYTES.min(word_bytes.len())).map(String::from_utf8_lossy);
-            let locations = words.entry(word.unwrap_or_default().into_owned()).or_default();
+            let locations = locations_by_word.entry(word.unwrap_or_default().into_owned()).or_default();
             locations.push((path.clone(), byte_offset as u64));
         }
     }
-    Ok(words)
+    Ok(locations_by_word)
 }
 
 /// Maps each word to the file and byte offset of each of its occurrences.
@@ -77,20 +77,20 @@ const MAX_WORD_BYTES: usize = 64;
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn overwrite_random(
+pub fn overwrite_with_random_bytes(
     path: &Path,
     byte_offset: u64,
-    bytes: usize,
+    byte_count: usize,
     rng: &mut impl Rng,
 ) -> Result<(), ChaosError> {
-    let file = open(path)?;
-    let mut random_bytes = vec![0; bytes];
+    let file = open_read_write(path)?;
+    let mut random_bytes = vec![0; byte_count];
     rng.fill(&mut random_bytes[..]);
     file.write_all_at(&random_bytes, byte_offset).context(path.display())?;
     file.sync_all().context(path.display())
 }
 
-fn open(path: &Path) -> Result<File, ChaosError> {
+fn open_read_write(path: &Path) -> Result<File, ChaosError> {
     OpenOptions::new().read(true).write(true).open(path).context(path.display())
 }
 
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flips_truncates_finds_and_overwrites() {
+    fn corruption_helpers_flip_truncate_find_and_overwrite_file_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, b"some bytes of a frame").unwrap();
@@ -114,12 +114,16 @@ mod tests {
         truncate_tail(&path, 6).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 15);
         std::fs::write(&path, b"xx us/0/1 us/0/22 us/1/3 us/0/1 us/0/").unwrap();
-        let words = find_words(dir.path(), b"us/0/").unwrap();
-        let locations =
-            |word: &str| words[word].iter().map(|(_, byte_offset)| *byte_offset).collect::<Vec<_>>();
-        assert_eq!((locations("us/0/1"), locations("us/0/22"), words.len()), (vec![3, 25], vec![10], 3));
-        overwrite_random(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
-        let corrupted = std::fs::read(&path).unwrap();
-        assert_eq!((&corrupted[..4], &corrupted[13..17]), (&b"xx u"[..], &b"0/22"[..]));
+        let locations_by_word = find_words(dir.path(), b"us/0/").unwrap();
+        let byte_offsets_of = |word: &str| {
+            locations_by_word[word].iter().map(|(_, byte_offset)| *byte_offset).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            (byte_offsets_of("us/0/1"), byte_offsets_of("us/0/22"), locations_by_word.len()),
+            (vec![3, 25], vec![10], 3)
+        );
+        overwrite_with_random_bytes(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
+        let corrupted_bytes = std::fs::read(&path).unwrap();
+        assert_eq!((&corrupted_bytes[..4], &corrupted_bytes[13..17]), (&b"xx u"[..], &b"0/22"[..]));
     }
 }

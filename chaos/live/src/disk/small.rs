@@ -33,7 +33,8 @@ impl SmallDisk {
         file.set_len(mebibytes << 20).context(image.display())?;
         let (image, mount_point) =
             (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
-        // Reserve no blocks for root, because the nodes run as root and could still write to a full disk.
+        // Reserve no blocks for root. The nodes run as root, so reserved blocks would let them keep writing when the
+        // disk is full.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
         let loop_device = run("losetup", &["--find", "--show", &image])
             .map_err(|error| ChaosError::Skip(format!("no loop device: {error}")))?;
@@ -79,11 +80,11 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if the file cannot be allocated.
-    pub fn fill(&self, remaining: u64) -> Result<(), ChaosError> {
+    pub fn fill_leaving_bytes(&self, remaining: u64) -> Result<(), ChaosError> {
         let path = self.mount_point.join(BALLAST_FILE_NAME);
         let file = File::create(&path).context(path.display())?;
-        let bytes = self.free_bytes()?.saturating_sub(remaining);
-        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1))
+        let fill_bytes = self.free_bytes()?.saturating_sub(remaining);
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, fill_bytes.max(1))
             .context(path.display())
     }
 
@@ -91,7 +92,7 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if the ballast file cannot be removed.
-    pub fn remove_ballast(&self) -> Result<(), ChaosError> {
+    pub fn remove_ballast_file(&self) -> Result<(), ChaosError> {
         let path = self.mount_point.join(BALLAST_FILE_NAME);
         std::fs::remove_file(&path).context(path.display())
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::parse_event_id;
 use crate::record::{Entry, EntryKind};
 
-/// Name suffix of SDK publishers. Raw publishers are excluded, because they send requests and wait in ways that the SDK
-/// does not.
+/// The name suffix that identifies SDK publishers. Only SDK publishers count towards the acknowledgement gap, because
+/// raw publishers send requests and wait in ways that the SDK does not.
 const SDK_PUBLISHER_SUFFIX: &str = "/0";
 
 /// Returns the longest time that an SDK publisher had a pending event in a lane without getting a response there. Lanes
@@ -20,9 +20,9 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
             _ => None,
         })
         .collect();
-    let mut longest_micros = 0;
+    let mut longest_gap_micros = 0;
     // By publisher and lane: the number of pending events and the time of the last progress.
-    let mut pending: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
+    let mut progress_by_publisher_lane: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for Entry { at, what } in entries {
         let (id, is_response) = match what {
             EntryKind::Call { id, .. } => (id, false),
@@ -35,9 +35,9 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
         let Some(publisher) = publisher else { continue };
         // Events that were never acknowledged have no lane, and are grouped under the empty name.
         let lane = lane_by_event.get(id.as_str()).copied().unwrap_or_default();
-        let (pending_events, since) = pending.entry((publisher, lane)).or_insert((0, *at));
+        let (pending_events, since) = progress_by_publisher_lane.entry((publisher, lane)).or_insert((0, *at));
         if is_response {
-            longest_micros = longest_micros.max(at - *since);
+            longest_gap_micros = longest_gap_micros.max(at - *since);
             *pending_events = pending_events.saturating_sub(1);
             *since = *at;
         } else {
@@ -47,7 +47,7 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
             *pending_events += 1;
         }
     }
-    Duration::from_micros(longest_micros)
+    Duration::from_micros(longest_gap_micros)
 }
 
 /// Returns the longest interval between acks in any lane of `publisher`. Only intervals that end after `since` count,
@@ -56,7 +56,7 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
 pub fn longest_stall(entries: &[Entry], publisher: &str, since: Duration, now: Duration) -> Duration {
     let (since, now) = (since.as_micros() as u64, now.as_micros() as u64);
     let mut last_ack_times: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut longest_micros = 0;
+    let mut longest_gap_micros = 0;
     for Entry { at, what } in entries {
         let EntryKind::Ack { id, lane, .. } = what else { continue };
         if parse_event_id(id).is_none_or(|(name, _)| name != publisher) {
@@ -64,10 +64,10 @@ pub fn longest_stall(entries: &[Entry], publisher: &str, since: Duration, now: D
         }
         let previous_ack_time = last_ack_times.insert(lane, *at);
         if let Some(previous_ack_time) = previous_ack_time.filter(|_| *at > since) {
-            longest_micros = longest_micros.max(at - previous_ack_time);
+            longest_gap_micros = longest_gap_micros.max(at - previous_ack_time);
         }
     }
     let ongoing_stall_micros =
         last_ack_times.values().map(|last_ack_times| now.saturating_sub(*last_ack_times)).max();
-    Duration::from_micros(longest_micros.max(ongoing_stall_micros.unwrap_or_default()))
+    Duration::from_micros(longest_gap_micros.max(ongoing_stall_micros.unwrap_or_default()))
 }

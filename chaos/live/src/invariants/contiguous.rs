@@ -6,11 +6,11 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
     let mut violations = Vec::new();
     for (region, lanes) in &evidence.final_state.regions {
         for (lane, stored_events) in lanes {
-            let gap = stored_events
+            let first_misplaced_event = stored_events
                 .iter()
                 .zip(0..)
                 .find(|(event, expected_offset)| event.offset != *expected_offset);
-            if let Some((event, expected_offset)) = gap {
+            if let Some((event, expected_offset)) = first_misplaced_event {
                 violations.push(format!(
                     "hole: {lane} in {region} continues at {}, expected {expected_offset}",
                     event.offset

@@ -12,7 +12,7 @@ type EventPosition<'a> = (&'a str, &'a str, u64);
 pub(super) struct MissingEvents {
     /// A description of each lost event.
     pub loss_messages: Vec<String>,
-    /// Number of missing events that are covered by an accepted loss.
+    /// Number of acknowledged events that are missing in every region, but whose loss was explicitly accepted.
     pub accepted_count: u64,
 }
 

@@ -3,7 +3,7 @@
 use super::{AcceptedLoss, Evidence};
 use crate::record::EntryKind;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_ended_incarnations(evidence: &Evidence) -> Vec<String> {
     evidence.accepted_losses.iter().flat_map(|loss| check_incarnation(evidence, loss)).collect()
 }
 
@@ -22,7 +22,8 @@ fn check_incarnation(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
     }
     for entry in &evidence.history {
         let EntryKind::Ack { id, lane, offset, duplicate, .. } = &entry.what else { continue };
-        // Duplicate acks are allowed, because a retry reports where the event was already stored.
+        // An ack that is marked as a duplicate is allowed after the incarnation has ended, because it only reports
+        // where a retried event was stored earlier.
         if entry.at > loss.ended_at_micros && !duplicate && loss.covers_lane(lane) {
             violations.push(format!(
                 "ended: {id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",

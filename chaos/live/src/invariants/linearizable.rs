@@ -9,7 +9,8 @@ use crate::record::EntryKind;
 /// The next offset of each lane, by lane name.
 type LaneEnds = BTreeMap<String, u64>;
 
-/// Returns the violations and the number of responses checked.
+/// Checks that the lane ends in each response include every event acknowledged before the request. Returns the
+/// violations and the number of responses checked.
 pub(super) fn check(evidence: &Evidence) -> (Vec<String>, u64) {
     let (mut violations, mut response_count) = (Vec::new(), 0);
     let mut acked_ends = LaneEnds::new();
@@ -18,21 +19,23 @@ pub(super) fn check(evidence: &Evidence) -> (Vec<String>, u64) {
     for entry in &evidence.history {
         match &entry.what {
             EntryKind::Ack { lane, offset, .. } if !evidence.is_accepted_loss(lane, *offset) => {
-                let end = acked_ends.entry(lane.clone()).or_default();
-                *end = (*end).max(offset + 1);
+                let acked_end_offset = acked_ends.entry(lane.clone()).or_default();
+                *acked_end_offset = (*acked_end_offset).max(offset + 1);
             }
             EntryKind::Asked { node } => drop(acked_at_request.insert(node, acked_ends.clone())),
             EntryKind::Told { node, region, ends } => {
                 response_count += 1;
                 let region_marker = format!("@r{region}.");
-                let ends_at_request = acked_at_request.remove(node.as_str()).unwrap_or_default();
-                for (lane, end) in ends_at_request.iter().filter(|(lane, _)| lane.contains(&region_marker)) {
+                let acked_ends_at_request = acked_at_request.remove(node.as_str()).unwrap_or_default();
+                for (lane, acked_end_offset) in
+                    acked_ends_at_request.iter().filter(|(lane, _)| lane.contains(&region_marker))
+                {
                     let reported_end = ends.get(lane).copied().unwrap_or_default();
-                    if reported_end < *end {
+                    if reported_end < *acked_end_offset {
                         violations.push(format!(
                             "stale: {node} reported at {:.3} s that {lane} ends at {reported_end}, and {} was acknowledged before the request",
                             entry.at as f64 / 1e6,
-                            end - 1
+                            acked_end_offset - 1
                         ));
                     }
                 }

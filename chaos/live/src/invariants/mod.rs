@@ -32,18 +32,20 @@ pub struct Evidence {
     pub final_state: FinalState,
     /// Whether publish errors are acceptable. Set by scenarios that make all storage unavailable.
     pub errors_allowed: bool,
-    /// The tolerated data loss of each region incarnation that ended because its disks were lost.
+    /// The data loss that the invariants tolerate, with one entry for each region incarnation that ended because its
+    /// disks were lost.
     pub accepted_losses: Vec<AcceptedLoss>,
 }
 
-/// The data loss that is accepted when a region loses a majority of its disks: only the events that no other node had.
+/// The data loss that the invariants accept when a region loses a majority of its disks: only the events that no
+/// surviving node had.
 #[derive(Clone, Debug)]
 pub struct AcceptedLoss {
-    /// The incarnation that ended, as written in lane names.
+    /// The origin (region and incarnation) that ended, in the form that follows `@` in a lane name.
     pub origin: String,
-    /// The affected region. Only its consumer may have received the lost events.
+    /// The region that lost the events. Only the consumer in this region is allowed to have received them.
     pub region: String,
-    /// The events that any surviving node had, by lane.
+    /// The events that were stored on at least one surviving node, by lane.
     pub surviving_events: BTreeMap<String, Vec<StoredEvent>>,
     /// Time at which the incarnation ended, in microseconds since the history started.
     pub ended_at_micros: u64,
@@ -64,7 +66,8 @@ pub struct Verdict {
     pub acknowledged: u64,
     /// Number of acknowledged events missing from their offset in at least one region.
     pub lost: u64,
-    /// Number of acknowledged events lost with a majority of a region's disks, which is accepted.
+    /// Number of acknowledged events that were lost because a majority of a region's disks was lost. Such a loss is not
+    /// a violation.
     #[serde(default)]
     pub given_up: u64,
     /// Number of events stored more than once.
@@ -87,23 +90,27 @@ impl Evidence {
         })
     }
 
-    /// Returns whether an offset may be missing: no surviving node had it, and it is past the lane's end in every
-    /// region.
+    /// Returns whether the loss of the event at `offset` is acceptable: no surviving node had the event, and the offset
+    /// is past the lane's final end in every region.
     fn is_accepted_loss(&self, lane: &str, offset: u64) -> bool {
-        let surviving_len = |loss: &AcceptedLoss| loss.surviving_events.get(lane).map_or(0, Vec::len) as u64;
-        let final_len =
+        let count_surviving_events =
+            |loss: &AcceptedLoss| loss.surviving_events.get(lane).map_or(0, Vec::len) as u64;
+        let final_lane_len =
             |lanes: &BTreeMap<String, Vec<StoredEvent>>| lanes.get(lane).map_or(0, Vec::len) as u64;
-        self.accepted_losses.iter().any(|loss| loss.covers_lane(lane) && offset >= surviving_len(loss))
-            && self.final_state.regions.values().all(|lanes| offset >= final_len(lanes))
+        self.accepted_losses
+            .iter()
+            .any(|loss| loss.covers_lane(lane) && offset >= count_surviving_events(loss))
+            && self.final_state.regions.values().all(|lanes| offset >= final_lane_len(lanes))
     }
 
-    /// Returns whether the consumer in `region` may have received this event although it was later lost.
+    /// Returns whether the event is an accepted loss of `region`. The consumer in that region may have received such an
+    /// event before the event was lost.
     fn is_accepted_loss_in(&self, region: &str, lane: &str, offset: u64) -> bool {
         self.accepted_losses.iter().any(|loss| loss.region == region && loss.covers_lane(lane))
             && self.is_accepted_loss(lane, offset)
     }
 
-    /// Counts the events that consumers received, excluding accepted losses.
+    /// Counts the events that consumers received, excluding events that the scenario is allowed to lose.
     pub fn consumed_count(&self) -> u64 {
         let consumed_entries = self.history.iter().filter(|entry| match &entry.what {
             EntryKind::Seen { consumer, lane, offset, .. } => {
@@ -127,7 +134,7 @@ impl Evidence {
             consumed::check(self),
             time::check(self),
             no_errors::check(self),
-            ended_incarnation::check(self),
+            ended_incarnation::check_ended_incarnations(self),
         ];
         let injected_faults =
             self.history.iter().filter(|entry| matches!(entry.what, EntryKind::Fault { counts: true, .. }));

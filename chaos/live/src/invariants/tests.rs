@@ -13,21 +13,21 @@ fn stored_event(offset: u64, number: u64) -> StoredEvent {
 }
 
 fn verdict_with(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> Verdict {
-    valid_evidence(change).evaluate()
+    valid_evidence_changed_by(change).evaluate()
 }
 
-fn valid_evidence(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> Evidence {
+fn valid_evidence_changed_by(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> Evidence {
     let mut history = Vec::new();
     for number in 0..4 {
         let id = format!("us/0/{number}");
-        let at = number * 1000;
-        history.push(Entry { at, what: EntryKind::Call { id: id.clone(), key: "k".to_owned() } });
+        let call_time = number * 1000;
+        history.push(Entry { at: call_time, what: EntryKind::Call { id: id.clone(), key: "k".to_owned() } });
         let lane = "0@r1.1".to_owned();
         let ack =
             EntryKind::Ack { id: id.clone(), lane: lane.clone(), offset: number, hlc: 0, duplicate: false };
-        history.push(Entry { at: at + 10, what: ack });
+        history.push(Entry { at: call_time + 10, what: ack });
         history.push(Entry {
-            at: at + 20,
+            at: call_time + 20,
             what: EntryKind::Seen { consumer: "eu".to_owned(), lane, offset: number, id },
         });
     }
@@ -67,9 +67,9 @@ fn reports_lost_event_with_its_region() {
 
 #[test]
 fn detects_duplicate_unknown_event_gap_and_time_reversal() {
-    let duplicate = verdict_with(|_, events| events.push(stored_event(4, 1)));
-    assert_eq!(duplicate.doubled, 1);
-    assert_violation(&duplicate, "order: us/0/1 at 4");
+    let duplicate_verdict = verdict_with(|_, events| events.push(stored_event(4, 1)));
+    assert_eq!(duplicate_verdict.doubled, 1);
+    assert_violation(&duplicate_verdict, "order: us/0/1 at 4");
     assert_violation(&verdict_with(|_, events| events.push(stored_event(4, 9))), "never published");
     assert_violation(
         &verdict_with(|_, events| events.push(stored_event(5, 9))),
@@ -79,13 +79,13 @@ fn detects_duplicate_unknown_event_gap_and_time_reversal() {
 }
 
 #[test]
-fn reports_error_consumer_gap_and_ack_gap() {
+fn reports_publish_error_and_gaps_in_consumption_and_acks() {
     let verdict = verdict_with(|entries, _| {
         let id = "us/0/4".to_owned();
         entries.push(Entry { at: 4000, what: EntryKind::Call { id: id.clone(), key: String::new() } });
         entries.push(Entry { at: 904_000, what: EntryKind::Error { id, error: "no".to_owned() } });
-        let missing = EntryKind::Missing { consumer: "eu".to_owned(), reason: "gap".to_owned() };
-        entries.push(Entry { at: 905_000, what: missing });
+        let missing_entry_kind = EntryKind::Missing { consumer: "eu".to_owned(), reason: "gap".to_owned() };
+        entries.push(Entry { at: 905_000, what: missing_entry_kind });
         entries.push(Entry { at: 905_000, what: EntryKind::Fault { what: String::new(), counts: true } });
     });
     assert_violation(&verdict, "error: us/0/4");
@@ -95,58 +95,72 @@ fn reports_error_consumer_gap_and_ack_gap() {
 
 #[test]
 fn measures_ack_gap_per_lane() {
-    let call = |at, id: &str| Entry { at, what: EntryKind::Call { id: id.to_owned(), key: String::new() } };
-    let ack = |at, id: &str, lane: &str| {
+    let call_entry =
+        |at, id: &str| Entry { at, what: EntryKind::Call { id: id.to_owned(), key: String::new() } };
+    let ack_entry = |at, id: &str, lane: &str| {
         let (id, lane) = (id.to_owned(), lane.to_owned());
         Entry { at, what: EntryKind::Ack { id, lane, offset: 0, hlc: 0, duplicate: false } }
     };
     let entries = [
-        call(100, "us/0/0"),
-        call(110, "us/0/1"),
-        call(120, "us/1-7/0"),
-        ack(200, "us/0/0", "a"),
-        call(210, "us/0/2"),
-        ack(300, "us/0/2", "a"),
-        ack(700, "us/0/1", "b"),
-        ack(9000, "us/1-7/0", "a"),
+        call_entry(100, "us/0/0"),
+        call_entry(110, "us/0/1"),
+        call_entry(120, "us/1-7/0"),
+        ack_entry(200, "us/0/0", "a"),
+        call_entry(210, "us/0/2"),
+        ack_entry(300, "us/0/2", "a"),
+        ack_entry(700, "us/0/1", "b"),
+        ack_entry(9000, "us/1-7/0", "a"),
     ];
     assert_eq!(longest_ack_gap(&entries).as_micros(), 590, "us/1-7 is none of the SDK's");
 }
 
 #[test]
 fn measures_stall_per_lane() {
-    let ack = |at, lane: &str| {
+    let build_ack_entry = |at, lane: &str| {
         let id = format!("us/0/{at}");
         Entry { at, what: EntryKind::Ack { id, lane: lane.to_owned(), offset: 0, hlc: 0, duplicate: false } }
     };
-    let entries = [ack(100, "a"), ack(110, "b"), ack(200, "a"), ack(300, "a"), ack(910, "b"), ack(920, "a")];
-    let stall = |since, now| {
+    let entries = [
+        build_ack_entry(100, "a"),
+        build_ack_entry(110, "b"),
+        build_ack_entry(200, "a"),
+        build_ack_entry(300, "a"),
+        build_ack_entry(910, "b"),
+        build_ack_entry(920, "a"),
+    ];
+    let measure_stall_us = |since, now| {
         longest_stall(&entries, "us/0", Duration::from_micros(since), Duration::from_micros(now)).as_micros()
     };
-    assert_eq!((stall(150, 950), stall(915, 950), stall(915, 3000)), (800, 620, 2090));
+    assert_eq!(
+        (measure_stall_us(150, 950), measure_stall_us(915, 950), measure_stall_us(915, 3000)),
+        (800, 620, 2090)
+    );
 }
 
 #[test]
 fn detects_stale_read() {
-    let read_verdict = |request_index: usize, node: &str, region, end| {
+    let verdict_for_read = |request_index: usize, node: &str, region, end| {
         verdict_with(|entries, _| {
-            let ends = BTreeMap::from([("0@r1.1".to_owned(), end)]);
-            entries.push(Entry { at: 4000, what: EntryKind::Told { node: node.to_owned(), region, ends } });
+            let end_offsets_by_lane = BTreeMap::from([("0@r1.1".to_owned(), end)]);
+            entries.push(Entry {
+                at: 4000,
+                what: EntryKind::Told { node: node.to_owned(), region, ends: end_offsets_by_lane },
+            });
             let (at, node) = (entries[request_index].at, "us-1".to_owned());
             entries.insert(request_index, Entry { at, what: EntryKind::Asked { node } });
         })
     };
-    // Entries repeat as publish, ack and delivery, so index 4 is the second ack.
-    let stale_verdict = read_verdict(5, "us-1", 1, 1);
+    // The history has three entries per event (publish, ack, delivery), so the entry at index 4 is the second ack.
+    let stale_read_verdict = verdict_for_read(5, "us-1", 1, 1);
     assert_violation(
-        &stale_verdict,
+        &stale_read_verdict,
         "us-1 reported at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged",
     );
     for valid in [
-        read_verdict(5, "us-1", 1, 2),
-        read_verdict(4, "us-1", 1, 1),
-        read_verdict(5, "us-1", 2, 0),
-        read_verdict(5, "us-2", 1, 0),
+        verdict_for_read(5, "us-1", 1, 2),
+        verdict_for_read(4, "us-1", 1, 1),
+        verdict_for_read(5, "us-1", 2, 0),
+        verdict_for_read(5, "us-2", 1, 0),
     ] {
         assert_eq!((&valid.breaches[..], valid.reads), (&[][..], 1));
     }
@@ -154,8 +168,8 @@ fn detects_stale_read() {
 
 /// Evaluates a history whose last event is lost everywhere. The last two events existed only in the region that lost
 /// its disks.
-fn restored_verdict(surviving_events: usize, change: impl FnOnce(&mut Evidence)) -> Verdict {
-    let mut evidence = valid_evidence(|_, _| ());
+fn verdict_after_restore(surviving_events: usize, change: impl FnOnce(&mut Evidence)) -> Verdict {
+    let mut evidence = valid_evidence_changed_by(|_, _| ());
     for lanes in evidence.final_state.regions.values_mut() {
         lanes.values_mut().for_each(|events| events.truncate(3));
     }
@@ -176,25 +190,25 @@ fn restored_verdict(surviving_events: usize, change: impl FnOnce(&mut Evidence))
 
 #[test]
 fn accepts_loss_only_of_events_no_survivor_had() {
-    let accepted_verdict = restored_verdict(2, |_| ());
+    let accepted_verdict = verdict_after_restore(2, |_| ());
     assert_eq!(
         (accepted_verdict.lost, accepted_verdict.given_up, &accepted_verdict.breaches[..]),
         (0, 1, &[][..])
     );
-    let surviving = restored_verdict(4, |_| ());
-    assert_eq!((surviving.lost, surviving.given_up), (1, 0));
-    assert_violation(&surviving, "does not hold what was left of 0@r1.1");
+    let survivor_had_event_verdict = verdict_after_restore(4, |_| ());
+    assert_eq!((survivor_had_event_verdict.lost, survivor_had_event_verdict.given_up), (1, 0));
+    assert_violation(&survivor_had_event_verdict, "does not hold what was left of 0@r1.1");
     let other_incarnation_verdict =
-        restored_verdict(2, |evidence| "r1.2".clone_into(&mut evidence.accepted_losses[0].origin));
+        verdict_after_restore(2, |evidence| "r1.2".clone_into(&mut evidence.accepted_losses[0].origin));
     assert_eq!(other_incarnation_verdict.lost, 1, "another incarnation's");
-    let replaced_verdict = restored_verdict(2, |evidence| {
+    let replaced_event_verdict = verdict_after_restore(2, |evidence| {
         for lanes in evidence.final_state.regions.values_mut() {
             lanes.values_mut().for_each(|events| events.push(stored_event(3, 9)));
         }
     });
-    assert_eq!(replaced_verdict.lost, 1, "something else stands in its place");
+    assert_eq!(replaced_event_verdict.lost, 1, "something else stands in its place");
     assert_violation(
-        &restored_verdict(2, |evidence| "eu".clone_into(&mut evidence.accepted_losses[0].region)),
+        &verdict_after_restore(2, |evidence| "eu".clone_into(&mut evidence.accepted_losses[0].region)),
         "consumer us was given",
     );
 }
@@ -202,7 +216,7 @@ fn accepts_loss_only_of_events_no_survivor_had() {
 #[test]
 fn detects_ack_from_ended_incarnation() {
     let verdict_with_ack = |duplicate| {
-        restored_verdict(2, |evidence| {
+        verdict_after_restore(2, |evidence| {
             let (id, lane) = ("us/0/1".to_owned(), "0@r1.1".to_owned());
             evidence
                 .history

@@ -31,12 +31,12 @@ impl NetHost {
 
     /// Returns the host's address in the network of `region`.
     pub fn address(self, region: u8) -> Ipv4Addr {
-        let host = match self {
+        let host_octet = match self {
             Self::Router(_) => 1,
             Self::Node(_, node) => FIRST_NODE_OCTET + node,
             Self::Clients => CLIENT_HOST_OCTET,
         };
-        Ipv4Addr::new(10, 77, region, host)
+        Ipv4Addr::new(10, 77, region, host_octet)
     }
 
     pub fn node_address(region: u8, node: u8) -> Ipv4Addr {

@@ -25,14 +25,16 @@ pub fn enter_namespace(host: NetHost) -> Result<(), ChaosError> {
 /// # Errors
 /// Fails as [`enter_namespace`] does, or with the error of `work`.
 pub fn in_namespace<T: Send>(
-    host: NetHost,
+    namespace_host: NetHost,
     work: impl FnOnce() -> Result<T, ChaosError> + Send,
 ) -> Result<T, ChaosError> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
-            enter_namespace(host)?;
+            enter_namespace(namespace_host)?;
             work()
         });
-        thread.join().unwrap_or_else(|_| Err(ChaosError::tool("a thread within a namespace panicked")))
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(ChaosError::tool_failure("a thread within a namespace panicked")))
     })
 }

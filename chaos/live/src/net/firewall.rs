@@ -18,8 +18,8 @@ pub enum BlockMode {
     Reset,
 }
 
-/// All blocked directions of a cluster. Each change rewrites the receiver's whole table, so the rules cannot drift from
-/// this state.
+/// The traffic that is blocked between a cluster's hosts, per direction. Each change rewrites the receiving host's
+/// whole nftables table, so the installed rules cannot drift from this state.
 #[derive(Debug, Default)]
 pub struct Firewall {
     blocked_sources: BTreeMap<NetHost, BTreeSet<(Ipv4Addr, BlockMode)>>,
@@ -31,9 +31,9 @@ impl Firewall {
     /// # Errors
     /// Returns [`ChaosError::Skip`] without `nft`.
     pub fn block(&mut self, from: Ipv4Addr, to: NetHost, mode: BlockMode) -> Result<(), ChaosError> {
-        let blocks = self.blocked_sources.entry(to).or_default();
-        blocks.insert((from, mode));
-        apply_rules(to, blocks)
+        let blocked_sources = self.blocked_sources.entry(to).or_default();
+        blocked_sources.insert((from, mode));
+        apply_rules(to, blocked_sources)
     }
 
     /// Unblocks traffic from `from` to `to`.
@@ -41,15 +41,15 @@ impl Firewall {
     /// # Errors
     /// See [`Firewall::block`].
     pub fn unblock(&mut self, from: Ipv4Addr, to: NetHost) -> Result<(), ChaosError> {
-        let blocks = self.blocked_sources.entry(to).or_default();
-        blocks.retain(|(address, _)| *address != from);
-        apply_rules(to, blocks)
+        let blocked_sources = self.blocked_sources.entry(to).or_default();
+        blocked_sources.retain(|(address, _)| *address != from);
+        apply_rules(to, blocked_sources)
     }
 
     /// Removes all rules.
     ///
     /// # Errors
-    /// See [`Firewall::block`].
+    /// Fails if `nft` cannot apply the rules in a host's network namespace.
     pub fn unblock_all(&mut self) -> Result<(), ChaosError> {
         for (to, _) in std::mem::take(&mut self.blocked_sources) {
             apply_rules(to, &BTreeSet::new())?;
@@ -59,12 +59,12 @@ impl Firewall {
 }
 
 fn apply_rules(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
-    let rules = nft_table(blocks);
+    let rules = render_nft_table(blocks);
     in_namespace(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
 }
 
 /// Renders the whole table, which `nft -f` applies atomically.
-fn nft_table(blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> String {
+fn render_nft_table(blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> String {
     let mut text = String::from("table ip mlive {}\ndelete table ip mlive\n");
     if blocks.is_empty() {
         return text;
@@ -73,8 +73,8 @@ fn nft_table(blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> String {
     for (from, mode) in blocks {
         let _ = match mode {
             BlockMode::Drop => writeln!(text, "  ip saddr {from} drop"),
-            // Let incoming resets through: a reset is never answered with another, and those sent for the opposite
-            // direction must arrive.
+            // Reject TCP packets with a reset, but let incoming resets through. A reset is never answered with another
+            // reset, and the resets that block the opposite direction must arrive.
             BlockMode::Reset => writeln!(
                 text,
                 "  ip saddr {from} tcp flags & rst == 0 reject with tcp reset\n  ip saddr {from} meta l4proto != tcp drop"

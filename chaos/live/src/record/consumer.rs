@@ -38,14 +38,14 @@ impl RecordingConsumer {
     ) -> Result<Self, ChaosError> {
         let stop_requested = Arc::new(AtomicBool::new(false));
         let name = cluster.regions()[usize::from(region) - 1].clone();
-        let work = consume(
+        let consume_future = consume(
             cluster.endpoints(region),
             stream.to_owned(),
             name,
             recorder.clone(),
             Arc::clone(&stop_requested),
         );
-        Ok(Self { stop_requested, task: cluster.clients.spawn(work)? })
+        Ok(Self { stop_requested, task: cluster.client_runtime.spawn(consume_future)? })
     }
 
     /// Stops the task and waits for it.
@@ -54,7 +54,7 @@ impl RecordingConsumer {
     /// Fails if the task panicked.
     pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
         self.stop_requested.store(true, Ordering::Release);
-        cluster.clients.join(self.task)
+        cluster.client_runtime.join(self.task)
     }
 }
 
@@ -63,7 +63,7 @@ async fn consume(
     stream: String,
     name: String,
     recorder: Recorder,
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 ) {
     let timeout = Duration::from_secs(300);
     let client = match crate::cluster::client(endpoints, timeout) {
@@ -79,7 +79,7 @@ async fn consume(
             return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() });
         }
     };
-    while !stop.load(Ordering::Acquire) {
+    while !stop_requested.load(Ordering::Acquire) {
         let Ok(item) = tokio::time::timeout(Duration::from_millis(200), consumer.next()).await else {
             continue;
         };

@@ -44,7 +44,7 @@ pub enum EntryKind {
     /// A node responded to a linearizable read.
     Told {
         node: String,
-        /// The region whose lanes the response is linearizable for.
+        /// The response is linearizable only for the lanes of this region.
         region: u16,
         /// The offset after the last event of each lane.
         ends: BTreeMap<String, u64>,
@@ -53,7 +53,7 @@ pub enum EntryKind {
     Fault {
         /// Description of the fault or step.
         what: String,
-        /// Whether this entry counts as an injected fault.
+        /// Whether this entry is included in the run's count of injected faults.
         counts: bool,
     },
 }

@@ -42,7 +42,7 @@ pub fn read_final_state(
     stream: &str,
     timeout: Duration,
 ) -> Result<FinalState, ChaosError> {
-    let verify_report = wait_for_agreement(cluster, stream, timeout)?;
+    let verify_report = wait_until_nodes_agree(cluster, stream, timeout)?;
     let mut regions = BTreeMap::new();
     for (number, name) in (1..).zip(cluster.regions()) {
         regions.insert(name.clone(), read_lanes(cluster, number, stream)?);
@@ -60,7 +60,7 @@ pub fn read_lanes(
     stream: &str,
 ) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let (endpoints, stream) = (cluster.endpoints(region), stream.to_owned());
-    cluster.clients.run(async move {
+    cluster.client_runtime.run(async move {
         tokio::time::timeout(READ_TIMEOUT, read_stream(endpoints, stream))
             .await
             .context("reading to the end")?
@@ -68,7 +68,7 @@ pub fn read_lanes(
 }
 
 /// Repeats `verify` until the nodes agree or `timeout` passes, and returns the last report.
-pub(crate) fn wait_for_agreement(
+pub(crate) fn wait_until_nodes_agree(
     cluster: &LiveCluster,
     stream: &str,
     timeout: Duration,
@@ -80,15 +80,15 @@ pub(crate) fn wait_for_agreement(
         .map(|index| (cluster.node(index).name.clone(), cluster.endpoint(index)))
         .collect();
     let stream = stream.to_owned();
-    cluster.clients.run(async move {
-        let copies = nodes.into_iter().map(|(name, endpoint)| {
+    cluster.client_runtime.run(async move {
+        let region_copies = nodes.into_iter().map(|(name, endpoint)| {
             let client = crate::cluster::single_node_client(endpoint, Duration::from_secs(10))?;
             Ok(RemoteCopy::new(name, stream.clone(), &client))
         });
-        let copies: Vec<RemoteCopy> = copies.collect::<Result<_, ChaosError>>()?;
+        let region_copies: Vec<RemoteCopy> = region_copies.collect::<Result<_, ChaosError>>()?;
         let deadline = Instant::now() + timeout;
         loop {
-            let report = verify(&stream, &copies).await;
+            let report = verify(&stream, &region_copies).await;
             if report.agree || Instant::now() > deadline {
                 return Ok(report);
             }
@@ -99,7 +99,7 @@ pub(crate) fn wait_for_agreement(
 
 /// The result of reading a stream from a single node.
 #[derive(Debug, Default)]
-pub struct NodeRead {
+pub struct NodeReadResult {
     /// The events received, by lane.
     pub lanes: BTreeMap<String, Vec<StoredEvent>>,
     /// The reason why reading stopped early, if it did.
@@ -112,20 +112,20 @@ pub struct NodeRead {
 /// Fails if the cluster has shut down.
 pub fn read_node(
     cluster: &LiveCluster,
-    index: usize,
+    node_index: usize,
     stream: &str,
     timeout: Duration,
-) -> Result<NodeRead, ChaosError> {
-    let (endpoint, stream) = (cluster.endpoint(index), stream.to_owned());
-    cluster.clients.run(async move {
+) -> Result<NodeReadResult, ChaosError> {
+    let (endpoint, stream) = (cluster.endpoint(node_index), stream.to_owned());
+    cluster.client_runtime.run(async move {
         let mut lanes = BTreeMap::new();
         let client = crate::cluster::single_node_client(endpoint, timeout)?;
-        let read = read_into(&mut lanes, &client, &stream);
-        let read_error = match tokio::time::timeout(timeout, read).await {
-            Ok(read) => read.err().map(|error| error.to_string()),
+        let read_future = read_stream_into_lanes(&mut lanes, &client, &stream);
+        let read_error = match tokio::time::timeout(timeout, read_future).await {
+            Ok(read_future) => read_future.err().map(|error| error.to_string()),
             Err(_) => Some(format!("nothing more came within {timeout:?}")),
         };
-        Ok(NodeRead { lanes, error: read_error })
+        Ok(NodeReadResult { lanes, error: read_error })
     })?
 }
 
@@ -134,11 +134,11 @@ async fn read_stream(
     stream: String,
 ) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let mut lanes = BTreeMap::new();
-    read_into(&mut lanes, &crate::cluster::client(endpoints, READ_TIMEOUT)?, &stream).await?;
+    read_stream_into_lanes(&mut lanes, &crate::cluster::client(endpoints, READ_TIMEOUT)?, &stream).await?;
     Ok(lanes)
 }
 
-async fn read_into(
+async fn read_stream_into_lanes(
     lanes: &mut BTreeMap<String, Vec<StoredEvent>>,
     client: &Client,
     stream: &str,

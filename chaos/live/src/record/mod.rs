@@ -13,10 +13,10 @@ mod value;
 
 pub use consumer::RecordingConsumer;
 pub use entry::{Entry, EntryKind};
-pub use final_state::{FinalState, NodeRead, StoredEvent, read_final_state, read_lanes, read_node};
+pub use final_state::{FinalState, NodeReadResult, StoredEvent, read_final_state, read_lanes, read_node};
 pub use publisher::{PublishLoad, RecordingPublisher};
 pub use read_probe::ReadProbe;
 pub use recorder::Recorder;
 
 pub(crate) use consumer::lane_name;
-pub(crate) use value::RAW_PADDING;
+pub(crate) use value::RAW_CLIENT_PADDING;

@@ -69,7 +69,7 @@ impl RecordingPublisher {
             recorder: recorder.clone(),
             stop_requested: Arc::clone(&stop_requested),
         };
-        Ok(Self { stop_requested, task: cluster.clients.spawn(publisher.run())? })
+        Ok(Self { stop_requested, task: cluster.client_runtime.spawn(publisher.run())? })
     }
 
     /// Stops sending and waits for the in-flight events.
@@ -78,7 +78,7 @@ impl RecordingPublisher {
     /// Fails if the task panicked.
     pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
         self.stop_requested.store(true, Ordering::Release);
-        cluster.clients.join(self.task)
+        cluster.client_runtime.join(self.task)
     }
 }
 

@@ -13,8 +13,8 @@ use crate::error::{ChaosError, Context as _};
 use crate::record::{EntryKind, Recorder, lane_name};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
-/// Short, so that probes keep being sent to a paused node. When it resumes, it then answers one that is newer than the
-/// writes it missed.
+/// Timeout of one probe read. It is short so that new probes keep being sent to a paused node. On resuming, the node
+/// then answers a probe that was sent after the writes that the node missed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A background task that sends linearizable reads to one node.
@@ -51,7 +51,7 @@ impl ReadProbe {
             recorder: recorder.clone(),
             stop_requested: Arc::clone(&stop_requested),
         };
-        Ok(Self { stop_requested, task: cluster.clients.spawn(probe.run())? })
+        Ok(Self { stop_requested, task: cluster.client_runtime.spawn(probe.run())? })
     }
 
     /// Stops the task and waits for it.
@@ -60,7 +60,7 @@ impl ReadProbe {
     /// Fails if the task panicked.
     pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
         self.stop_requested.store(true, Ordering::Release);
-        cluster.clients.join(self.task)
+        cluster.client_runtime.join(self.task)
     }
 }
 
@@ -78,9 +78,14 @@ impl ProbeTask {
             self.recorder.record(EntryKind::Asked { node: self.node_name.clone() });
             // An error or timeout is not recorded, because it violates no invariant.
             if let Ok(latest) = self.client.latest(&self.stream).await {
-                let ends = latest.cursor.lanes().map(|(lane, next)| (lane_name(&lane), next.0)).collect();
+                let lane_ends =
+                    latest.cursor.lanes().map(|(lane, next)| (lane_name(&lane), next.0)).collect();
                 let region = latest.confirmed.region.0;
-                self.recorder.record(EntryKind::Told { node: self.node_name.clone(), region, ends });
+                self.recorder.record(EntryKind::Told {
+                    node: self.node_name.clone(),
+                    region,
+                    ends: lane_ends,
+                });
             }
             tokio::time::sleep(PROBE_INTERVAL).await;
         }

@@ -20,7 +20,7 @@ pub struct Recorder {
 
 #[derive(Debug)]
 struct Inner {
-    started: Instant,
+    started_at: Instant,
     path: PathBuf,
     history: Mutex<History>,
     ack_count: AtomicU64,
@@ -44,7 +44,7 @@ impl Recorder {
         let history = Mutex::new(History { file, entries: Vec::new(), write_error: None });
         let ack_count = AtomicU64::new(0);
         Ok(Self {
-            inner: Arc::new(Inner { started: Instant::now(), path: path.to_owned(), history, ack_count }),
+            inner: Arc::new(Inner { started_at: Instant::now(), path: path.to_owned(), history, ack_count }),
         })
     }
 
@@ -52,11 +52,11 @@ impl Recorder {
     pub fn record(&self, kind: EntryKind) {
         let mut history = self.inner.history.lock();
         // Read the time under the lock, so that timestamps never decrease.
-        let at = self.inner.started.elapsed().as_micros() as u64;
+        let elapsed_micros = self.inner.started_at.elapsed().as_micros() as u64;
         if matches!(kind, EntryKind::Ack { .. }) {
             self.inner.ack_count.fetch_add(1, Ordering::Relaxed);
         }
-        let entry = Entry { at, what: kind };
+        let entry = Entry { at: elapsed_micros, what: kind };
         let line = serde_json::to_vec(&entry).map_err(std::io::Error::from);
         let result =
             line.and_then(|line| history.file.write_all(&line).and_then(|()| history.file.write_all(b"\n")));
@@ -68,7 +68,7 @@ impl Recorder {
 
     /// Returns the time since the history started.
     pub fn elapsed(&self) -> Duration {
-        self.inner.started.elapsed()
+        self.inner.started_at.elapsed()
     }
 
     /// Returns the number of acks so far, over all publishers.
@@ -90,7 +90,7 @@ impl Recorder {
         history.file.flush().context(self.inner.path.display())?;
         match &history.write_error {
             None => Ok(history.entries.clone()),
-            Some(error) => Err(ChaosError::tool(format!("{}: {error}", self.inner.path.display()))),
+            Some(error) => Err(ChaosError::tool_failure(format!("{}: {error}", self.inner.path.display()))),
         }
     }
 }

@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 /// Prefix of the ID under which a corrupt event is recorded.
 const CORRUPT_ID_PREFIX: &str = "garbled";
-/// The fixed event padding that `RawClient` publishes, bypassing the SDK.
-pub(crate) const RAW_PADDING: &str = "raw";
+/// The fixed padding in the values that `RawClient` publishes. Values published through the SDK have padding derived
+/// from the event ID instead.
+pub(crate) const RAW_CLIENT_PADDING: &str = "raw";
 
 /// Returns the value for event `id`, with `bytes` bytes of padding.
 pub(crate) fn event_value(id: &str, bytes: usize) -> String {
@@ -17,7 +18,7 @@ pub(crate) fn event_id(value: Option<&Bytes>) -> String {
     let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value));
     match text.split_once(' ') {
         Some((id, padding_text))
-            if padding_text == RAW_PADDING || padding_text == padding(id, padding_text.len()) =>
+            if padding_text == RAW_CLIENT_PADDING || padding_text == padding(id, padding_text.len()) =>
         {
             id.to_owned()
         }
@@ -28,14 +29,14 @@ pub(crate) fn event_id(value: Option<&Bytes>) -> String {
 /// Returns incompressible text derived from `id`.
 fn padding(id: &str, bytes: usize) -> String {
     let seed = id.bytes().fold(0u64, |sum, byte| sum.wrapping_mul(0x0100_0000_01b3) ^ u64::from(byte));
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut xorshift_state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut text = String::with_capacity(bytes);
     for _ in 0..bytes {
         // xorshift64: Marsaglia, 2003.
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        text.push(char::from(b'!' + (state % 90) as u8));
+        xorshift_state ^= xorshift_state << 13;
+        xorshift_state ^= xorshift_state >> 7;
+        xorshift_state ^= xorshift_state << 17;
+        text.push(char::from(b'!' + (xorshift_state % 90) as u8));
     }
     text
 }
@@ -46,13 +47,13 @@ mod tests {
 
     #[test]
     fn detects_every_single_bit_flip() {
-        for value in [event_value("us/0/7", 20), format!("us/1-4/3 {RAW_PADDING}")] {
+        for value in [event_value("us/0/7", 20), format!("us/1-4/3 {RAW_CLIENT_PADDING}")] {
             let id = event_id(Some(&Bytes::from(value.clone())));
             assert!(!id.is_empty() && value.starts_with(&id), "{id}");
             for bit in 0..value.len() * 8 {
-                let mut flipped = value.clone().into_bytes();
-                flipped[bit / 8] ^= 1 << (bit % 8);
-                assert_ne!(event_id(Some(&flipped.into())), id, "bit {bit} of {value}");
+                let mut corrupted_value = value.clone().into_bytes();
+                corrupted_value[bit / 8] ^= 1 << (bit % 8);
+                assert_ne!(event_id(Some(&corrupted_value.into())), id, "bit {bit} of {value}");
             }
         }
         assert!(event_id(None).starts_with(CORRUPT_ID_PREFIX));

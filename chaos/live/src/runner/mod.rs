@@ -9,7 +9,7 @@ use std::time::Instant;
 
 pub use result::{RunResult, RunStatus};
 pub use state::RunLog;
-pub use table::table;
+pub use table::render_results_table;
 
 use crate::error::ChaosError;
 use crate::scenario::{RunOptions, Scenario};
@@ -28,18 +28,19 @@ pub fn run_once(scenario: &Scenario, run: RunOptions, repetition: u32) -> RunRes
         Err(ChaosError::Skip(reason)) => (Default::default(), RunStatus::Skipped(reason)),
         Err(error) => (Default::default(), RunStatus::Failed(error.to_string())),
     };
-    let seconds = started.elapsed().as_secs_f64();
+    let elapsed_seconds = started.elapsed().as_secs_f64();
     RunResult {
         scenario: scenario.name.to_owned(),
         time: repetition,
         seed: run.seed,
-        seconds,
+        seconds: elapsed_seconds,
         verdict,
         ended: status,
     }
 }
 
-/// Returns only the first violations, because a missing lane causes one per event. The history has the full data.
+/// Formats the first `MAX_PRINTED_VIOLATIONS` violations, because a missing lane causes one violation per event. The
+/// run's recorded history has the full data.
 fn summarise_violations(violations: &[String]) -> String {
     let mut lines: Vec<String> = violations.iter().take(MAX_PRINTED_VIOLATIONS).cloned().collect();
     if violations.len() > MAX_PRINTED_VIOLATIONS {

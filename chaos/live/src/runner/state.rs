@@ -30,10 +30,10 @@ impl RunLog {
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             std::fs::create_dir_all(dir).context(dir.display())?;
         }
-        let state = Self { path: path.to_owned(), completed_runs };
-        let lines: Result<String, ChaosError> = state.completed_runs.iter().map(to_json_line).collect();
+        let run_log = Self { path: path.to_owned(), completed_runs };
+        let lines: Result<String, ChaosError> = run_log.completed_runs.iter().map(to_json_line).collect();
         std::fs::write(path, lines?).context(path.display())?;
-        Ok(state)
+        Ok(run_log)
     }
 
     /// Discards all results.
@@ -83,14 +83,14 @@ mod tests {
             verdict: Default::default(),
             ended: RunStatus::Skipped("no root".to_owned()),
         };
-        let mut state = RunLog::open(&path, false).unwrap();
-        state.add(run(1)).unwrap();
-        state.add(run(2)).unwrap();
+        let mut run_log = RunLog::open(&path, false).unwrap();
+        run_log.add(run(1)).unwrap();
+        run_log.add(run(2)).unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, &text[..text.len() - 9]).unwrap();
-        let state = RunLog::open(&path, true).unwrap();
-        assert!(state.contains("01", 1) && !state.contains("01", 2));
-        assert!(!state.reset().unwrap().contains("01", 1));
+        let run_log = RunLog::open(&path, true).unwrap();
+        assert!(run_log.contains("01", 1) && !run_log.contains("01", 2));
+        assert!(!run_log.reset().unwrap().contains("01", 1));
         assert!(!RunLog::open(&path, true).unwrap().contains("01", 1));
     }
 }

@@ -8,7 +8,7 @@ use crate::runner::{RunResult, RunStatus};
 const MAX_REASON_CHARS: usize = 120;
 
 /// Returns one row per run, followed by the totals.
-pub fn table(runs: &[RunResult]) -> String {
+pub fn render_results_table(runs: &[RunResult]) -> String {
     let mut text = format!(
         "{:<26} {:>8} {:>12} {:>6} {:>8} {:>7} {:>12} {:>7}  result\n",
         "fault", "injected", "acknowledged", "lost", "doubled", "reads", "longest gap", "took"

@@ -15,22 +15,24 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Number of frames corrupted in each round.
 const FLIPS_PER_ROUND: usize = 4;
-/// Events whose numbers differ by this much are never in the same frame, because batches close at 2 KiB.
-const MIN_EVENT_DISTANCE: u64 = 150;
+/// The difference between two event numbers that guarantees that the events are in different frames, given that batches
+/// close at 2 KiB.
+const MIN_EVENT_NUMBER_DISTANCE: u64 = 150;
 const ISOLATED_READ_TIMEOUT: Duration = Duration::from_secs(6);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::Plain), uncompressed_load(), |harness| {
-        for round in 0..options.rounds(9, 3) {
+        for round in 0..options.repeat_count(9, 3) {
             let victim = harness.pick_victim(round % 3)?;
             let name = harness.node_name(victim);
-            let acked_at = harness.wait_applied(2 * FLIPS_PER_ROUND as u64 * MIN_EVENT_DISTANCE)?;
+            let acked_at =
+                harness.wait_acked_and_applied(2 * FLIPS_PER_ROUND as u64 * MIN_EVENT_NUMBER_DISTANCE)?;
             harness.sleep_random(500);
             match (round / 3) % 3 {
-                0 => flip_while_running(harness, victim, acked_at)?,
-                1 => flip_while_stopped(harness, victim, acked_at, Signal::TERM)?,
-                _ => flip_while_stopped(harness, victim, acked_at, Signal::KILL)?,
+                0 => flip_bit_while_running(harness, victim, acked_at)?,
+                1 => flip_bit_while_stopped(harness, victim, acked_at, Signal::TERM)?,
+                _ => flip_bit_while_stopped(harness, victim, acked_at, Signal::KILL)?,
             }
             harness.wait_healthy()?;
             harness.log_step(format!("{name} gives everything as it was published"));
@@ -40,17 +42,22 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 }
 
 /// Corrupts a running node's disk while the node is isolated, then reconnects it for repair.
-fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<(), ChaosError> {
+fn flip_bit_while_running(
+    harness: &mut Harness,
+    victim: usize,
+    acked_at: Duration,
+) -> Result<(), ChaosError> {
     let name = harness.node_name(victim);
     // Restart first, because a node may serve events received since its start from memory.
     stop_node(harness, victim, Signal::TERM)?;
     harness.restart(&[victim])?;
     harness.wait_healthy()?;
     harness.cluster.isolate_from_nodes(victim)?;
-    let metrics_before =
-        harness.damage_metrics(victim).ok_or_else(|| ChaosError::tool(format!("{name} does not answer")))?;
+    let metrics_before = harness
+        .damage_metrics(victim)
+        .ok_or_else(|| ChaosError::tool_failure(format!("{name} does not answer")))?;
     let corrupted_events = flip_event_bits(harness, victim, acked_at)?;
-    let isolated_read = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
+    let isolated_read = harness.read_and_verify_events(victim, ISOLATED_READ_TIMEOUT)?;
     let was_served =
         |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
     if let Some(event) = corrupted_events.iter().find(|event| was_served(event)) {
@@ -83,7 +90,7 @@ fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) 
 }
 
 /// Corrupts a stopped node's disk. The damage is detected at start-up or on read.
-fn flip_while_stopped(
+fn flip_bit_while_stopped(
     harness: &mut Harness,
     victim: usize,
     acked_at: Duration,
@@ -93,10 +100,10 @@ fn flip_while_stopped(
     let corrupted_events = flip_event_bits(harness, victim, acked_at)?;
     harness.restart(&[victim])?;
     let repaired_frames = harness.wait_repaired(victim)?.repaired_frames;
-    let stop_kind = if signal == Signal::TERM { "its end in order" } else { "a kill" };
-    harness.log_step(format!("it is back after {stop_kind}; {repaired_frames} frames are repaired"));
-    // After a kill, the index may lack some applied frames, and those are fetched again instead of counted as
-    // repaired.
+    let stop_description = if signal == Signal::TERM { "its end in order" } else { "a kill" };
+    harness.log_step(format!("it is back after {stop_description}; {repaired_frames} frames are repaired"));
+    // Check the count only after a clean stop. After a kill, the index may lack some applied frames, which are then
+    // fetched again and not counted as repaired.
     if signal == Signal::TERM && repaired_frames < corrupted_events.len() as u64 {
         return Err(ChaosError::violation(format!(
             "{} frames were hit, {repaired_frames} are counted",
@@ -108,7 +115,7 @@ fn flip_while_stopped(
 
 fn stop_node(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
     harness.cluster.node_mut(victim).signal(signal);
-    harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)
+    harness.cluster.node_mut(victim).wait_for_exit(EXIT_TIMEOUT)
 }
 
 /// Flips one bit inside an event in each of several frames.
@@ -121,11 +128,12 @@ fn flip_event_bits(
     let mut corrupted_events: Vec<EventOnDisk> = Vec::new();
     while corrupted_events.len() < FLIPS_PER_ROUND && !candidates.is_empty() {
         let event = candidates.swap_remove(harness.rng.random_range(0..candidates.len()));
-        candidates.retain(|other| other.event_number.abs_diff(event.event_number) > MIN_EVENT_DISTANCE);
+        candidates
+            .retain(|other| other.event_number.abs_diff(event.event_number) > MIN_EVENT_NUMBER_DISTANCE);
         corrupted_events.push(event);
     }
     if corrupted_events.len() < FLIPS_PER_ROUND {
-        return Err(ChaosError::tool("too few events lie on that disk"));
+        return Err(ChaosError::tool_failure("too few events lie on that disk"));
     }
     for event in &corrupted_events {
         let byte_offset =

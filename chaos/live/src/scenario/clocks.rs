@@ -1,5 +1,5 @@
-//! Fault 13: clocks that are ten minutes ahead or behind and jump back, and a clock that is ten years ahead. The
-//! invariants must hold, and retention must not delete recent events.
+//! Tests clock errors (fault 13 in `docs/internals/invariants.md`). Clocks run ten minutes ahead or behind and jump
+//! back, and one clock is ten years ahead. The invariants must hold, and retention must not delete recent events.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -16,20 +16,20 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 const CLOCK_OFFSETS_SECS: [i64; 8] = [600, 0, -600, 600, -30, 30, -600, 0];
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-/// Runs the retention check often enough to happen several times during `RETENTION_WAIT`.
+/// Node settings that make the retention check run several times during `RETENTION_CHECK_WAIT`.
 const FREQUENT_RETENTION_SETTINGS: &[(&str, &str)] = &[("retention_check_every", "200ms")];
-const RETENTION_WAIT: Duration = Duration::from_millis(1500);
+const RETENTION_CHECK_WAIT: Duration = Duration::from_millis(1500);
 /// Message that a node logs when a retention check finds that its clock has jumped.
-const CLOCK_JUMP_LOG: &str = "the system clock jumped forward";
+const CLOCK_JUMP_MESSAGE: &str = "the system clock jumped forward";
 /// Timeout for each wait in these scenarios, long enough for a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Steps each node's clock in turn, with occasional restarts.
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let spec = ClusterSpec { fake_clocks: true, ..ClusterSpec::default() };
+    let spec = ClusterSpec { has_steppable_clocks: true, ..ClusterSpec::default() };
     Harness::run(options, spec, PublishLoad::default(), |harness| {
         for (round, offset_secs) in
-            (0..options.rounds(16, 3) as usize).zip(CLOCK_OFFSETS_SECS.into_iter().cycle())
+            (0..options.repeat_count(16, 3) as usize).zip(CLOCK_OFFSETS_SECS.into_iter().cycle())
         {
             let victim = round % harness.cluster.node_count();
             harness.cluster.node(victim).clock()?.set_offset(offset_secs)?;
@@ -41,12 +41,12 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             if round == 0 {
                 wait_for_skewed_timestamp(harness, offset_secs)?;
             }
-            // A restart replays data that was written with a different clock offset.
+            // Sometimes restart the node, to test the replay of data that was written with a different clock offset.
             if harness.rng.random_bool(0.3) {
                 harness.cluster.kill(&[victim])?;
                 harness.restart(&[victim])?;
             }
-            harness.wait_acks(30)?;
+            harness.wait_for_more_acks(30)?;
         }
         Ok(())
     })
@@ -54,15 +54,15 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 
 /// Sets a clock ten years ahead, across restarts, and then corrects it. With a week of retention, no region may delete
 /// an event.
-pub fn ten_years_ahead(options: RunOptions) -> ScenarioResult {
+pub fn clock_ten_years_ahead(options: RunOptions) -> ScenarioResult {
     let spec = ClusterSpec {
-        fake_clocks: true,
+        has_steppable_clocks: true,
         storage_settings: FREQUENT_RETENTION_SETTINGS,
         ..ClusterSpec::default()
     };
     Harness::run(options, spec, PublishLoad::default(), |harness| {
-        set_week_retention(harness)?;
-        for victim in 0..options.rounds(3, 1) as usize {
+        set_one_week_retention(harness)?;
+        for victim in 0..options.repeat_count(3, 1) as usize {
             let (name, region) = (harness.node_name(victim), harness.cluster.regions()[victim].clone());
             harness.cluster.node(victim).clock()?.set_offset(TEN_YEARS_SECS)?;
             harness.log_fault(format!("the clock of {name} is ten years ahead"));
@@ -70,36 +70,36 @@ pub fn ten_years_ahead(options: RunOptions) -> ScenarioResult {
                 wait_for_skewed_timestamp(harness, TEN_YEARS_SECS)?;
             }
             wait_for_clock_warning(harness, victim)?;
-            harness.wait_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
             harness.check_nothing_trimmed()?;
 
             // Stop gracefully first: a node killed before its first index flush knows no time other than that of its
             // newest event.
             harness.cluster.node_mut(victim).signal(Signal::TERM);
-            harness.cluster.node_mut(victim).wait_exit(WAIT_TIMEOUT)?;
+            harness.cluster.node_mut(victim).wait_for_exit(WAIT_TIMEOUT)?;
             harness.restart(&[victim])?;
-            harness.wait_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
             // Also restart a second node, whose clock is correct but which has events from ten years ahead.
             let victims = [victim, (victim + 1) % harness.cluster.node_count()];
             harness.cluster.kill(&victims)?;
             harness.restart(&victims)?;
-            harness.wait_region_acks(&region, 30, WAIT_TIMEOUT)?;
-            std::thread::sleep(RETENTION_WAIT);
+            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            std::thread::sleep(RETENTION_CHECK_WAIT);
             harness.check_nothing_trimmed()?;
 
             harness.cluster.node(victim).clock()?.set_offset(0)?;
             harness.log_step(format!("the clock of {name} is right again"));
-            std::thread::sleep(RETENTION_WAIT);
-            harness.wait_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            std::thread::sleep(RETENTION_CHECK_WAIT);
+            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
             harness.check_nothing_trimmed()?;
         }
         Ok(())
     })
 }
 
-fn set_week_retention(harness: &Harness) -> Result<(), ChaosError> {
+fn set_one_week_retention(harness: &Harness) -> Result<(), ChaosError> {
     let endpoints = harness.cluster.endpoints(1);
-    harness.cluster.clients.run(async move {
+    harness.cluster.client_runtime.run(async move {
         let admin = crate::cluster::client(endpoints, WAIT_TIMEOUT)?.admin();
         let stream = admin.get_stream(STREAM).await.context("the stream")?;
         let settings = StreamSettings { retention_ms: Some(WEEK_MS), ..stream.settings.unwrap_or_default() };
@@ -111,7 +111,7 @@ fn set_week_retention(harness: &Harness) -> Result<(), ChaosError> {
 /// Waits until the node has run a retention check with its wrong clock.
 fn wait_for_clock_warning(harness: &Harness, index: usize) -> Result<(), ChaosError> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !harness.cluster.node(index).log().contains(CLOCK_JUMP_LOG) {
+    while !harness.cluster.node(index).read_log().contains(CLOCK_JUMP_MESSAGE) {
         if Instant::now() > deadline {
             return Err(ChaosError::violation(format!("{} believes its clock", harness.node_name(index))));
         }
@@ -136,7 +136,7 @@ fn wait_for_skewed_timestamp(harness: &Harness, offset_secs: i64) -> Result<(), 
         }
         if started.elapsed() > WAIT_TIMEOUT {
             let ahead_ms = latest_timestamp_ms - now;
-            return Err(ChaosError::tool(format!(
+            return Err(ChaosError::tool_failure(format!(
                 "a clock {offset_secs} s ahead stamps {ahead_ms} ms ahead"
             )));
         }

@@ -1,8 +1,8 @@
 //! Fault 14: two nodes compete for one epoch. At most one node may lead a shard in any epoch.
 //!
 //! A leader is paused until it is declared dead, and the placement driver is paused in the middle of the election.
-//! Another driver takes over the unfinished election, and then both paused nodes resume their work. A node's reaction
-//! to an actual violation is tested in the simulator, because none can be caused here.
+//! Another driver takes over the unfinished election, and then both paused nodes resume their work. This scenario
+//! cannot produce two leaders in one epoch, so the simulator tests how a node reacts to that violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,10 +16,11 @@ use crate::record::PublishLoad;
 use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// A node is declared dead after one second without contact, so the election runs at about this time.
-const ELECTION_WINDOW_MS: std::ops::Range<u64> = 930..1150;
+/// The range of times after a leader stops responding in which the election is expected. A node is declared dead after
+/// one second without contact.
+const LEADER_PAUSE_RANGE_MS: std::ops::Range<u64> = 930..1150;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
-const POLL_INTERVAL: Duration = Duration::from_millis(30);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The nodes that claimed leadership, by shard and epoch.
 type LeadershipClaims = BTreeMap<(u32, u32), BTreeSet<usize>>;
@@ -27,30 +28,32 @@ type LeadershipClaims = BTreeMap<(u32, u32), BTreeSet<usize>>;
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
         let mut claims = LeadershipClaims::new();
-        for _ in 0..options.rounds(10, 2) {
+        for _ in 0..options.repeat_count(10, 2) {
             let leadership = harness.wait_healthy()?;
-            let driver = harness.cluster.placement_driver(US_REGION)?;
-            let led_count = |index: &usize| leadership.led_by(*index).len();
-            let leader = harness.other_nodes(driver).into_iter().max_by_key(led_count);
-            let leader = leader.ok_or_else(|| ChaosError::tool("the region has three nodes"))?;
-            let fault_time = harness.recorder.elapsed();
-            harness.cluster.node_mut(leader).signal(Signal::STOP);
-            let leader_pause = Duration::from_millis(harness.rng.random_range(ELECTION_WINDOW_MS));
+            let driver_node_index = harness.cluster.placement_driver(US_REGION)?;
+            let count_shards_led = |index: &usize| leadership.shards_led_by(*index).len();
+            let busiest_leader =
+                harness.other_nodes(driver_node_index).into_iter().max_by_key(count_shards_led);
+            let busiest_leader =
+                busiest_leader.ok_or_else(|| ChaosError::tool_failure("the region has three nodes"))?;
+            let fault_injected_at = harness.recorder.elapsed();
+            harness.cluster.node_mut(busiest_leader).signal(Signal::STOP);
+            let leader_pause = Duration::from_millis(harness.rng.random_range(LEADER_PAUSE_RANGE_MS));
             std::thread::sleep(leader_pause);
-            harness.cluster.node_mut(driver).signal(Signal::STOP);
-            harness.cluster.node_mut(leader).signal(Signal::CONT);
+            harness.cluster.node_mut(driver_node_index).signal(Signal::STOP);
+            harness.cluster.node_mut(busiest_leader).signal(Signal::CONT);
             harness.log_fault(format!(
                 "{}, which leads {} shards, stands still for {leader_pause:?}, and then {}, which drives placement",
-                harness.node_name(leader),
-                led_count(&leader),
-                harness.node_name(driver)
+                harness.node_name(busiest_leader),
+                count_shards_led(&busiest_leader),
+                harness.node_name(driver_node_index)
             ));
-            let driver_pause = Duration::from_millis(harness.rng.random_range(1500..4000));
-            harness.collect_claims(&mut claims, driver_pause)?;
-            harness.cluster.node_mut(driver).signal(Signal::CONT);
-            harness.log_step(format!("{} goes on", harness.node_name(driver)));
+            let driver_pause_duration = Duration::from_millis(harness.rng.random_range(1500..4000));
+            harness.collect_claims(&mut claims, driver_pause_duration)?;
+            harness.cluster.node_mut(driver_node_index).signal(Signal::CONT);
+            harness.log_step(format!("{} goes on", harness.node_name(driver_node_index)));
             harness.collect_claims(&mut claims, Duration::from_millis(1500))?;
-            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
+            let stall = harness.wait_acks_resume(fault_injected_at, RECOVERY_TIMEOUT)?;
             harness.log_stall("in all", stall);
         }
         harness.log_step(format!("{} epochs of shards were claimed, each by one", claims.len()));
@@ -65,17 +68,17 @@ impl Harness {
         while Instant::now() < deadline {
             let leadership = self.cluster.leadership(US_REGION)?;
             for index in leadership.reports.keys() {
-                for claim in leadership.led_by(*index) {
-                    let claimants = claims.entry(claim).or_default();
-                    claimants.insert(*index);
-                    if claimants.len() > 1 {
+                for claim in leadership.shards_led_by(*index) {
+                    let claiming_nodes = claims.entry(claim).or_default();
+                    claiming_nodes.insert(*index);
+                    if claiming_nodes.len() > 1 {
                         return Err(ChaosError::violation(format!(
-                            "of shard and epoch {claim:?}, {claimants:?} lead"
+                            "of shard and epoch {claim:?}, {claiming_nodes:?} lead"
                         )));
                     }
                 }
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(LEADERSHIP_POLL_INTERVAL);
         }
         Ok(())
     }

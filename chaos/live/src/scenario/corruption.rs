@@ -10,12 +10,12 @@ use rand::seq::IndexedRandom as _;
 
 use crate::disk::{WordLocations, find_words};
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, NodeRead, PublishLoad, lane_name, read_node};
+use crate::record::{EntryKind, NodeReadResult, PublishLoad, lane_name, read_node};
 use crate::scenario::Harness;
 use crate::scenario::harness::STREAM;
 
 /// Time after which an acknowledged event is applied on every healthy node.
-const APPLY_WAIT: Duration = Duration::from_secs(4);
+const MAX_APPLY_DELAY: Duration = Duration::from_secs(4);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,7 +29,7 @@ pub(super) fn uncompressed_load() -> PublishLoad {
 /// A node's corruption metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DamageMetrics {
-    /// Number of shards that may have lost their tails.
+    /// Number of shards whose replica on this node may have lost the last frames of its log.
     pub damaged_shards: u64,
     /// Number of frames that the node refuses to serve.
     pub quarantined_frames: u64,
@@ -51,11 +51,14 @@ pub(super) struct EventOnDisk {
 impl Harness {
     /// Picks the node to corrupt: a follower for 0, the leader for 1, and otherwise the mirror region's node.
     pub(super) fn pick_victim(&mut self, victim_kind: u32) -> Result<usize, ChaosError> {
-        let leader = self.leader()?;
+        let leader = self.wait_for_busiest_leader()?;
         match victim_kind {
             0 => {
                 let followers = self.other_nodes(leader);
-                followers.choose(&mut self.rng).copied().ok_or_else(|| ChaosError::tool("no follower"))
+                followers
+                    .choose(&mut self.rng)
+                    .copied()
+                    .ok_or_else(|| ChaosError::tool_failure("no follower"))
             }
             1 => Ok(leader),
             _ => self.cluster.first_node_of("eu"),
@@ -64,10 +67,10 @@ impl Harness {
 
     /// Waits for `ack_count` more acks in `us` and for those events to be applied. Returns the time at which they were
     /// acknowledged.
-    pub(super) fn wait_applied(&self, ack_count: u64) -> Result<Duration, ChaosError> {
-        self.wait_region_acks("us", ack_count, Duration::from_secs(60))?;
+    pub(super) fn wait_acked_and_applied(&self, ack_count: u64) -> Result<Duration, ChaosError> {
+        self.wait_for_region_acks("us", ack_count, Duration::from_secs(60))?;
         let acked_at = self.recorder.elapsed();
-        std::thread::sleep(APPLY_WAIT);
+        std::thread::sleep(MAX_APPLY_DELAY);
         Ok(acked_at)
     }
 
@@ -79,13 +82,14 @@ impl Harness {
         acked_before: Duration,
     ) -> Result<Vec<EventOnDisk>, ChaosError> {
         let cutoff_micros = acked_before.as_micros() as u64;
-        let words: WordLocations = find_words(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
+        let event_id_locations: WordLocations =
+            find_words(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
         let mut located_events = Vec::new();
         for entry in self.recorder.entries()? {
             let EntryKind::Ack { id, lane, offset: lane_offset, .. } = entry.what else { continue };
             let event_number = id.strip_prefix("us/0/").and_then(|event_number| event_number.parse().ok());
             if let (Some(event_number), Some([(file, byte_offset)])) =
-                (event_number, words.get(&id).map(Vec::as_slice))
+                (event_number, event_id_locations.get(&id).map(Vec::as_slice))
                 && entry.at < cutoff_micros
             {
                 located_events.push(EventOnDisk {
@@ -104,11 +108,11 @@ impl Harness {
 
     /// Returns the node's damage metrics, or `None` if it is unreachable.
     pub(super) fn damage_metrics(&self, index: usize) -> Option<DamageMetrics> {
-        let count = |name| self.cluster.metric(index, name, "").map(|value| value as u64);
+        let read_metric = |name| self.cluster.metric(index, name, "").map(|value| value as u64);
         Some(DamageMetrics {
-            damaged_shards: count("meridian_damaged_shards")?,
-            quarantined_frames: count("meridian_quarantined_frames")?,
-            repaired_frames: count("meridian_repaired_frames")?,
+            damaged_shards: read_metric("meridian_damaged_shards")?,
+            quarantined_frames: read_metric("meridian_quarantined_frames")?,
+            repaired_frames: read_metric("meridian_repaired_frames")?,
         })
     }
 
@@ -116,21 +120,26 @@ impl Harness {
     ///
     /// # Errors
     /// Fails if an event is corrupt or misplaced.
-    pub(super) fn read_checked(&self, index: usize, timeout: Duration) -> Result<NodeRead, ChaosError> {
-        let read = read_node(&self.cluster, index, STREAM, timeout)?;
-        let mut positions: BTreeMap<String, (String, u64)> = BTreeMap::new();
+    pub(super) fn read_and_verify_events(
+        &self,
+        index: usize,
+        timeout: Duration,
+    ) -> Result<NodeReadResult, ChaosError> {
+        let node_read = read_node(&self.cluster, index, STREAM, timeout)?;
+        let mut acked_positions: BTreeMap<String, (String, u64)> = BTreeMap::new();
         let mut published_ids = std::collections::BTreeSet::new();
         for entry in self.recorder.entries()? {
             match entry.what {
                 EntryKind::Call { id, .. } => drop(published_ids.insert(id)),
-                EntryKind::Ack { id, lane, offset, .. } => drop(positions.insert(id, (lane, offset))),
+                EntryKind::Ack { id, lane, offset, .. } => drop(acked_positions.insert(id, (lane, offset))),
                 _ => {}
             }
         }
-        for (lane, rows) in &read.lanes {
+        for (lane, rows) in &node_read.lanes {
             for row in rows {
-                let is_at_position =
-                    positions.get(&row.id).is_none_or(|position| *position == (lane.clone(), row.offset));
+                let is_at_position = acked_positions
+                    .get(&row.id)
+                    .is_none_or(|position| *position == (lane.clone(), row.offset));
                 if !published_ids.contains(&row.id) || !is_at_position {
                     let name = self.node_name(index);
                     return Err(ChaosError::violation(format!(
@@ -140,23 +149,24 @@ impl Harness {
                 }
             }
         }
-        Ok(read)
+        Ok(node_read)
     }
 
     /// Returns whether the node is the only one in its region.
-    pub(super) fn is_only_node(&self, index: usize) -> bool {
-        self.cluster.nodes_of(self.cluster.node(index).location().0).len() == 1
+    pub(super) fn is_alone_in_region(&self, index: usize) -> bool {
+        self.cluster.nodes_of(self.cluster.node(index).region_and_node_number().0).len() == 1
     }
 
-    /// Waits until the node serves everything and reports no damage. In a single-node region, damaged home shards are
-    /// tolerated: a shard stays closed if the damage may hide its last frames.
+    /// Waits until the node serves everything and reports no damage. In a single-node region, the region's own shards
+    /// may remain damaged, because a shard stays closed if the damage may hide its last frames.
     pub(super) fn wait_repaired(&self, index: usize) -> Result<DamageMetrics, ChaosError> {
         let deadline = Instant::now() + REPAIR_TIMEOUT;
         loop {
-            let (read, metrics) = (self.read_checked(index, READ_TIMEOUT)?, self.damage_metrics(index));
+            let (read, metrics) =
+                (self.read_and_verify_events(index, READ_TIMEOUT)?, self.damage_metrics(index));
             if let (None, Some(metrics)) = (&read.error, metrics)
                 && metrics.quarantined_frames == 0
-                && (metrics.damaged_shards == 0 || self.is_only_node(index))
+                && (metrics.damaged_shards == 0 || self.is_alone_in_region(index))
             {
                 return Ok(metrics);
             }
@@ -175,7 +185,7 @@ impl Harness {
     /// Returns the extent of each of the node's lanes, retrying until it responds.
     pub(super) fn extents(&self, index: usize) -> Result<BTreeMap<String, LaneExtent>, ChaosError> {
         let endpoint = self.cluster.endpoint(index);
-        let lanes = self.cluster.clients.run(async move {
+        let lanes = self.cluster.client_runtime.run(async move {
             let admin = crate::cluster::single_node_client(endpoint, REQUEST_TIMEOUT)?.admin();
             admin.list_lanes(STREAM).await.context("listing lanes")
         })??;
@@ -183,7 +193,7 @@ impl Harness {
     }
 
     /// Has the node compute the digest of a lane range from its disk.
-    pub(super) fn digest(
+    pub(super) fn request_digest(
         &self,
         index: usize,
         lane: Lane,
@@ -191,7 +201,7 @@ impl Harness {
         end: Offset,
     ) -> Result<RangeDigest, ChaosError> {
         let endpoint = self.cluster.endpoint(index);
-        self.cluster.clients.run(async move {
+        self.cluster.client_runtime.run(async move {
             let admin = crate::cluster::single_node_client(endpoint, REQUEST_TIMEOUT)?.admin();
             admin.digest(STREAM, lane, Offset(from), end).await.context("reading a part of a lane")
         })?

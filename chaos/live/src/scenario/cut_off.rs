@@ -1,5 +1,6 @@
-//! Fault 2: node A loses power before syncing events that the others acknowledged, while B is paused and C is isolated.
-//! A must not lead on its own. Once another node returns, there must be one history with all acknowledged events.
+//! Fault 2: in a region of three nodes, node A loses power before syncing events that B and C acknowledged. Meanwhile B
+//! is paused and C is isolated. A must not become leader on its own. Once B or C returns, there must be a single log
+//! history with all acknowledged events.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 
 use crate::cluster::DiskKind;
-use crate::disk::ReleaseMode;
+use crate::disk::SyncReleaseMode;
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
 use crate::scenario::producers::block_volume_sync;
@@ -19,8 +20,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
-        for round in 0..options.rounds(6, 2) {
-            let leader = harness.leader()?;
+        for round in 0..options.repeat_count(6, 2) {
+            let leader = harness.wait_for_busiest_leader()?;
             // Alternate between the leader and a follower.
             let crashed_node = if round % 2 == 0 {
                 leader
@@ -30,17 +31,18 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let (paused_node, isolated_node) = match harness.other_nodes(crashed_node)[..] {
                 [one, two] if harness.rng.random_bool(0.5) => (two, one),
                 [one, two] => (one, two),
-                _ => return Err(ChaosError::tool("the region has three nodes")),
+                _ => return Err(ChaosError::tool_failure("the region has three nodes")),
             };
             block_volume_sync(harness, crashed_node)?;
-            // The other two nodes acknowledge these events, because the syncs of `crashed_node` are blocked.
-            harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
+            // The syncs of `crashed_node` are blocked, so only the other two nodes durably store the events that are
+            // acknowledged here.
+            harness.wait_for_region_acks("us", 60, Duration::from_secs(30))?;
             harness.sleep_random(600);
             harness.cluster.node_mut(paused_node).signal(Signal::STOP);
             harness.cluster.node_mut(crashed_node).signal(Signal::KILL);
-            harness.cluster.node(crashed_node).power_fs()?.release_syncs(ReleaseMode::Abandon);
+            harness.cluster.node(crashed_node).power_fs()?.release_syncs(SyncReleaseMode::Abandon);
             harness.cluster.isolate(isolated_node)?;
-            harness.cluster.node_mut(crashed_node).wait_exit(Duration::from_secs(30))?;
+            harness.cluster.node_mut(crashed_node).wait_for_exit(Duration::from_secs(30))?;
             harness.cut_power(&[crashed_node])?;
             harness.log_step(format!(
                 "{} is paused, {} is cut off",
@@ -51,7 +53,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
             harness.expect_no_acks(NO_ACK_PERIOD)?;
-            let led_shards = harness.cluster.leadership(US_REGION)?.led_by(crashed_node);
+            let led_shards = harness.cluster.leadership(US_REGION)?.shards_led_by(crashed_node);
             if !led_shards.is_empty() {
                 return Err(ChaosError::violation(format!(
                     "alone and behind, {} leads {led_shards:?}",

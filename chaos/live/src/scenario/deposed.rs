@@ -1,5 +1,7 @@
-//! Faults 32 and 35: a leader is partitioned from its region, keeps accepting writes and is deposed. It rejoins with
-//! uncommitted frames, which are truncated and replaced by those of the new epoch. Then power is lost.
+//! Tests the recovery of a deposed leader (faults 32 and 35).
+//!
+//! A leader is partitioned from its region, keeps accepting writes and is deposed. It rejoins with uncommitted frames,
+//! which are truncated and replaced by the frames of the new epoch. The scenario then simulates a power loss.
 
 use std::time::Duration;
 
@@ -17,15 +19,15 @@ use crate::scenario::quorum::{US_REGION, three_node_spec};
 use crate::scenario::raw::RawClient;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// Number of frames sent to each partition on the isolated leader. It exceeds what the new leaders write in the
-/// meantime.
-const STALE_FRAMES: u64 = 300;
+/// Number of frames sent to each partition on the isolated leader. The number is chosen to exceed the frames that the
+/// new leaders write during the isolation.
+const STALE_FRAME_COUNT: u64 = 300;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const IN_FLIGHT_WAIT: Duration = Duration::from_millis(300);
 /// Sync delay that makes the gap between receiving a frame and persisting it observable.
 const SLOW_SYNC_DELAY: Duration = Duration::from_millis(250);
-/// Sync delay that keeps a write in progress at all times.
-const BUSY_SYNC_DELAY: Duration = Duration::from_millis(25);
+/// Delay injected into each disk sync, so that the node always has a write in progress.
+const INJECTED_SYNC_DELAY: Duration = Duration::from_millis(25);
 
 /// A deposed leader and the publishes it accepted that never reached a majority.
 struct DeposedLeader {
@@ -34,8 +36,8 @@ struct DeposedLeader {
 }
 
 impl DeposedLeader {
-    /// Partitions the leader from the other nodes but not from clients. Returns once other nodes acknowledge in all
-    /// lanes.
+    /// Cuts the busiest leader off from the other nodes, but not from clients. Returns once new leaders acknowledge
+    /// events in every lane.
     fn depose(harness: &mut Harness) -> Result<Self, ChaosError> {
         let leadership = harness.wait_healthy()?;
         let old_leader = leadership.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
@@ -49,53 +51,61 @@ impl DeposedLeader {
         let raw_client = RawClient::for_node(harness, old_leader)?;
         let mut pending_publishes = Vec::new();
         for partition in 0..PARTITIONS {
-            pending_publishes.extend(raw_client.flood(harness, partition, STALE_FRAMES)?);
+            pending_publishes.extend(raw_client.flood(harness, partition, STALE_FRAME_COUNT)?);
         }
         harness.log_fault(format!(
             "{}, which leads {} shards, is cut off from its region and is given {} events",
             harness.node_name(old_leader),
-            leadership.led_by(old_leader).len(),
+            leadership.shards_led_by(old_leader).len(),
             pending_publishes.len()
         ));
-        let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
-        harness.log_stall("others lead", stall);
+        let ack_stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
+        harness.log_stall("others lead", ack_stall);
         Ok(Self { old_leader, pending_publishes })
     }
 
-    /// Awaits the pending publishes. The old leader must not acknowledge any on its own; the invariants verify those
-    /// that were acknowledged.
-    fn check_pending(self, harness: &Harness) -> Result<(), ChaosError> {
+    /// Waits for the publishes that the old leader accepted while it was cut off, and fails unless at least one was
+    /// rejected. The old leader cannot commit on its own, so the invariants verify every publish that was acknowledged.
+    fn check_pending_publishes(self, harness: &Harness) -> Result<(), ChaosError> {
         let (mut acked_count, mut rejected_count) = (0, 0);
         for publish in self.pending_publishes {
-            if harness.cluster.clients.join(publish)?? { acked_count += 1 } else { rejected_count += 1 }
+            if harness.cluster.client_runtime.join(publish)?? {
+                acked_count += 1
+            } else {
+                rejected_count += 1
+            }
         }
         harness.log_step(format!(
             "of what it took while it was cut off, {acked_count} were acknowledged, {rejected_count} were not"
         ));
         if rejected_count == 0 {
-            return Err(ChaosError::tool("a node that was cut off had nothing that was never committed"));
+            return Err(ChaosError::tool_failure(
+                "a node that was cut off had nothing that was never committed",
+            ));
         }
         Ok(())
     }
 }
 
-/// Fault 32: frames from the old epoch must not count as the new epoch's frames at the same positions. The new leader
-/// needs the deposed node for its majority, and both lose power at the first ack.
+/// Tests that a deposed leader's stale frames do not count as copies of the new epoch's frames at the same seqs (fault
+/// 32).
+///
+/// The new leader needs the deposed node for its majority, and both nodes lose power at the first acknowledgement.
 pub fn stale_frames(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
-        for _ in 0..options.rounds(5, 1) {
-            let deposed = DeposedLeader::depose(harness)?;
-            let old_leader = deposed.old_leader;
+        for _ in 0..options.repeat_count(5, 1) {
+            let deposed_leader = DeposedLeader::depose(harness)?;
+            let old_leader = deposed_leader.old_leader;
             let leadership = harness.cluster.leadership(US_REGION)?;
             let other_nodes = harness.other_nodes(old_leader);
-            let led_count = |index: &usize| leadership.led_by(*index).len();
+            let count_led_shards = |index: &usize| leadership.shards_led_by(*index).len();
             let new_leader = other_nodes
                 .iter()
                 .copied()
-                .max_by_key(led_count)
-                .ok_or_else(|| ChaosError::tool("no other node"))?;
+                .max_by_key(count_led_shards)
+                .ok_or_else(|| ChaosError::tool_failure("no other node"))?;
             let third_node = other_nodes.iter().copied().find(|index| *index != new_leader);
-            let third_node = third_node.ok_or_else(|| ChaosError::tool("no third node"))?;
+            let third_node = third_node.ok_or_else(|| ChaosError::tool_failure("no third node"))?;
             harness.cluster.node_mut(third_node).signal(Signal::STOP);
             // Let in-flight messages arrive.
             std::thread::sleep(Duration::from_millis(700));
@@ -103,7 +113,7 @@ pub fn stale_frames(options: RunOptions) -> ScenarioResult {
                 .cluster
                 .node(old_leader)
                 .power_fs()?
-                .slow_syncs(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
+                .set_sync_delay(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
             harness.cluster.firewall.unblock_all()?;
             harness.log_fault(format!(
                 "{} stands still: {}, which was cut off, is back as the one that {} needs",
@@ -114,49 +124,52 @@ pub fn stale_frames(options: RunOptions) -> ScenarioResult {
             harness.wait_next_ack("us", RECOVERY_TIMEOUT)?;
             harness.kill_abandoning_syncs(&[new_leader, old_leader])?;
             let lost_bytes = harness.cluster.node(old_leader).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
-            harness.cluster.node(old_leader).power_fs()?.slow_syncs(None);
+            harness.cluster.node(old_leader).power_fs()?.set_sync_delay(None);
             let partial_loss = PowerLoss::Partial(harness.rng.random());
             harness.cluster.node(new_leader).power_fs()?.lose_power(partial_loss)?;
             harness.cluster.node(old_leader).power_fs()?.lose_power(PowerLoss::All)?;
-            let lost_at = harness.recorder.elapsed();
+            let power_lost_at = harness.recorder.elapsed();
             harness.log_fault(format!(
                 "with the first ack both are gone, and {} has lost {lost_bytes} bytes",
                 harness.node_name(old_leader)
             ));
             harness.cluster.node_mut(third_node).signal(Signal::CONT);
             harness.cluster.launch(old_leader)?;
-            harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
-            harness
-                .log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(lost_at)));
+            harness.wait_acks_resume(power_lost_at, RECOVERY_TIMEOUT)?;
+            harness.log_step(format!(
+                "acks after {:.2?}",
+                harness.recorder.elapsed().saturating_sub(power_lost_at)
+            ));
             harness.restart(&[new_leader])?;
-            deposed.check_pending(harness)?;
+            deposed_leader.check_pending_publishes(harness)?;
         }
         Ok(())
     })
 }
 
 /// Fault 35: replay after a power loss must yield the frames that were stored last, and never a truncated one.
-pub fn cut_then_stored(options: RunOptions) -> ScenarioResult {
+pub fn power_loss_after_truncation(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
-        for round in 0..options.rounds(6, 1) {
-            let deposed = DeposedLeader::depose(harness)?;
-            let old_leader = deposed.old_leader;
+        for round in 0..options.repeat_count(6, 1) {
+            let deposed_leader = DeposedLeader::depose(harness)?;
+            let old_leader = deposed_leader.old_leader;
             harness
                 .cluster
                 .node(old_leader)
                 .power_fs()?
-                .slow_syncs(Some((VOLUME_FILE_PATTERN, BUSY_SYNC_DELAY)));
+                .set_sync_delay(Some((VOLUME_FILE_PATTERN, INJECTED_SYNC_DELAY)));
             harness.cluster.firewall.unblock_all()?;
             let max_pause_ms = if harness.rng.random_bool(0.5) { 400 } else { 2500 };
             harness.sleep_random(max_pause_ms);
             // In every other round, the whole region loses power.
-            let victims = if round % 2 == 0 { vec![old_leader] } else { harness.cluster.nodes_of(US_REGION) };
-            harness.cut_power(&victims)?;
-            harness.cluster.node(old_leader).power_fs()?.slow_syncs(None);
-            let lost_at = harness.recorder.elapsed();
-            harness.restart(&victims)?;
-            harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
-            deposed.check_pending(harness)?;
+            let nodes_losing_power =
+                if round % 2 == 0 { vec![old_leader] } else { harness.cluster.nodes_of(US_REGION) };
+            harness.cut_power(&nodes_losing_power)?;
+            harness.cluster.node(old_leader).power_fs()?.set_sync_delay(None);
+            let power_lost_at = harness.recorder.elapsed();
+            harness.restart(&nodes_losing_power)?;
+            harness.wait_acks_resume(power_lost_at, RECOVERY_TIMEOUT)?;
+            deposed_leader.check_pending_publishes(harness)?;
         }
         Ok(())
     })
@@ -165,8 +178,8 @@ pub fn cut_then_stored(options: RunOptions) -> ScenarioResult {
 impl Harness {
     /// Waits for the next ack of the region's publisher, polling at a short interval.
     fn wait_next_ack(&self, region: &str, timeout: Duration) -> Result<(), ChaosError> {
-        let (acks_before, deadline) = (self.region_acks(region), std::time::Instant::now() + timeout);
-        while self.region_acks(region) == acks_before {
+        let (acks_before, deadline) = (self.count_region_acks(region), std::time::Instant::now() + timeout);
+        while self.count_region_acks(region) == acks_before {
             if std::time::Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
                     "{region} acknowledges nothing within {timeout:?}"

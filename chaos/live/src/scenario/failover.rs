@@ -1,5 +1,6 @@
-//! Fault 17 in a three-node region: leaders are killed repeatedly while idempotent publishers retry. An acknowledged
-//! batch is retried at another node under a new leader.
+//! Tests idempotent retries across leader changes (fault 17 in `docs/internals/invariants.md`). In a three-node region,
+//! the leader is killed repeatedly. Each time, an acknowledged batch is sent again to another node, and must get its
+//! original offsets.
 
 use std::time::Duration;
 
@@ -23,9 +24,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         let mut raw_client = RawClient::for_node(harness, 0)?;
         let (id, epoch) = raw_client.init_producer(harness)?;
         let mut sequence = 0;
-        for _ in 0..options.rounds(12, 3) {
-            let victim = harness.leader()?;
-            let others = harness.other_nodes(victim);
+        for _ in 0..options.repeat_count(12, 3) {
+            let victim = harness.wait_for_busiest_leader()?;
+            let other_nodes = harness.other_nodes(victim);
             let batch = raw_client.build_batch(
                 &harness.recorder,
                 Some(Producer { id, epoch, sequence }),
@@ -35,35 +36,36 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             raw_client.switch_to(harness, victim);
             let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
             // Kill the leader at a random point while another batch is in flight.
-            let in_flight = raw_client.build_batch(
+            let in_flight_batch = raw_client.build_batch(
                 &harness.recorder,
                 Some(Producer { id, epoch, sequence }),
                 EVENTS_PER_BATCH,
             );
             sequence += EVENTS_PER_BATCH as i32;
-            let send_task = raw_client.send(harness, &in_flight)?;
+            let send_task = raw_client.send(harness, &in_flight_batch)?;
             harness.sleep_random(12);
             let fault_time = harness.recorder.elapsed();
             harness.cluster.kill(&[victim])?;
             harness.log_fault(format!("{} is killed", harness.cluster.node(victim).name));
-            let early_positions = harness.cluster.clients.join(send_task)?.ok().and_then(Result::ok);
-            let retry_node = others[harness.rng.random_range(0..others.len())];
+            let first_attempt_positions =
+                harness.cluster.client_runtime.join(send_task)?.ok().and_then(Result::ok);
+            let retry_node = other_nodes[harness.rng.random_range(0..other_nodes.len())];
             raw_client.switch_to(harness, retry_node);
             check_same_positions(
                 "a retry at another node",
                 &original_positions,
                 &retry_until_acked(harness, &raw_client, &batch)?,
             )?;
-            let retried_positions = retry_until_acked(harness, &raw_client, &in_flight)?;
-            if let Some(early_positions) = early_positions {
+            let retried_positions = retry_until_acked(harness, &raw_client, &in_flight_batch)?;
+            if let Some(first_attempt_positions) = first_attempt_positions {
                 check_same_positions(
                     "a retry of what was answered while its leader died",
-                    &early_positions,
+                    &first_attempt_positions,
                     &retried_positions,
                 )?;
             }
-            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
-            harness.log_stall("killed", stall);
+            let ack_stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
+            harness.log_stall("killed", ack_stall);
             harness.sleep_random(1500);
             harness.restart(&[victim])?;
         }

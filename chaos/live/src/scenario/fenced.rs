@@ -1,8 +1,8 @@
-//! Fault 38: a leader is fenced but one of its followers is not. The leader must not acknowledge anything with that
-//! follower.
+//! Fault 38: a leader is fenced but one of its followers is not. The leader must not use that follower to form a
+//! majority and acknowledge events.
 //!
-//! Follower F cannot reach placement driver D, and leader L is paused until D declares it dead. When L resumes,
-//! placement has a majority again: L and D promise a new epoch, while F still follows L in the old one.
+//! Follower F cannot reach placement driver D, and leader L is paused until D declares L dead. When L resumes,
+//! placement has a majority again: L and D promise a new epoch, while F still follows L in the old epoch.
 
 use std::time::Duration;
 
@@ -19,55 +19,55 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
-        for _ in 0..options.rounds(6, 2) {
+        for _ in 0..options.repeat_count(6, 2) {
             let leadership = harness.wait_healthy()?;
-            let driver = harness.cluster.placement_driver(US_REGION)?;
-            let other_nodes = harness.other_nodes(driver);
-            let led_count = |index: &usize| leadership.led_by(*index).len();
+            let driver_node = harness.cluster.placement_driver(US_REGION)?;
+            let other_nodes = harness.other_nodes(driver_node);
+            let count_led_shards = |index: &usize| leadership.shards_led_by(*index).len();
             let leader = other_nodes
                 .iter()
                 .copied()
-                .max_by_key(led_count)
-                .ok_or_else(|| ChaosError::tool("no other node"))?;
+                .max_by_key(count_led_shards)
+                .ok_or_else(|| ChaosError::tool_failure("no other node"))?;
             let follower = other_nodes
                 .iter()
                 .copied()
                 .find(|index| *index != leader)
-                .ok_or_else(|| ChaosError::tool("no third"))?;
-            let led_before = leadership.led_by(leader);
-            harness.cluster.block_traffic(driver, follower)?;
-            harness.cluster.block_traffic(follower, driver)?;
+                .ok_or_else(|| ChaosError::tool_failure("no third"))?;
+            let initially_led_shards = leadership.shards_led_by(leader);
+            harness.cluster.block_traffic(driver_node, follower)?;
+            harness.cluster.block_traffic(follower, driver_node)?;
             let fault_time = harness.recorder.elapsed();
             harness.cluster.node_mut(leader).signal(Signal::STOP);
             harness.log_fault(format!(
                 "{}, which leads {} shards, stands still; {} cannot reach {}, which drives placement",
                 harness.node_name(leader),
-                led_before.len(),
+                initially_led_shards.len(),
                 harness.node_name(follower),
-                harness.node_name(driver)
+                harness.node_name(driver_node)
             ));
             std::thread::sleep(PAUSE_DURATION);
             harness.cluster.node_mut(leader).signal(Signal::CONT);
             let resumed_at = harness.recorder.elapsed();
             harness.log_step(format!("{} goes on", harness.node_name(leader)));
             harness.wait_acks_resume(resumed_at, RECOVERY_TIMEOUT)?;
-            let current = harness.cluster.leadership(US_REGION)?;
-            let epochs = current.epochs();
-            let reelected_shards = led_before
-                .iter()
-                .filter(|(shard, epoch)| epochs.get(shard).is_some_and(|current| current > epoch));
+            let current_leadership = harness.cluster.leadership(US_REGION)?;
+            let current_epochs = current_leadership.epochs();
+            let reelected_shards = initially_led_shards.iter().filter(|(shard, epoch)| {
+                current_epochs.get(shard).is_some_and(|current_leadership| current_leadership > epoch)
+            });
             harness.log_step(format!(
                 "acks in all lanes {:.2} s after that; {} of its {} shards in newer epochs, {} of them led by it; driven by {}",
                 harness.recorder.elapsed().saturating_sub(resumed_at).as_secs_f64(),
                 reelected_shards.count(),
-                led_before.len(),
-                current.led_by(leader).len(),
+                initially_led_shards.len(),
+                current_leadership.shards_led_by(leader).len(),
                 harness.node_name(harness.cluster.placement_driver(US_REGION)?),
             ));
             harness.sleep_random(1500);
             harness.cluster.firewall.unblock_all()?;
-            let stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
-            harness.log_stall("in all", stall);
+            let ack_stall_duration = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
+            harness.log_stall("in all", ack_stall_duration);
         }
         Ok(())
     })

@@ -16,10 +16,11 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 const DISK_MIB: u64 = 1200;
 /// Space left after filling, in addition to what the node has preallocated.
 const FREE_BYTES_AFTER_FILL: u64 = 8 << 20;
-/// Free space needed to resume: the rest of the volume's reserve plus two files.
+/// Free disk space that the node needs to accept publishes again: the rest of the volume's reserve plus two volume
+/// files.
 const MIN_FREE_BYTES: u64 = 200 << 20;
-const FILL_TIMEOUT: Duration = Duration::from_secs(120);
-const FULL_DURATION: Duration = Duration::from_secs(5);
+const DISK_FILL_TIMEOUT: Duration = Duration::from_secs(120);
+const FULL_DISK_DURATION: Duration = Duration::from_secs(5);
 /// Nodes in the region: one more than the replication factor, so that moving a replica to the full node can be
 /// attempted.
 const NODE_COUNT: u8 = 4;
@@ -30,16 +31,16 @@ pub fn run(options: RunOptions) -> ScenarioResult {
     let load = PublishLoad { padding_bytes: 10_000, events_per_sec: 100, ..PublishLoad::default() };
     Harness::run(options, spec, load, |harness| {
         let us_node = harness.cluster.first_node_of("us")?;
-        for _ in 0..options.rounds(2, 1) {
-            harness.cluster.node(us_node).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
+        for _ in 0..options.repeat_count(2, 1) {
+            harness.cluster.node(us_node).small_disk()?.fill_leaving_bytes(FREE_BYTES_AFTER_FILL)?;
             harness.log_fault("the disk of us is filled");
             let raw_client = RawClient::new(harness, 1)?;
-            let deadline = Instant::now() + FILL_TIMEOUT;
+            let deadline = Instant::now() + DISK_FILL_TIMEOUT;
             let rejection = loop {
                 // Publish single events in sequence, so that each call has exactly one result.
                 match raw_client.publish_without_producer(harness)? {
                     Ok(_) if Instant::now() > deadline => {
-                        return Err(ChaosError::tool("the disk is not full in time"));
+                        return Err(ChaosError::tool_failure("the disk is not full in time"));
                     }
                     Ok(_) => std::thread::sleep(Duration::from_millis(100)),
                     Err(rejection) => break rejection,
@@ -53,7 +54,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let events: usize =
                 read_lanes(&harness.cluster, 1, super::harness::STREAM)?.values().map(Vec::len).sum();
             harness.log_step(format!("{events} events are read in us meanwhile"));
-            std::thread::sleep(FULL_DURATION);
+            std::thread::sleep(FULL_DISK_DURATION);
             if !harness.cluster.node_mut(us_node).is_running() {
                 return Err(ChaosError::violation(format!(
                     "us ended: {}",
@@ -61,28 +62,29 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 )));
             }
             free_disk_space(harness, us_node)?;
-            harness.wait_region_acks("us", 100, Duration::from_secs(60))?;
+            harness.wait_for_region_acks("us", 100, Duration::from_secs(60))?;
         }
         Ok(())
     })
 }
 
-/// Fills the disk of one node in a larger region. That node must lose all leaderships and receive no new replicas.
-pub fn fill_one_of_several(options: RunOptions) -> ScenarioResult {
-    let spec = ClusterSpec::quorum(NODE_COUNT, DiskKind::Small(DISK_MIB));
+/// Fills the disk of one node in a multi-node region. That node must stop leading shards, and must receive no new
+/// replicas.
+pub fn fill_one_node_disk(options: RunOptions) -> ScenarioResult {
+    let spec = ClusterSpec::replicated_region_with_mirror(NODE_COUNT, DiskKind::Small(DISK_MIB));
     let load = PublishLoad { padding_bytes: 10_000, events_per_sec: 100, ..PublishLoad::default() };
     Harness::run(options, spec, load, |harness| {
-        for _ in 0..options.rounds(2, 1) {
-            let full_node = harness.leader()?;
+        for _ in 0..options.repeat_count(2, 1) {
+            let full_node = harness.wait_for_busiest_leader()?;
             let name = harness.node_name(full_node);
-            harness.cluster.node(full_node).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
+            harness.cluster.node(full_node).small_disk()?.fill_leaving_bytes(FREE_BYTES_AFTER_FILL)?;
             harness.log_fault(format!("the disk of {name}, which leads most, is filled"));
             let filled_at = harness.recorder.elapsed();
             wait_for_leadership(harness, "a node whose disk is full still leads", |leadership| {
                 leadership.leaders().values().all(|(_, leader)| *leader != full_node)
             })?;
-            let stall = harness.wait_acks_resume(filled_at, Duration::from_secs(30))?;
-            harness.log_stall("it leads nothing any more", stall);
+            let ack_stall = harness.wait_acks_resume(filled_at, Duration::from_secs(30))?;
+            harness.log_stall("it leads nothing any more", ack_stall);
             check_move_rejected(harness, full_node)?;
             if !harness.cluster.node_mut(full_node).is_running() {
                 return Err(ChaosError::violation(format!(
@@ -91,9 +93,9 @@ pub fn fill_one_of_several(options: RunOptions) -> ScenarioResult {
                 )));
             }
             let since = harness.recorder.elapsed();
-            std::thread::sleep(FULL_DURATION);
-            let stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
-            harness.log_stall("while it is full", stall);
+            std::thread::sleep(FULL_DISK_DURATION);
+            let ack_stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
+            harness.log_stall("while it is full", ack_stall);
             free_disk_space(harness, full_node)?;
             harness.wait_healthy()?;
         }
@@ -107,7 +109,8 @@ fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosE
     let node = full_node as u32 + 1;
     let shards = leadership.reports.values().next().into_iter().flatten();
     let movable_shard = shards.into_iter().find(|shard| !shard.members.contains(&node));
-    let movable_shard = movable_shard.ok_or_else(|| ChaosError::tool("it has a replica of every shard"))?;
+    let movable_shard =
+        movable_shard.ok_or_else(|| ChaosError::tool_failure("it has a replica of every shard"))?;
     let (shard, from) = (format!("us/{}", movable_shard.number), movable_shard.members[0].to_string());
     let endpoints: Vec<String> = harness
         .cluster
@@ -127,10 +130,10 @@ fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosE
 }
 
 fn free_disk_space(harness: &Harness, index: usize) -> Result<(), ChaosError> {
-    harness.cluster.node(index).small_disk()?.remove_ballast()?;
+    harness.cluster.node(index).small_disk()?.remove_ballast_file()?;
     let free_bytes = harness.cluster.node(index).small_disk()?.free_bytes()?;
     if free_bytes < MIN_FREE_BYTES {
-        return Err(ChaosError::tool(format!(
+        return Err(ChaosError::tool_failure(format!(
             "the disk is too small for this load: {free_bytes} bytes are free"
         )));
     }

@@ -36,7 +36,7 @@ pub struct Harness {
     pub accepted_losses: Vec<AcceptedLoss>,
     /// Whether to keep logs after a failure. Tests that expect violations clear it.
     pub keep_logs_on_failure: bool,
-    /// Declared last, so that the clients are dropped before the cluster.
+    /// The cluster under test. This field is declared last, so that the clients are dropped before the cluster.
     pub cluster: LiveCluster,
 }
 
@@ -99,7 +99,7 @@ impl Harness {
         for index in harness.cluster.active_nodes() {
             harness.read_probes.push(ReadProbe::start(&harness.cluster, &harness.recorder, index, STREAM)?);
         }
-        harness.wait_acks(50)?;
+        harness.wait_for_more_acks(50)?;
         Ok(harness)
     }
 
@@ -109,15 +109,15 @@ impl Harness {
 
     /// Logs and records an injected fault.
     pub fn log_fault(&self, message: impl Into<String>) {
-        self.log(message.into(), true);
+        self.log_entry(message.into(), true);
     }
 
     /// Logs and records a step that is not a fault, such as healing one.
     pub fn log_step(&self, message: impl Into<String>) {
-        self.log(message.into(), false);
+        self.log_entry(message.into(), false);
     }
 
-    fn log(&self, message: String, counts: bool) {
+    fn log_entry(&self, message: String, counts: bool) {
         let marker = if counts { '*' } else { ' ' };
         crate::print_line(&format!("   {:>7.1} s {marker} {message}", self.recorder.elapsed().as_secs_f64()));
         self.recorder.record(EntryKind::Fault { what: message, counts });
@@ -127,7 +127,7 @@ impl Harness {
     ///
     /// # Errors
     /// Fails after one minute.
-    pub fn wait_acks(&self, ack_count: u64) -> Result<(), ChaosError> {
+    pub fn wait_for_more_acks(&self, ack_count: u64) -> Result<(), ChaosError> {
         let (target_acks, deadline) =
             (self.recorder.ack_count() + ack_count, Instant::now() + Duration::from_secs(60));
         while self.recorder.ack_count() < target_acks {
@@ -143,7 +143,7 @@ impl Harness {
     }
 
     /// Counts the acks of the region's SDK publisher.
-    pub fn region_acks(&self, region: &str) -> u64 {
+    pub fn count_region_acks(&self, region: &str) -> u64 {
         let prefix = format!("{region}/0/");
         self.recorder.count(|kind| matches!(kind, EntryKind::Ack { id, .. } if id.starts_with(&prefix)))
     }
@@ -152,14 +152,14 @@ impl Harness {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_region_acks(
+    pub fn wait_for_region_acks(
         &self,
         region: &str,
         ack_count: u64,
         timeout: Duration,
     ) -> Result<(), ChaosError> {
-        let (target_acks, deadline) = (self.region_acks(region) + ack_count, Instant::now() + timeout);
-        while self.region_acks(region) < target_acks {
+        let (target_acks, deadline) = (self.count_region_acks(region) + ack_count, Instant::now() + timeout);
+        while self.count_region_acks(region) < target_acks {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
                     "{region} acknowledges nothing more within {timeout:?}"
@@ -186,20 +186,20 @@ impl Harness {
         self.cluster.wait_all_ready()
     }
 
-    /// Checks that every region still has each lane from offset 0. Reading would not reveal a loss, because missing
-    /// events are fetched from another region.
+    /// Checks that every region still stores each lane from offset 0. Reading the stream would not reveal trimmed
+    /// events, because a read fetches missing events from another region.
     ///
     /// # Errors
     /// Fails if a region has deleted events or does not respond.
     pub(super) fn check_nothing_trimmed(&self) -> Result<(), ChaosError> {
         for region in 1..=self.region_count() {
             let endpoints = self.cluster.endpoints(region);
-            let retention = self.cluster.clients.run(async move {
+            let retention = self.cluster.client_runtime.run(async move {
                 let admin = crate::cluster::client(endpoints, Duration::from_secs(60))?.admin();
                 admin.retention(STREAM, None).await.context("what a region keeps")
             })??;
             if retention.lanes.is_empty() {
-                return Err(ChaosError::tool(format!("{} knows no lanes", retention.region)));
+                return Err(ChaosError::tool_failure(format!("{} knows no lanes", retention.region)));
             }
             if let Some(lane) = retention.lanes.iter().find(|lane| lane.first > 0) {
                 return Err(ChaosError::violation(format!(
@@ -217,15 +217,15 @@ impl Harness {
     /// Fails if the cluster has shut down.
     pub fn spawn_create_stream(&self, index: usize, name: &str) -> Result<(), ChaosError> {
         let (endpoints, name) =
-            (self.cluster.endpoints(self.cluster.node(index).location().0), name.to_owned());
-        let work = async move {
+            (self.cluster.endpoints(self.cluster.node(index).region_and_node_number().0), name.to_owned());
+        let create_stream_future = async move {
             let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
             if let Ok(client) = crate::cluster::client(endpoints, Duration::from_secs(30)) {
-                // Ignore the result, because the request only serves to make the catalog write.
+                // Ignore the result, because the request's only purpose is to cause a write to the catalog.
                 let _ = client.admin().create_stream(&name, settings).await;
             }
         };
-        self.cluster.clients.spawn(work).map(drop)
+        self.cluster.client_runtime.spawn(create_stream_future).map(drop)
     }
 
     /// Stops the publishers, waits for all nodes to agree, reads the final state and checks the invariants.
@@ -271,7 +271,7 @@ impl Harness {
 fn create_stream(cluster: &LiveCluster) -> Result<(), ChaosError> {
     let endpoints: Vec<Vec<String>> =
         (1..).zip(cluster.regions()).map(|(number, _)| cluster.endpoints(number)).collect();
-    cluster.clients.run(async move {
+    cluster.client_runtime.run(async move {
         for (index, endpoints) in endpoints.into_iter().enumerate() {
             let admin = crate::cluster::client(endpoints, Duration::from_secs(60))?.admin();
             if index == 0 {

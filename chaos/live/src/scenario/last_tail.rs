@@ -1,7 +1,9 @@
-//! Fault 3: two of three replicas are down, and the last has lost acknowledged events because its disk ignored syncs.
+//! Fault 3: two of three replicas are down, and the remaining node has lost acknowledged events because its disk
+//! ignored syncs.
 //!
-//! Its shards must be unavailable, and nothing may be truncated in its region or the mirror. Once another replica
-//! returns (both, if the node knows of its loss), there must be one history with all acknowledged events.
+//! That node's shards must be unavailable, and nothing may be truncated in its region or in the mirror. Once the other
+//! replicas return, there must be one history with all acknowledged events. One returning replica is enough, unless the
+//! remaining node has detected its loss.
 
 use std::time::Duration;
 
@@ -17,20 +19,20 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Number of the mirror region.
 const EU_REGION: u8 = 2;
-const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
+const NO_ACK_CHECK_DURATION: Duration = Duration::from_secs(4);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
-        for round in 0..options.rounds(6, 1) {
+        for round in 0..options.repeat_count(6, 1) {
             // Alternate between the leader and a follower.
-            let leader = harness.leader()?;
+            let leader = harness.wait_for_busiest_leader()?;
             let survivor = if round % 2 == 0 { leader } else { harness.other_nodes(leader)[0] };
             let other_nodes = harness.other_nodes(survivor);
             harness.cluster.node(survivor).power_fs()?.ignore_syncs(VOLUME_FILE_PATTERN);
-            harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
-            // Isolate the node and wait, so that the other replicas get every event it helped to acknowledge. Losing
-            // events on a majority is a different fault.
+            harness.wait_for_region_acks("us", 60, Duration::from_secs(30))?;
+            // Isolate the node whose disk ignores syncs, and wait until the other replicas have every event that the
+            // node helped to acknowledge. This scenario does not test losing events on a majority of the replicas.
             harness.cluster.isolate(survivor)?;
             harness.log_step(format!("the disk of {} lies; it is cut off", harness.node_name(survivor)));
             let isolated_at = harness.recorder.elapsed();
@@ -39,7 +41,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.cluster.firewall.unblock_all()?;
             let lost_bytes = harness.cluster.node(survivor).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
             if lost_bytes == 0 {
-                return Err(ChaosError::tool("a disk that lies has nothing to lose"));
+                return Err(ChaosError::tool_failure("a disk that lies has nothing to lose"));
             }
             harness.cluster.node(survivor).power_fs()?.lose_power(PowerLoss::All)?;
             harness.cluster.node(survivor).power_fs()?.stop_ignoring_syncs();
@@ -53,27 +55,28 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.cluster.launch(survivor)?;
             // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
-            harness.expect_no_acks(NO_ACK_PERIOD)?;
+            harness.expect_no_acks(NO_ACK_CHECK_DURATION)?;
             if !harness.cluster.node_mut(survivor).is_running() {
                 return Err(ChaosError::violation(format!(
                     "it ended:\n{}",
                     harness.cluster.node(survivor).log_tail()
                 )));
             }
-            let led_shards = harness.cluster.leadership(US_REGION)?.led_by(survivor);
+            let led_shards = harness.cluster.leadership(US_REGION)?.shards_led_by(survivor);
             if !led_shards.is_empty() {
                 return Err(ChaosError::violation(format!(
                     "alone and without its tail it leads {led_shards:?}"
                 )));
             }
-            let mirrored_after = read_lanes(&harness.cluster, EU_REGION, super::harness::STREAM)?;
+            let mirrored_lanes_after = read_lanes(&harness.cluster, EU_REGION, super::harness::STREAM)?;
             for (lane, rows) in &mirrored_before {
-                if !mirrored_after.get(lane).is_some_and(|current| current.starts_with(rows)) {
+                if !mirrored_lanes_after.get(lane).is_some_and(|current| current.starts_with(rows)) {
                     return Err(ChaosError::violation(format!("eu does not hold what it held of {lane}")));
                 }
             }
-            // If the index was flushed while syncs were ignored, the node knows that it lost data. It then does not
-            // count in elections until a leader has repaired it, so one other node is not a majority.
+            // If the index was flushed while syncs were ignored, the surviving node knows that it lost data. Such a
+            // node does not count in elections until a leader has repaired it, so restarting only one other node does
+            // not give a majority.
             let metrics = harness
                 .damage_metrics(survivor)
                 .ok_or_else(|| ChaosError::violation("it tells no metrics"))?;

@@ -47,13 +47,13 @@ pub struct RunOptions {
     /// Seed of all random choices.
     pub seed: u64,
     /// Whether to repeat each fault fewer times, as the regular test suite does.
-    pub short: bool,
+    pub is_short_run: bool,
 }
 
 impl RunOptions {
     /// Returns how often to repeat the fault: `short` times in a short run, otherwise `full`.
-    fn rounds(self, full: u32, short: u32) -> u32 {
-        if self.short { short } else { full }
+    fn repeat_count(self, full: u32, short: u32) -> u32 {
+        if self.is_short_run { short } else { full }
     }
 }
 

@@ -1,12 +1,12 @@
-//! Faults 17 and 18: a producer retries across restarts and while its original is in flight, and a producer uses an
-//! outdated epoch.
+//! Faults 17 and 18: a producer retries a batch, both across restarts and while the original batch is still in flight;
+//! and a producer uses an outdated epoch.
 
 use std::time::{Duration, Instant};
 
 use meridian_sdk::v1::Producer;
 
 use crate::cluster::{ClusterSpec, DiskKind};
-use crate::disk::{PowerLoss, ReleaseMode};
+use crate::disk::{PowerLoss, SyncReleaseMode};
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
 use crate::scenario::raw::{BatchResult, LaneOffset, RawClient};
@@ -33,17 +33,18 @@ pub(super) fn check_same_positions(
     }
 }
 
-/// Fault 17: a retried batch must be stored once, at its original offsets.
-pub fn retry(options: RunOptions) -> ScenarioResult {
+/// Tests that a retried batch is stored once, at its original offsets (fault 17 in docs/internals/invariants.md).
+pub fn retry_stored_batch(options: RunOptions) -> ScenarioResult {
     let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
     Harness::run(options, spec, PublishLoad::default(), |harness| {
         let us_node = harness.cluster.first_node_of("us")?;
         let raw_client = RawClient::new(harness, 1)?;
         let (id, epoch) = raw_client.init_producer(harness)?;
         let mut sequence = 0;
-        for round in 0..options.rounds(4, 1) {
+        for round in 0..options.repeat_count(4, 1) {
             let producer = |sequence| Some(Producer { id, epoch, sequence });
-            // Retry an acknowledged batch across a restart, with power loss in every other round.
+            // Check that retrying an acknowledged batch returns the original positions, even after a restart. Every
+            // other round also simulates a power loss.
             let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
             let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
@@ -68,19 +69,19 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             let batch = raw_client.build_batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
             block_volume_sync(harness, us_node)?;
-            let (original, duplicate) =
+            let (original_ack, duplicate) =
                 (raw_client.send(harness, &batch)?, raw_client.send(harness, &batch)?);
             harness.log_fault("a retry meets its original");
             std::thread::sleep(Duration::from_secs(1));
-            if original.is_finished() || duplicate.is_finished() {
+            if original_ack.is_finished() || duplicate.is_finished() {
                 return Err(ChaosError::violation("a batch is answered before it is synced"));
             }
-            harness.cluster.node(us_node).power_fs()?.release_syncs(ReleaseMode::Sync);
-            let original = expect_acked(harness.cluster.clients.join(original)??)?;
+            harness.cluster.node(us_node).power_fs()?.release_syncs(SyncReleaseMode::Sync);
+            let original_ack = expect_acked(harness.cluster.client_runtime.join(original_ack)??)?;
             check_same_positions(
                 "both tries",
-                &original,
-                &expect_acked(harness.cluster.clients.join(duplicate)??)?,
+                &original_ack,
+                &expect_acked(harness.cluster.client_runtime.join(duplicate)??)?,
             )?;
 
             // Lose power while a batch is in flight, so that its outcome is unknown, then retry it.
@@ -90,9 +91,9 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             let interrupted_send = raw_client.send(harness, &batch)?;
             std::thread::sleep(Duration::from_millis(300));
             harness.cluster.node_mut(us_node).signal(rustix::process::Signal::KILL);
-            harness.cluster.node(us_node).power_fs()?.release_syncs(ReleaseMode::Abandon);
-            harness.cluster.node_mut(us_node).wait_exit(Duration::from_secs(30))?;
-            if let Ok(Ok(Ok(positions))) = harness.cluster.clients.join(interrupted_send) {
+            harness.cluster.node(us_node).power_fs()?.release_syncs(SyncReleaseMode::Abandon);
+            harness.cluster.node_mut(us_node).wait_for_exit(Duration::from_secs(30))?;
+            if let Ok(Ok(Ok(positions))) = harness.cluster.client_runtime.join(interrupted_send) {
                 return Err(ChaosError::violation(format!("acknowledged without a sync: {positions:?}")));
             }
             harness.cluster.node(us_node).power_fs()?.lose_power(PowerLoss::All)?;
@@ -111,12 +112,12 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
 
 /// Blocks the node's volume syncs and waits until one is blocked.
 pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), ChaosError> {
-    let power = harness.cluster.node(index).power_fs()?;
-    power.block_syncs(VOLUME_FILE_PATTERN);
+    let power_fs = harness.cluster.node(index).power_fs()?;
+    power_fs.block_syncs(VOLUME_FILE_PATTERN);
     let deadline = Instant::now() + Duration::from_secs(20);
-    while power.blocked_syncs() == 0 {
+    while power_fs.blocked_sync_count() == 0 {
         if Instant::now() > deadline {
-            return Err(ChaosError::tool("no sync comes that could be held"));
+            return Err(ChaosError::tool_failure("no sync comes that could be held"));
         }
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -124,13 +125,13 @@ pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), C
 }
 
 /// Fault 18: a producer with an outdated epoch must be rejected with FENCED.
-pub fn older_epoch(options: RunOptions) -> ScenarioResult {
+pub fn reject_outdated_producer_epoch(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
         let us_node = harness.cluster.first_node_of("us")?;
         let raw_client = RawClient::new(harness, 1)?;
-        for round in 0..options.rounds(4, 1) {
+        for round in 0..options.repeat_count(4, 1) {
             let (id, epoch) = raw_client.init_producer(harness)?;
-            let send = |harness: &Harness, epoch, sequence| {
+            let send_batch = |harness: &Harness, epoch, sequence| {
                 let batch = raw_client.build_batch(
                     &harness.recorder,
                     Some(Producer { id, epoch, sequence }),
@@ -138,8 +139,8 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
                 );
                 raw_client.publish(harness, &batch)
             };
-            expect_acked(send(harness, epoch, 0)?)?;
-            expect_acked(send(harness, epoch + 1, 0)?)?;
+            expect_acked(send_batch(harness, epoch, 0)?)?;
+            expect_acked(send_batch(harness, epoch + 1, 0)?)?;
             for (restart, sequence) in
                 [(false, EVENTS_PER_BATCH as i32), (true, EVENTS_PER_BATCH as i32), (false, 0)]
             {
@@ -148,7 +149,7 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
                     harness.restart(&[us_node])?;
                 }
                 harness.log_fault(format!("a producer of epoch {epoch} where {} is at work", epoch + 1));
-                match send(harness, epoch, sequence)? {
+                match send_batch(harness, epoch, sequence)? {
                     Err(rejection) if rejection.contains("FENCED") => {}
                     other => {
                         return Err(ChaosError::violation(format!(
@@ -157,7 +158,7 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
                     }
                 }
             }
-            expect_acked(send(harness, epoch + 1, EVENTS_PER_BATCH as i32)?)?;
+            expect_acked(send_batch(harness, epoch + 1, EVENTS_PER_BATCH as i32)?)?;
         }
         Ok(())
     })

@@ -9,14 +9,14 @@ use crate::scenario::Harness;
 
 /// Number of the region that has several nodes.
 pub const US_REGION: u8 = 1;
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+const HEALTH_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A lane counts as available if it had an ack within this time.
 const RECENT_ACK_WINDOW: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns a cluster spec with a three-node region and a second region that mirrors it.
 pub fn three_node_spec(disk: DiskKind) -> ClusterSpec {
-    ClusterSpec::quorum(3, disk)
+    ClusterSpec::replicated_region_with_mirror(3, disk)
 }
 
 impl Harness {
@@ -26,11 +26,11 @@ impl Harness {
 
     /// Waits until the region's nodes agree on all leaders.
     pub(super) fn wait_healthy(&self) -> Result<Leadership, ChaosError> {
-        self.cluster.wait_healthy(US_REGION, HEALTHY_TIMEOUT)
+        self.cluster.wait_healthy(US_REGION, HEALTH_WAIT_TIMEOUT)
     }
 
     /// Waits until the region is healthy and returns the node that leads the most shards.
-    pub(super) fn leader(&self) -> Result<usize, ChaosError> {
+    pub(super) fn wait_for_busiest_leader(&self) -> Result<usize, ChaosError> {
         self.wait_healthy()?.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))
     }
 
@@ -40,7 +40,7 @@ impl Harness {
     }
 
     /// Returns the longest time without an ack in any lane of the region's publisher, from `since` onwards.
-    pub(super) fn stall_since(&self, since: Duration) -> Result<Duration, ChaosError> {
+    pub(super) fn longest_stall_since(&self, since: Duration) -> Result<Duration, ChaosError> {
         Ok(longest_stall(&self.recorder.entries()?, "us/0", since, self.recorder.elapsed()))
     }
 
@@ -60,15 +60,16 @@ impl Harness {
             // recovery.
             if now > since + 2 * RECENT_ACK_WINDOW {
                 let entries = self.recorder.entries()?;
-                // Every lane has a recent ack, which therefore came after the fault.
+                // The region has recovered if every lane has a recent ack, because any recent ack was sent after the
+                // fault.
                 if longest_stall(&entries, "us/0", now, now) < RECENT_ACK_WINDOW {
                     return Ok(longest_stall(&entries, "us/0", since, now));
                 }
             }
             if Instant::now() > deadline {
-                let stall = self.stall_since(since)?;
+                let stall_duration = self.longest_stall_since(since)?;
                 return Err(ChaosError::violation(format!(
-                    "a lane has no acknowledgement for {stall:.1?}, the fault being {:.1?} ago",
+                    "a lane has no acknowledgement for {stall_duration:.1?}, the fault being {:.1?} ago",
                     now.saturating_sub(since)
                 )));
             }
@@ -78,13 +79,13 @@ impl Harness {
 
     /// Checks that the region acknowledges nothing for `duration`.
     pub(super) fn expect_no_acks(&self, duration: Duration) -> Result<(), ChaosError> {
-        let acks_before = self.region_acks("us");
+        let acks_before = self.count_region_acks("us");
         std::thread::sleep(duration);
-        let new_acks = self.region_acks("us") - acks_before;
-        if new_acks == 0 {
+        let new_ack_count = self.count_region_acks("us") - acks_before;
+        if new_ack_count == 0 {
             Ok(())
         } else {
-            Err(ChaosError::violation(format!("{new_acks} acknowledgements came meanwhile")))
+            Err(ChaosError::violation(format!("{new_ack_count} acknowledgements came meanwhile")))
         }
     }
 

@@ -13,12 +13,13 @@ use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, RAW_PADDING, Recorder, lane_name};
+use crate::record::{EntryKind, RAW_CLIENT_PADDING, Recorder, lane_name};
 use crate::scenario::Harness;
 use crate::scenario::harness::STREAM;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
-/// Publisher number in event IDs. The SDK publisher uses 0.
+/// The publisher number that a `RawClient` puts in its event IDs, to distinguish them from those of the SDK publisher,
+/// which uses 0.
 const RAW_PUBLISHER_NUMBER: u32 = 1;
 
 /// An event's lane name and offset.
@@ -44,7 +45,7 @@ impl RawClient {
     /// Creates a client for the first node of `region`.
     pub fn new(harness: &Harness, region: u8) -> Result<Self, ChaosError> {
         let endpoint = harness.cluster.endpoints(region).into_iter().next();
-        let endpoint = endpoint.ok_or_else(|| ChaosError::tool("a region without nodes"))?;
+        let endpoint = endpoint.ok_or_else(|| ChaosError::tool_failure("a region without nodes"))?;
         let history_len = harness.recorder.entries()?.len();
         let publisher_name = format!(
             "{}/{RAW_PUBLISHER_NUMBER}-{history_len}",
@@ -55,8 +56,8 @@ impl RawClient {
 
     /// Creates a client for the node at `index`.
     pub fn for_node(harness: &Harness, index: usize) -> Result<Self, ChaosError> {
-        let raw = Self::new(harness, harness.cluster.node(index).location().0)?;
-        Ok(Self { endpoint: harness.cluster.endpoint(index), ..raw })
+        let raw_client = Self::new(harness, harness.cluster.node(index).region_and_node_number().0)?;
+        Ok(Self { endpoint: harness.cluster.endpoint(index), ..raw_client })
     }
 
     /// Sends all further requests to the node at `index`.
@@ -67,7 +68,7 @@ impl RawClient {
     /// Registers a new producer and returns its ID and epoch.
     pub fn init_producer(&self, harness: &Harness) -> Result<(i64, i32), ChaosError> {
         let endpoint = self.endpoint.clone();
-        harness.cluster.clients.run(async move {
+        harness.cluster.client_runtime.run(async move {
             let mut client = connect(endpoint).await?;
             let request = InitProducerRequest { tenant: "default".to_owned() };
             let response = client.init_producer(request).await.context("init producer")?.into_inner();
@@ -96,7 +97,7 @@ impl RawClient {
             recorder.record(EntryKind::Call { id: id.clone(), key: String::new() });
         }
         let events = event_ids.iter().map(|id| Event {
-            value: Some(format!("{id} {RAW_PADDING}").into()),
+            value: Some(format!("{id} {RAW_CLIENT_PADDING}").into()),
             partition: Some(partition),
             ..Event::default()
         });
@@ -118,14 +119,14 @@ impl RawClient {
         batch: &Batch,
     ) -> Result<JoinHandle<Result<BatchResult, ChaosError>>, ChaosError> {
         let (endpoint, batch, recorder) = (self.endpoint.clone(), batch.clone(), harness.recorder.clone());
-        harness.cluster.clients.spawn(async move {
+        harness.cluster.client_runtime.spawn(async move {
             let client = connect(endpoint).await?;
             Ok(publish(client, batch, recorder).await)
         })
     }
 
-    /// Sends `events` events concurrently over one connection, each as its own batch and publisher. Each task returns
-    /// whether its event was acknowledged.
+    /// Sends `events` events concurrently over one connection, each in its own batch and from its own publisher.
+    /// Returns one task per event, which reports whether the event was acknowledged.
     pub fn flood(
         &self,
         harness: &Harness,
@@ -135,7 +136,7 @@ impl RawClient {
         let endpoint = Endpoint::from_shared(self.endpoint.clone()).context("an endpoint")?;
         let channel = harness
             .cluster
-            .clients
+            .client_runtime
             .run(async move { endpoint.timeout(REQUEST_TIMEOUT).connect().await.context("connecting") })??;
         let mut tasks = Vec::new();
         for number in 0..events {
@@ -150,7 +151,7 @@ impl RawClient {
             tasks.push(
                 harness
                     .cluster
-                    .clients
+                    .client_runtime
                     .spawn(async move { Ok(publish(client, batch, recorder).await.is_ok()) })?,
             );
         }
@@ -159,7 +160,7 @@ impl RawClient {
 
     /// Sends a batch and waits for the response.
     pub fn publish(&self, harness: &Harness, batch: &Batch) -> Result<BatchResult, ChaosError> {
-        harness.cluster.clients.join(self.send(harness, batch)?)?
+        harness.cluster.client_runtime.join(self.send(harness, batch)?)?
     }
 
     /// Publishes one event without a producer ID.

@@ -1,5 +1,5 @@
-//! Fault 30: the link between two regions is down in both directions, so events must flow through a third region. After
-//! healing, they must come from their origin again, without duplicates.
+//! Tests relaying (fault 30). The link between two regions is down in both directions, so events must flow through a
+//! third region. Once the link is restored, events must come directly from their origin again, without duplicates.
 
 use std::time::{Duration, Instant};
 
@@ -9,42 +9,59 @@ use crate::record::{EntryKind, PublishLoad};
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Time to detect the dead connection, fail to reach the origin and switch to another region.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(45);
-const DIRECT_LINK_TIMEOUT: Duration = Duration::from_secs(60);
-const PARTITION_DURATION: Duration = Duration::from_secs(10);
+const RELAY_START_TIMEOUT: Duration = Duration::from_secs(45);
+const RETURN_TO_DIRECT_TIMEOUT: Duration = Duration::from_secs(60);
+const NETWORK_PARTITION_DURATION: Duration = Duration::from_secs(10);
 const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// Message that a node logs when it stops using a relay.
-const DIRECT_LINK_LOG: &str = "the origin region is reachable again";
+const DIRECT_LINK_LOG_MESSAGE: &str = "the origin region is reachable again";
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
-        for (region_a, region_b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(options.rounds(3, 1) as usize) {
-            let names = [harness.region_name(region_a), harness.region_name(region_b)];
+        for (region_a, region_b) in
+            [(1, 2), (2, 3), (3, 1)].into_iter().take(options.repeat_count(3, 1) as usize)
+        {
+            let region_names = [harness.region_name(region_a), harness.region_name(region_b)];
             let reconnects_before =
                 [harness.direct_reconnects(region_b), harness.direct_reconnects(region_a)];
             for (from, to) in [(region_a, region_b), (region_b, region_a)] {
                 harness.cluster.relay.update(from, to, |profile| profile.is_up = false);
             }
-            harness.log_fault(format!("nothing passes between {} and {}", names[0], names[1]));
+            harness.log_fault(format!("nothing passes between {} and {}", region_names[0], region_names[1]));
             let started = Instant::now();
-            let packets_before = harness.cluster.relay.stats(region_a, region_b).passed_packets
+            let passed_packets_before = harness.cluster.relay.stats(region_a, region_b).passed_packets
                 + harness.cluster.relay.stats(region_b, region_a).passed_packets;
-            // Only events published from now on prove that relaying works.
-            let first_numbers = [harness.sent_count(&names[0]), harness.sent_count(&names[1])];
-            for (index, number) in first_numbers.into_iter().enumerate() {
-                harness.wait_consumed(&names[1 - index], &names[index], number, started + RELAY_TIMEOUT)?;
+            // Wait for events published from now on, because earlier events may have arrived without the relay.
+            let first_event_numbers =
+                [harness.sent_count(&region_names[0]), harness.sent_count(&region_names[1])];
+            for (index, next_event_number) in first_event_numbers.into_iter().enumerate() {
+                harness.wait_consumed(
+                    &region_names[1 - index],
+                    &region_names[index],
+                    next_event_number,
+                    started + RELAY_START_TIMEOUT,
+                )?;
             }
             harness.log_step(format!("events flow through the third after {:.1?}", started.elapsed()));
-            std::thread::sleep(if options.short { SHORT_PARTITION_DURATION } else { PARTITION_DURATION });
+            std::thread::sleep(if options.is_short_run {
+                SHORT_PARTITION_DURATION
+            } else {
+                NETWORK_PARTITION_DURATION
+            });
             for index in 0..2 {
-                let number = harness.sent_count(&names[index]);
+                let next_event_number = harness.sent_count(&region_names[index]);
                 let deadline = Instant::now() + Duration::from_secs(5);
-                harness.wait_consumed(&names[1 - index], &names[index], number, deadline)?;
+                harness.wait_consumed(
+                    &region_names[1 - index],
+                    &region_names[index],
+                    next_event_number,
+                    deadline,
+                )?;
             }
             let packets_after = harness.cluster.relay.stats(region_a, region_b).passed_packets
                 + harness.cluster.relay.stats(region_b, region_a).passed_packets;
-            if packets_after != packets_before {
-                return Err(ChaosError::tool("packets passed a link that is cut"));
+            if packets_after != passed_packets_before {
+                return Err(ChaosError::tool_failure("packets passed a link that is cut"));
             }
             for (from, to) in [(region_a, region_b), (region_b, region_a)] {
                 harness.cluster.relay.update(from, to, |profile| profile.is_up = true);
@@ -55,9 +72,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 [(region_b, reconnects_before[0]), (region_a, reconnects_before[1])]
             {
                 while harness.direct_reconnects(region) == reconnect_count {
-                    if healed_at.elapsed() > DIRECT_LINK_TIMEOUT {
+                    if healed_at.elapsed() > RETURN_TO_DIRECT_TIMEOUT {
                         return Err(ChaosError::violation(format!(
-                            "{} takes a relay {DIRECT_LINK_TIMEOUT:?} after the link was healed",
+                            "{} takes a relay {RETURN_TO_DIRECT_TIMEOUT:?} after the link was healed",
                             harness.region_name(region)
                         )));
                     }
@@ -83,14 +100,15 @@ impl Harness {
         self.cluster
             .nodes_of(region)
             .into_iter()
-            .map(|index| self.cluster.node(index).log().matches(DIRECT_LINK_LOG).count())
+            .map(|index| self.cluster.node(index).read_log().matches(DIRECT_LINK_LOG_MESSAGE).count())
             .sum()
     }
 
     /// Counts the events passed to the region's SDK publisher so far.
     fn sent_count(&self, region: &str) -> u64 {
-        let prefix = format!("{region}/0/");
-        self.recorder.count(|kind| matches!(kind, EntryKind::Call { id, .. } if id.starts_with(&prefix)))
+        let event_id_prefix = format!("{region}/0/");
+        self.recorder
+            .count(|kind| matches!(kind, EntryKind::Call { id, .. } if id.starts_with(&event_id_prefix)))
     }
 
     /// Waits until the consumer in `consumer_region` receives event `number`, or a later one, from the publisher in
@@ -102,15 +120,15 @@ impl Harness {
         number: u64,
         deadline: Instant,
     ) -> Result<(), ChaosError> {
-        let prefix = format!("{origin_region}/0/");
-        let is_match = |kind: &EntryKind| match kind {
+        let event_id_prefix = format!("{origin_region}/0/");
+        let is_awaited_event = |kind: &EntryKind| match kind {
             EntryKind::Seen { consumer, id, .. } if consumer == consumer_region => id
-                .strip_prefix(&prefix)
+                .strip_prefix(&event_id_prefix)
                 .and_then(|number_text| number_text.parse().ok())
                 .is_some_and(|received: u64| received >= number),
             _ => false,
         };
-        while self.recorder.count(is_match) == 0 {
+        while self.recorder.count(is_awaited_event) == 0 {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
                     "{consumer_region} is given nothing new of {origin_region}"

@@ -1,6 +1,6 @@
-//! Fault 15: replica sets change repeatedly under load. Nodes are drained and undrained, replicas are moved, sets grow
-//! from three to five and shrink again, and nodes are occasionally killed. No event may be lost, and every change must
-//! complete.
+//! Tests repeated replica set changes under load (fault 15 in docs/internals/invariants.md). Nodes are drained and
+//! undrained, replicas are moved, replica sets grow from three members to five and shrink again, and nodes are
+//! occasionally killed. No event may be lost, and every change must complete.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +18,11 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Nodes in the region: one more than the replication factor.
 const NODE_COUNT: u8 = 4;
-/// The default number of replicas per shard.
+/// The lower of the two replica counts that this scenario switches between. It equals the default number of replicas
+/// per shard.
 const MIN_REPLICAS: u32 = 3;
 const MAX_REPLICAS: u32 = 5;
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+const REPLICA_SET_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An operator's request to change replica placement.
@@ -36,22 +37,23 @@ enum AdminRequest {
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(
         options,
-        ClusterSpec::quorum(NODE_COUNT, DiskKind::Plain),
+        ClusterSpec::replicated_region_with_mirror(NODE_COUNT, DiskKind::Plain),
         PublishLoad::default(),
         |harness| {
-            for round in 0..options.rounds(8, 1) {
+            for round in 0..options.repeat_count(8, 1) {
                 let victim = harness.cluster.nodes_of(US_REGION)[round as usize % 4];
                 let name = harness.node_name(victim);
                 let start_time = harness.recorder.elapsed();
                 let leadership = harness.wait_healthy()?;
-                let replicas = replica_count(&leadership, victim);
-                submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: false })?;
-                harness.log_fault(format!("{name}, which holds {replicas} shards, is drained"));
+                let victim_replica_count = replica_count(&leadership, victim);
+                submit_admin_request(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: false })?;
+                harness.log_fault(format!("{name}, which holds {victim_replica_count} shards, is drained"));
                 if round % 2 == 1 {
-                    // Kill a node other than the drained one, so that each set keeps a majority.
-                    let others = harness.other_nodes(victim);
-                    let killed_node =
-                        *others.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no other node"))?;
+                    // Kill one node, other than the draining node, so that each replica set keeps a majority.
+                    let other_nodes = harness.other_nodes(victim);
+                    let killed_node = *other_nodes
+                        .choose(&mut harness.rng)
+                        .ok_or_else(|| ChaosError::tool_failure("no other node"))?;
                     harness.sleep_random(1500);
                     harness.cluster.kill(&[killed_node])?;
                     harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed_node)));
@@ -63,53 +65,53 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                     replica_count(leadership, victim) == 0
                 })?;
                 harness.log_step(format!("it holds nothing after {:.1?}", started.elapsed()));
-                submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: true })?;
-                for _ in 0..options.rounds(4, 2) {
+                submit_admin_request(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: true })?;
+                for _ in 0..options.repeat_count(4, 2) {
                     move_one_replica(harness)?;
                 }
-                let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
-                harness.log_stall("in all of it", stall);
+                let ack_stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
+                harness.log_stall("in all of it", ack_stall);
             }
             retire_one_node(harness)
         },
     )
 }
 
-/// Drains and retires one node, so that each remaining node has every shard for the final comparison. A node that has
-/// left a replica set keeps only a prefix of the shard, and serves no more than that.
+/// Drains and retires one node, so that each remaining node has every shard for the final comparison of the nodes'
+/// data. Otherwise, a node that has left a shard's replica set would serve only the prefix of that shard that it kept.
 pub(super) fn retire_one_node(harness: &mut Harness) -> Result<(), ChaosError> {
     let nodes = harness.cluster.nodes_of(US_REGION);
-    let retiring_node = *nodes.last().ok_or_else(|| ChaosError::tool("there is no node"))?;
-    submit(harness, AdminRequest::Drain { node: retiring_node as u32 + 1, undo: false })?;
+    let retiring_node = *nodes.last().ok_or_else(|| ChaosError::tool_failure("there is no node"))?;
+    submit_admin_request(harness, AdminRequest::Drain { node: retiring_node as u32 + 1, undo: false })?;
     wait_for_leadership(harness, "the drained node still holds shards", |leadership| {
         replica_count(leadership, retiring_node) == 0
     })?;
     harness.wait_healthy()?;
-    harness.cluster.retire(retiring_node)?;
+    harness.cluster.retire_node(retiring_node)?;
     harness.log_step(format!("{} is drained and ends", harness.node_name(retiring_node)));
     Ok(())
 }
 
 /// Alternates the replication factor between three and five.
-pub fn three_to_five(options: RunOptions) -> ScenarioResult {
+pub fn alternate_replication_factor(options: RunOptions) -> ScenarioResult {
     Harness::run(
         options,
-        ClusterSpec::quorum(MAX_REPLICAS as u8, DiskKind::Plain),
+        ClusterSpec::replicated_region_with_mirror(MAX_REPLICAS as u8, DiskKind::Plain),
         PublishLoad::default(),
         |harness| {
             harness.wait_healthy()?;
             let start_time = harness.recorder.elapsed();
-            let rounds = options.rounds(6, 1);
+            let rounds = options.repeat_count(6, 1);
             // End with five replicas, so that every node has every shard.
             for round in 0..2 * rounds + 1 {
-                let replicas = if round % 2 == 0 { MAX_REPLICAS } else { MIN_REPLICAS };
-                submit(harness, AdminRequest::SetReplicas(replicas))?;
-                harness.log_fault(format!("each shard is to have {replicas} replicas"));
+                let replica_count = if round % 2 == 0 { MAX_REPLICAS } else { MIN_REPLICAS };
+                submit_admin_request(harness, AdminRequest::SetReplicas(replica_count))?;
+                harness.log_fault(format!("each shard is to have {replica_count} replicas"));
                 let started = Instant::now();
                 if round % 3 > 0 {
                     let nodes = harness.cluster.nodes_of(US_REGION);
                     let killed_node =
-                        *nodes.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no node"))?;
+                        *nodes.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool_failure("no node"))?;
                     harness.sleep_random(3000);
                     harness.cluster.kill(&[killed_node])?;
                     harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed_node)));
@@ -122,13 +124,13 @@ pub fn three_to_five(options: RunOptions) -> ScenarioResult {
                     |leadership| {
                         let mut rows = leadership.reports.values().flatten();
                         leadership.reports.len() == MAX_REPLICAS as usize
-                            && rows.all(|row| row.members.len() == replicas as usize && !row.changing)
+                            && rows.all(|row| row.members.len() == replica_count as usize && !row.changing)
                     },
                 )?;
                 harness.log_step(format!("they have, after {:.1?}", started.elapsed()));
             }
-            let stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
-            harness.log_stall("in all of it", stall);
+            let ack_stall = harness.wait_acks_resume(start_time, Duration::from_secs(30))?;
+            harness.log_stall("in all of it", ack_stall);
             harness.wait_healthy().map(drop)
         },
     )
@@ -148,23 +150,33 @@ fn replica_count(leadership: &Leadership, index: usize) -> usize {
 fn move_one_replica(harness: &mut Harness) -> Result<(), ChaosError> {
     let leadership = harness.wait_healthy()?;
     let shards = leadership.reports.values().next().cloned().unwrap_or_default();
-    let shard = shards.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("there are no shards"))?;
-    let from =
-        *shard.members.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("a shard without members"))?;
+    let shard =
+        shards.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool_failure("there are no shards"))?;
+    let from = *shard
+        .members
+        .choose(&mut harness.rng)
+        .ok_or_else(|| ChaosError::tool_failure("a shard without members"))?;
     let nodes = harness.cluster.nodes_of(US_REGION).into_iter().map(|index| index as u32 + 1);
     let Some(to) = nodes.into_iter().find(|node| !shard.members.contains(node)) else { return Ok(()) };
-    let number = shard.number;
-    submit(harness, AdminRequest::Move(MoveShardRequest { origin: shard.origin, number, from, to }))?;
-    harness.log_fault(format!("shard {number} moves from node {from} to node {to}"));
+    let shard_number = shard.number;
+    submit_admin_request(
+        harness,
+        AdminRequest::Move(MoveShardRequest { origin: shard.origin, number: shard_number, from, to }),
+    )?;
+    harness.log_fault(format!("shard {shard_number} moves from node {from} to node {to}"));
     let started = Instant::now();
     wait_for_leadership(harness, "the shard did not move", |leadership| {
-        let rows = leadership.reports.values().flatten().filter(|row| row.number == number);
+        let rows = leadership.reports.values().flatten().filter(|row| row.number == shard_number);
         rows.into_iter().any(|row| row.members.contains(&to) && !row.members.contains(&from) && !row.changing)
     })?;
     harness.log_step(format!("it is there after {:.1?}", started.elapsed()));
     harness.sleep_random(300);
-    let wait_for_acks = harness.rng.random_bool(0.5);
-    if wait_for_acks { harness.wait_region_acks("us", 20, Duration::from_secs(20)) } else { Ok(()) }
+    let should_wait_for_acks = harness.rng.random_bool(0.5);
+    if should_wait_for_acks {
+        harness.wait_for_region_acks("us", 20, Duration::from_secs(20))
+    } else {
+        Ok(())
+    }
 }
 
 pub(super) fn wait_for_leadership(
@@ -172,10 +184,10 @@ pub(super) fn wait_for_leadership(
     label: &str,
     condition: impl Fn(&Leadership) -> bool,
 ) -> Result<(), ChaosError> {
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let deadline = Instant::now() + REPLICA_SET_CHANGE_TIMEOUT;
     while !condition(&harness.cluster.leadership(US_REGION)?) {
         if Instant::now() > deadline {
-            return Err(ChaosError::violation(format!("{label} after {CHANGE_TIMEOUT:?}")));
+            return Err(ChaosError::violation(format!("{label} after {REPLICA_SET_CHANGE_TIMEOUT:?}")));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -183,13 +195,17 @@ pub(super) fn wait_for_leadership(
 }
 
 /// Sends the request to each node in turn until one accepts it.
-fn submit(harness: &Harness, admin_request: AdminRequest) -> Result<(), ChaosError> {
+fn submit_admin_request(harness: &Harness, admin_request: AdminRequest) -> Result<(), ChaosError> {
     let deadline = Instant::now() + Duration::from_secs(30);
     let mut last_error = String::new();
     while Instant::now() < deadline {
         for index in harness.cluster.nodes_of(US_REGION) {
             let (endpoint, admin_request) = (harness.cluster.endpoint(index), admin_request.clone());
-            match harness.cluster.clients.run(async move { send_request(endpoint, admin_request).await })? {
+            match harness
+                .cluster
+                .client_runtime
+                .run(async move { send_request(endpoint, admin_request).await })?
+            {
                 Ok(()) => return Ok(()),
                 Err(error) => last_error = error.to_string(),
             }

@@ -1,8 +1,8 @@
-//! Fault 22: a region permanently loses two of its three disks and an operator restores it.
+//! Fault 22: a region permanently loses two of its three disks and an operator restores the region.
 //!
-//! The region must recover everything that a surviving node has, as a mirror, and write under its next incarnation.
-//! Without a catalog majority, the restore and every manual workaround must be rejected, and the region only serves
-//! reads. The old disks must be rejected permanently.
+//! The restored region must mirror all of its earlier events that any surviving node has, and write new events under
+//! its next incarnation. If the catalog has no majority, the restore and every manual workaround must be rejected, and
+//! the region only serves reads. The old disks must be rejected permanently.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,14 +23,14 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 use crate::shell::run as shell;
 
 /// Number of the region's nodes that lose their disks.
-const LOST_DISKS: usize = 2;
+const LOST_DISK_COUNT: usize = 2;
 const RESTORE_ROUNDS: u8 = 2;
 /// Error reason when the catalog has no majority.
 const CATALOG_UNAVAILABLE: &str = "CATALOG_UNAVAILABLE";
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_ACK_PERIOD: Duration = Duration::from_secs(3);
 /// Time for which a manual workaround is watched to confirm that it fails.
-const OBSERVE_DURATION: Duration = Duration::from_secs(12);
+const WORKAROUND_WATCH_DURATION: Duration = Duration::from_secs(12);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,26 +47,27 @@ struct DiskLoss {
 }
 
 /// Returns a cluster with five catalog voters, so that the catalog keeps its majority after losing two disks.
-fn cluster_spec(spare_nodes: u8) -> ClusterSpec {
-    ClusterSpec { nodes_per_region: vec![3, 1], spare_nodes, ..ClusterSpec::default() }
+fn cluster_spec(spare_node_count: u8) -> ClusterSpec {
+    ClusterSpec { nodes_per_region: vec![3, 1], spare_node_count, ..ClusterSpec::default() }
 }
 
-/// Loses two disks and restores the region under load, then repeats this in the next incarnation.
-pub fn under_load(options: RunOptions) -> ScenarioResult {
+/// Destroys two of a region's disks and restores the region under load, then does the same to the restored region.
+pub fn restore_under_load(options: RunOptions) -> ScenarioResult {
     Harness::run(
         options,
-        cluster_spec(RESTORE_ROUNDS * LOST_DISKS as u8),
+        cluster_spec(RESTORE_ROUNDS * LOST_DISK_COUNT as u8),
         PublishLoad::default(),
         |harness| {
             let mut lost_nodes = Vec::new();
-            for round in 0..options.rounds(RESTORE_ROUNDS.into(), 1) {
+            for round in 0..options.repeat_count(RESTORE_ROUNDS.into(), 1) {
                 let mut nodes = harness.cluster.nodes_of(US_REGION);
                 if round == 0 {
                     nodes.shuffle(&mut harness.rng);
                 }
-                // Later rounds lose the nodes that were added in the previous one.
-                let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
-                add_spares(harness)?;
+                // Destroy the disks of the newest nodes. After the first iteration, these are the nodes that the
+                // previous iteration added.
+                let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISK_COUNT))?;
+                add_spare_nodes(harness)?;
                 let started = Instant::now();
                 let (first_output, second_output) = restore_concurrently(harness, &loss)?;
                 if !first_output.success && !second_output.success {
@@ -86,48 +87,49 @@ pub fn under_load(options: RunOptions) -> ScenarioResult {
 }
 
 /// Loses two disks while the WAN is down, so the restore must wait until the catalog is reachable.
-pub fn without_wan(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, cluster_spec(LOST_DISKS as u8), PublishLoad::default(), |harness| {
+pub fn lose_disks_without_wan(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, cluster_spec(LOST_DISK_COUNT as u8), PublishLoad::default(), |harness| {
         let mut nodes = harness.cluster.nodes_of(US_REGION);
         nodes.shuffle(&mut harness.rng);
         harness.cluster.relay.update_all(|profile| profile.is_up = false);
         harness.log_fault("the WAN is down");
         // Publish while the WAN is down, so that no other region has these events.
-        harness.wait_region_acks("us", 200, Duration::from_secs(20))?;
-        let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
-        let acks = harness.region_acks("us");
-        let output = restore(harness, &loss)?;
+        harness.wait_for_region_acks("us", 200, Duration::from_secs(20))?;
+        let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISK_COUNT))?;
+        let acks_before_restore = harness.count_region_acks("us");
+        let output = run_restore_command(harness, &loss)?;
         expect_rejected("a restore without a majority of the catalog", &output, CATALOG_UNAVAILABLE)?;
         harness.log_step(format!("refused: {}", output.text.lines().last().unwrap_or_default()));
         for workaround in [Workaround::FreshDisks, Workaround::CopiedDisk, Workaround::NewNodes] {
-            try_workaround(harness, &loss, workaround)?;
+            try_operator_workaround(harness, &loss, workaround)?;
             check_read_only(harness, &loss)?;
         }
-        if harness.region_acks("us") > acks {
+        if harness.count_region_acks("us") > acks_before_restore {
             return Err(ChaosError::violation(
                 "a region without its majority and without a catalog acknowledges",
             ));
         }
         harness.cluster.relay.update_all(|profile| profile.is_up = true);
         harness.log_step("the WAN is back");
-        add_spares(harness)?;
+        add_spare_nodes(harness)?;
         let started = Instant::now();
-        retry_until_success("the restore", REJECTION_TIMEOUT, || restore(harness, &loss))?;
+        retry_until_success("the restore", REJECTION_TIMEOUT, || run_restore_command(harness, &loss))?;
         check_new_incarnation(harness, &loss, started)?;
         check_old_disks_rejected(harness, &loss.lost_nodes)
     })
 }
 
-/// Removes two disks simultaneously under load, and records what the surviving nodes have.
+/// Kills `lost_nodes` simultaneously under load and removes their disks. Records the data that the surviving nodes
+/// still have.
 fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss, ChaosError> {
     harness.wait_healthy()?;
-    harness.wait_region_acks("us", 100, Duration::from_secs(30))?;
+    harness.wait_for_region_acks("us", 100, Duration::from_secs(30))?;
     harness.sleep_random(700);
     let incarnation = incarnation(harness)?;
     harness.cluster.kill(&lost_nodes)?;
     let names: Vec<String> = lost_nodes.iter().map(|index| harness.node_name(*index)).collect();
     for index in &lost_nodes {
-        harness.cluster.retire(*index)?;
+        harness.cluster.retire_node(*index)?;
         let (data_dir, backup) = (harness.cluster.node(*index).data_dir(), backup_path(harness, *index));
         std::fs::rename(&data_dir, &backup).context(data_dir.display())?;
     }
@@ -139,20 +141,22 @@ fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss,
     let (origin, mut surviving_events, mut survivor_lanes) =
         (format!("r{US_REGION}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
     for index in harness.cluster.active_nodes() {
-        let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
-        if let Some(error) = read.error {
+        let node_contents = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
+        if let Some(error) = node_contents.error {
             return Err(ChaosError::violation(format!(
                 "{} is not read to its end: {error}",
                 harness.node_name(index)
             )));
         }
-        if harness.cluster.node(index).location().0 == US_REGION {
-            survivor_lanes.clone_from(&read.lanes);
+        if harness.cluster.node(index).region_and_node_number().0 == US_REGION {
+            survivor_lanes.clone_from(&node_contents.lanes);
         }
-        for (lane, rows) in read.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}"))) {
-            let longest: &mut Vec<StoredEvent> = surviving_events.entry(lane).or_default();
-            if rows.len() > longest.len() {
-                *longest = rows;
+        for (lane, rows) in
+            node_contents.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}")))
+        {
+            let longest_copy: &mut Vec<StoredEvent> = surviving_events.entry(lane).or_default();
+            if rows.len() > longest_copy.len() {
+                *longest_copy = rows;
             }
         }
     }
@@ -174,8 +178,8 @@ fn backup_path(harness: &Harness, index: usize) -> PathBuf {
 /// Returns the region's incarnation as reported by one of its nodes.
 fn incarnation(harness: &Harness) -> Result<u32, ChaosError> {
     let endpoint = harness.cluster.endpoints(US_REGION).into_iter().next();
-    let endpoint = endpoint.ok_or_else(|| ChaosError::tool("no node is in use"))?;
-    harness.cluster.clients.run(async move {
+    let endpoint = endpoint.ok_or_else(|| ChaosError::tool_failure("no node is in use"))?;
+    harness.cluster.client_runtime.run(async move {
         let mut client = ClusterServiceClient::connect(endpoint).await.context("connecting")?;
         let topology = client.get_topology(GetTopologyRequest {}).await.context("topology")?.into_inner();
         let row = topology.regions.iter().find(|row| row.id == u32::from(US_REGION));
@@ -184,27 +188,29 @@ fn incarnation(harness: &Harness) -> Result<u32, ChaosError> {
 }
 
 /// Returns the IDs of `nodes` and the endpoints of all active nodes, both comma-separated.
-fn cli_args(harness: &Harness, nodes: &[usize]) -> (String, String) {
-    let ids: Vec<String> = nodes.iter().map(|index| (index + 1).to_string()).collect();
+fn node_ids_and_endpoints(harness: &Harness, nodes: &[usize]) -> (String, String) {
+    let node_ids: Vec<String> = nodes.iter().map(|index| (index + 1).to_string()).collect();
     let endpoints: Vec<String> =
         harness.cluster.active_nodes().into_iter().map(|index| harness.cluster.endpoint(index)).collect();
-    (ids.join(","), endpoints.join(","))
+    (node_ids.join(","), endpoints.join(","))
 }
 
-fn restore(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutput, ChaosError> {
-    let (lost_node_ids, endpoints) = cli_args(harness, &loss.lost_nodes);
+fn run_restore_command(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutput, ChaosError> {
+    let (lost_node_ids, endpoints) = node_ids_and_endpoints(harness, &loss.lost_nodes);
     harness.cluster.run_cli(&["region", "restore", "us", "--lost", &lost_node_ids, "--endpoint", &endpoints])
 }
 
-/// Runs two restores concurrently. Only one new incarnation may result, whatever the second command reports.
+/// Runs two restore commands concurrently, and returns both outputs. Together they must create only one new
+/// incarnation, whether or not the second command reports success.
 fn restore_concurrently(
     harness: &Harness,
     loss: &DiskLoss,
 ) -> Result<(CommandOutput, CommandOutput), ChaosError> {
     std::thread::scope(|scope| {
-        let second_output = scope.spawn(|| restore(harness, loss));
-        let first_output = restore(harness, loss);
-        let second_output = second_output.join().map_err(|_| ChaosError::tool("a thread panicked"))?;
+        let second_output = scope.spawn(|| run_restore_command(harness, loss));
+        let first_output = run_restore_command(harness, loss);
+        let second_output =
+            second_output.join().map_err(|_| ChaosError::tool_failure("a thread panicked"))?;
         Ok((first_output?, second_output?))
     })
 }
@@ -238,36 +244,37 @@ fn retry_until_success(
     }
 }
 
-/// Formats, starts and adds one spare for each lost node. The spares then wait for the restore.
-fn add_spares(harness: &mut Harness) -> Result<Vec<usize>, ChaosError> {
-    let spares = unused_spares(harness);
-    for spare in &spares {
+/// Replaces each lost node with a spare node, which is formatted, started and added to the cluster. Returns the indices
+/// of the spare nodes, which then wait for the restore.
+fn add_spare_nodes(harness: &mut Harness) -> Result<Vec<usize>, ChaosError> {
+    let spare_node_indexes = unused_spares(harness);
+    for spare in &spare_node_indexes {
         if !harness.cluster.node_mut(*spare).is_running() {
-            harness.cluster.format(*spare)?;
+            harness.cluster.format_node_disk(*spare)?;
             harness.cluster.launch(*spare)?;
         }
-        let (_, endpoints) = cli_args(harness, &[]);
+        let (_, endpoints) = node_ids_and_endpoints(harness, &[]);
         let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
         retry_until_success("adding a node", REJECTION_TIMEOUT, || {
             harness.cluster.run_cli(&["node", "add", "--config", &config, "--endpoint", &endpoints])
         })?;
     }
-    let names: Vec<String> = spares.iter().map(|index| harness.node_name(*index)).collect();
+    let names: Vec<String> = spare_node_indexes.iter().map(|index| harness.node_name(*index)).collect();
     harness.log_step(format!("{} are admitted", names.join(" and ")));
-    Ok(spares)
+    Ok(spare_node_indexes)
 }
 
-/// Returns the next spares that have not been part of any incarnation.
+/// Returns the indexes of the next spare nodes of `us` that have never been part of the region, one for each lost disk.
 fn unused_spares(harness: &Harness) -> Vec<usize> {
     let inactive_nodes = harness.cluster.inactive_nodes_of(US_REGION).into_iter();
-    inactive_nodes.filter(|index| !backup_path(harness, *index).exists()).take(LOST_DISKS).collect()
+    inactive_nodes.filter(|index| !backup_path(harness, *index).exists()).take(LOST_DISK_COUNT).collect()
 }
 
 /// Checks that the region writes to all lanes under its next incarnation and becomes healthy.
 fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instant) -> Result<(), ChaosError> {
     let start_time = harness.recorder.elapsed();
     for index in unused_spares(harness) {
-        harness.cluster.activate(index);
+        harness.cluster.activate_spare(index);
     }
     harness.cluster.wait_all_ready()?;
     let origin = format!("r{US_REGION}.{}", loss.incarnation + 1);
@@ -343,7 +350,7 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
     let (mut acked_count, mut first_ack) = (0, None);
     for (index, task) in send_tasks {
         // Errors are expected, because the node may have exited before the request arrived.
-        if let Ok(Ok(positions)) = harness.cluster.clients.join(task)? {
+        if let Ok(Ok(positions)) = harness.cluster.client_runtime.join(task)? {
             acked_count += 1;
             first_ack.get_or_insert_with(|| format!("{}: {positions:?}", harness.node_name(index)));
         }
@@ -359,15 +366,20 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
 /// A manual workaround that an operator might try when a restore is rejected.
 #[derive(Clone, Copy, Debug)]
 enum Workaround {
-    /// Freshly formatted disks under the lost nodes' IDs, which would form a majority.
+    /// Replace the lost nodes with freshly formatted disks under the same node IDs. The replacements would form a
+    /// majority.
     FreshDisks,
-    /// Copies of the surviving node's disk under the lost nodes' IDs.
+    /// Starts the lost nodes, under their old IDs, from copies of the surviving node's disk.
     CopiedDisk,
-    /// New nodes under new ids.
+    /// The operator adds new nodes that have new ids.
     NewNodes,
 }
 
-fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround) -> Result<(), ChaosError> {
+fn try_operator_workaround(
+    harness: &mut Harness,
+    loss: &DiskLoss,
+    workaround: Workaround,
+) -> Result<(), ChaosError> {
     harness.log_fault(format!("the operator tries {workaround:?}"));
     let nodes = if matches!(workaround, Workaround::NewNodes) {
         unused_spares(harness)
@@ -379,22 +391,22 @@ fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround
         match workaround {
             Workaround::FreshDisks => {
                 std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
-                harness.cluster.format(*index)?;
+                harness.cluster.format_node_disk(*index)?;
             }
             Workaround::CopiedDisk => {
                 let survivor = harness.cluster.nodes_of(US_REGION).into_iter().next();
-                let survivor = survivor.ok_or_else(|| ChaosError::tool("nobody is left"))?;
+                let survivor = survivor.ok_or_else(|| ChaosError::tool_failure("nobody is left"))?;
                 let from = harness.cluster.node(survivor).data_dir();
                 // Ignore errors, because the running node creates and deletes files during the copy.
                 let _ = shell("cp", &["-a", &from.to_string_lossy(), &data_dir.to_string_lossy()]);
             }
-            Workaround::NewNodes => harness.cluster.format(*index)?,
+            Workaround::NewNodes => harness.cluster.format_node_disk(*index)?,
         }
         harness.cluster.launch(*index)?;
     }
-    let deadline = Instant::now() + OBSERVE_DURATION;
+    let deadline = Instant::now() + WORKAROUND_WATCH_DURATION;
     if let (Workaround::NewNodes, Some(spare)) = (workaround, nodes.first()) {
-        let (_, endpoints) = cli_args(harness, &[]);
+        let (_, endpoints) = node_ids_and_endpoints(harness, &[]);
         let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
         let arguments = ["node", "add", "--config", &config, "--endpoint", &endpoints];
         expect_rejected(
@@ -405,10 +417,14 @@ fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround
     }
     expect_no_acks_until(harness, &nodes, deadline)?;
     for index in &nodes {
-        let state = if harness.cluster.node_mut(*index).is_running() { "and waits" } else { "and has ended" };
+        let process_state_text =
+            if harness.cluster.node_mut(*index).is_running() { "and waits" } else { "and has ended" };
         let output = harness.cluster.node(*index).log_tail();
         let last_log_line = output.lines().last().unwrap_or_default();
-        harness.log_step(format!("{} takes nothing, {state}: {last_log_line}", harness.node_name(*index)));
+        harness.log_step(format!(
+            "{} takes nothing, {process_state_text}: {last_log_line}",
+            harness.node_name(*index)
+        ));
     }
     if !matches!(workaround, Workaround::NewNodes) {
         harness.cluster.kill(&nodes)?;
@@ -420,16 +436,16 @@ fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround
     Ok(())
 }
 
-/// Checks that the surviving node still serves the same events. The publisher, which keeps retrying, shows that it
-/// accepts no writes.
+/// Checks that the surviving node still serves exactly the same events. The publisher keeps retrying meanwhile, so
+/// unchanged events show that the node accepts no writes.
 fn check_read_only(harness: &Harness, loss: &DiskLoss) -> Result<(), ChaosError> {
     for index in harness.cluster.nodes_of(US_REGION) {
-        let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
-        if read.error.is_some() || read.lanes != loss.surviving_events {
+        let node_contents = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
+        if node_contents.error.is_some() || node_contents.lanes != loss.surviving_events {
             return Err(ChaosError::violation(format!(
                 "{} does not give what it gave: {:?}",
                 harness.node_name(index),
-                read.error
+                node_contents.error
             )));
         }
     }

@@ -1,8 +1,8 @@
 //! Fault 8: a node is killed or loses power right after settling (compacting) a volume file.
 //!
-//! The crash hits the sync of the index with the new locations, of the next file that records the release, of the
-//! rewritten data, or a random point. All retained events must survive, including the newest of a stream that retention
-//! trims continuously.
+//! The crash happens at a random point, or during the sync of one of these: the index with the frames' new locations,
+//! the next volume file (which records the old file's release), or the rewritten data. All retained events must
+//! survive, including the newest events of a stream that retention trims continuously.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,57 +16,64 @@ use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILE_PATTERN};
 use crate::scenario::quorum::US_REGION;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
+/// The points at which the node crashes, used one after another. A path pattern means a crash during the sync of a
+/// matching file. `None` means a crash at a random time.
 const CRASH_POINTS: [Option<&str>; 4] =
     [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILE_PATTERN), None];
 /// Storage settings that make a node settle (compact) a file as soon as any of its data is deleted.
-const IMMEDIATE_SETTLING: &[(&str, &str)] =
+const IMMEDIATE_SETTLING_SETTINGS: &[(&str, &str)] =
     &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
 /// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
 const TRIMMED_STREAM: &str = "short";
 const RETENTION_BYTES: u64 = 20 << 10;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Shorter than a slow sync, so that the syncs that follow settling (compacting) a file are not missed.
+/// Interval between polls while waiting for a file to be settled (compacted). The interval is shorter than a slow sync,
+/// so that polling does not miss the syncs that follow.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let spec =
-        ClusterSpec { storage_settings: IMMEDIATE_SETTLING, ..ClusterSpec::quorum(1, DiskKind::PowerLoss) };
-    Harness::run(options, spec, PublishLoad::default(), |harness| {
+    let cluster_spec = ClusterSpec {
+        storage_settings: IMMEDIATE_SETTLING_SETTINGS,
+        ..ClusterSpec::replicated_region_with_mirror(1, DiskKind::PowerLoss)
+    };
+    Harness::run(options, cluster_spec, PublishLoad::default(), |harness| {
         let trimmed_stream = TrimmedStream::start(harness)?;
-        for round in 0..options.rounds(16, 6) as usize {
-            // Run each crash point twice, because after a plain kill the OS still writes unsynced data.
+        for round in 0..options.repeat_count(16, 6) as usize {
+            // Run each crash point twice: once with a plain kill, after which the OS still writes unsynced data, and
+            // once with a power loss.
             let (iteration, loses_power) = (round / 2, round % 2 == 1);
-            // Rotate so that every node gets every crash point.
+            // Shift the choice of node after each pass through `CRASH_POINTS`, so that every node is tested at every
+            // crash point.
             let victim = (iteration + iteration / CRASH_POINTS.len()) % harness.cluster.node_count();
             let crash_point = CRASH_POINTS[iteration % CRASH_POINTS.len()];
-            // Restart the node, because it pauses after settling files but settles immediately at start-up.
+            // Restart the node to trigger settling (compaction of volume files). A running node pauses after it has
+            // settled files, but a starting node settles at once.
             harness.cluster.kill(&[victim])?;
             harness
                 .cluster
                 .node(victim)
                 .power_fs()?
-                .slow_syncs(crash_point.map(|pattern| (pattern, SLOW_SYNC_DELAY)));
+                .set_sync_delay(crash_point.map(|pattern| (pattern, SLOW_SYNC_DELAY)));
             harness.cluster.launch(victim)?;
-            wait_settled(harness, victim)?;
+            wait_for_settled_file(harness, victim)?;
             match crash_point {
                 Some(pattern) if !loses_power => {
                     harness.kill_during_next_sync(victim, pattern)?;
-                    harness.cluster.node(victim).power_fs()?.slow_syncs(None);
+                    harness.cluster.node(victim).power_fs()?.set_sync_delay(None);
                     let name = harness.node_name(victim);
                     harness.log_fault(format!("{name} is killed in a sync of {pattern}"));
                 }
                 Some(pattern) => {
                     harness.kill_during_next_sync(victim, pattern)?;
-                    let loss = harness.random_loss();
-                    let power = harness.cluster.node(victim).power_fs()?;
-                    let unsynced_bytes = power.unsynced_bytes("");
-                    power.slow_syncs(None);
-                    power.lose_power(loss)?;
+                    let power_loss_mode = harness.random_power_loss();
+                    let power_loss_fs = harness.cluster.node(victim).power_fs()?;
+                    let unsynced_bytes = power_loss_fs.unsynced_bytes("");
+                    power_loss_fs.set_sync_delay(None);
+                    power_loss_fs.lose_power(power_loss_mode)?;
                     let name = harness.node_name(victim);
                     harness.log_fault(format!(
-                        "power lost on {name} in a sync of {pattern}: {unsynced_bytes} bytes, {loss:?}"
+                        "power lost on {name} in a sync of {pattern}: {unsynced_bytes} bytes, {power_loss_mode:?}"
                     ));
                 }
                 None => {
@@ -79,7 +86,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 }
             }
             harness.restart(&[victim])?;
-            harness.wait_region_acks(&harness.cluster.regions()[victim], 20, WAIT_TIMEOUT)?;
+            harness.wait_for_region_acks(&harness.cluster.regions()[victim], 20, WAIT_TIMEOUT)?;
         }
         trimmed_stream.stop_and_verify(harness)?;
         harness.check_nothing_trimmed()
@@ -87,19 +94,23 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 }
 
 /// Waits until a newly started node has settled (compacted) a volume file.
-fn wait_settled(harness: &Harness, index: usize) -> Result<(), ChaosError> {
+fn wait_for_settled_file(harness: &Harness, index: usize) -> Result<(), ChaosError> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while harness.cluster.metric(index, "meridian_settled_files_total", "").is_none_or(|files| files < 1.0) {
         if Instant::now() > deadline {
             let node = harness.cluster.node(index);
-            return Err(ChaosError::tool(format!("{} settles no file:\n{}", node.name, node.log_tail())));
+            return Err(ChaosError::tool_failure(format!(
+                "{} settles no file:\n{}",
+                node.name,
+                node.log_tail()
+            )));
         }
         std::thread::sleep(SETTLE_POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// The continuously trimmed stream and its publisher.
+/// A stream whose events are continuously deleted by a size-based retention limit, and the publisher that fills it.
 struct TrimmedStream {
     publisher: RecordingPublisher,
     /// A separate history, because the common invariants assume that no event is deleted.
@@ -109,7 +120,7 @@ struct TrimmedStream {
 impl TrimmedStream {
     fn start(harness: &Harness) -> Result<Self, ChaosError> {
         let endpoints = harness.cluster.endpoints(US_REGION);
-        harness.cluster.clients.run(async move {
+        harness.cluster.client_runtime.run(async move {
             let settings = StreamSettings {
                 partitions: 2,
                 retention_bytes: Some(RETENTION_BYTES),
@@ -128,23 +139,23 @@ impl TrimmedStream {
     /// Stops publishing and checks that every region has each lane's newest events at their acknowledged offsets.
     fn stop_and_verify(self, harness: &Harness) -> Result<(), ChaosError> {
         self.publisher.stop(&harness.cluster)?;
-        let mut acked: BTreeMap<String, BTreeMap<u64, String>> = BTreeMap::new();
+        let mut acked_by_lane: BTreeMap<String, BTreeMap<u64, String>> = BTreeMap::new();
         for entry in self.recorder.entries()? {
             if let EntryKind::Ack { id, lane, offset, .. } = entry.what {
-                acked.entry(lane).or_default().insert(offset, id);
+                acked_by_lane.entry(lane).or_default().insert(offset, id);
             }
         }
-        if acked.is_empty() {
+        if acked_by_lane.is_empty() {
             return Err(ChaosError::violation(format!("nothing was acknowledged in {TRIMMED_STREAM}")));
         }
         for region in 1..=harness.region_count() {
             let deadline = Instant::now() + WAIT_TIMEOUT;
-            let check = || {
+            let check_trimmed_lanes = || {
                 read_lanes(&harness.cluster, region, TRIMMED_STREAM)
-                    .and_then(|stored| check_newest_present(&stored, &acked))
+                    .and_then(|stored| check_newest_present(&stored, &acked_by_lane))
             };
             // Retry, because a mirror may lag, and trimming during a read causes a gap.
-            while let Err(error) = check() {
+            while let Err(error) = check_trimmed_lanes() {
                 if Instant::now() > deadline {
                     return Err(error);
                 }
@@ -155,23 +166,24 @@ impl TrimmedStream {
     }
 }
 
-/// Checks that each lane has lost a prefix and nothing else.
+/// Checks that trimming removed the oldest events of each lane, and that all later acknowledged events are still
+/// stored.
 fn check_newest_present(
-    stored: &BTreeMap<String, Vec<StoredEvent>>,
-    acked: &BTreeMap<String, BTreeMap<u64, String>>,
+    stored_by_lane: &BTreeMap<String, Vec<StoredEvent>>,
+    acked_by_lane: &BTreeMap<String, BTreeMap<u64, String>>,
 ) -> Result<(), ChaosError> {
-    for (lane, acked) in acked {
-        let stored: BTreeMap<u64, &str> =
-            stored.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
-        let first_offset = stored.first_key_value().map(|(first_offset, _)| *first_offset);
+    for (lane, acked_by_lane) in acked_by_lane {
+        let stored_by_lane: BTreeMap<u64, &str> =
+            stored_by_lane.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
+        let first_offset = stored_by_lane.first_key_value().map(|(first_offset, _)| *first_offset);
         let Some(first_offset) = first_offset.filter(|first_offset| *first_offset > 0) else {
             return Err(ChaosError::violation(format!(
                 "{lane} of {TRIMMED_STREAM} begins at {first_offset:?}"
             )));
         };
-        let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
+        let is_missing = |(offset, id): &(&u64, &String)| stored_by_lane.get(*offset) != Some(&id.as_str());
         // The last acknowledged event must always be present.
-        let mut expected_events = acked.range(first_offset..).chain(acked.last_key_value());
+        let mut expected_events = acked_by_lane.range(first_offset..).chain(acked_by_lane.last_key_value());
         if let Some((offset, id)) = expected_events.find(is_missing) {
             return Err(ChaosError::violation(format!(
                 "lost: {id}, acknowledged at {offset} of {lane} of {TRIMMED_STREAM}, which begins at {first_offset}"

@@ -1,4 +1,5 @@
-//! Fault 20: a long WAN outage. Every region must keep working alone, and all must have identical bytes afterwards.
+//! Fault 20: a long WAN outage. Every region must keep working alone, and afterwards all regions must store
+//! byte-identical events.
 
 use std::time::Duration;
 
@@ -14,12 +15,12 @@ const SHORT_OUTAGE_DURATION: Duration = Duration::from_secs(10);
 pub fn run(options: RunOptions) -> ScenarioResult {
     let load = PublishLoad { padding_bytes: 1000, ..PublishLoad::default() };
     Harness::run(options, ClusterSpec::default(), load, |harness| {
-        let outage = if options.short { SHORT_OUTAGE_DURATION } else { OUTAGE_DURATION };
+        let outage_duration = if options.is_short_run { SHORT_OUTAGE_DURATION } else { OUTAGE_DURATION };
         harness.cluster.relay.update_all(|profile| profile.is_up = false);
         harness.log_fault("the WAN is down");
-        std::thread::sleep(outage);
+        std::thread::sleep(outage_duration);
         for region in harness.cluster.regions().to_vec() {
-            harness.wait_region_acks(&region, 10, Duration::from_secs(5))?;
+            harness.wait_for_region_acks(&region, 10, Duration::from_secs(5))?;
         }
         harness.cluster.relay.update_all(|profile| profile.is_up = true);
         harness.log_step("the WAN is back");
@@ -33,19 +34,21 @@ impl Harness {
     pub(super) fn check_memory_bound(&self) -> Result<(), ChaosError> {
         for index in 0..self.cluster.node_count() {
             let node = self.cluster.node(index);
-            let bound_bytes = self.cluster.metric(index, "meridian_memory_bound_bytes", "");
-            let (Some(resident_bytes), Some(bound_bytes)) = (node.resident_bytes(), bound_bytes) else {
+            let memory_bound_bytes = self.cluster.metric(index, "meridian_memory_bound_bytes", "");
+            let (Some(resident_bytes), Some(memory_bound_bytes)) =
+                (node.resident_bytes(), memory_bound_bytes)
+            else {
                 continue;
             };
             self.log_step(format!(
                 "{} holds {} of {} MiB",
                 node.name,
                 resident_bytes >> 20,
-                bound_bytes as u64 >> 20
+                memory_bound_bytes as u64 >> 20
             ));
-            if resident_bytes as f64 > bound_bytes {
+            if resident_bytes as f64 > memory_bound_bytes {
                 return Err(ChaosError::violation(format!(
-                    "{} holds {resident_bytes} bytes, bounded by {bound_bytes}",
+                    "{} holds {resident_bytes} bytes, bounded by {memory_bound_bytes}",
                     node.name
                 )));
             }

@@ -9,28 +9,28 @@ use crate::record::PublishLoad;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Time for which the rejected node is watched to confirm that it does not serve.
-const OBSERVE_DURATION: Duration = Duration::from_secs(12);
+const NOT_SERVING_CHECK_DURATION: Duration = Duration::from_secs(12);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
-        for victim in 0..options.rounds(3, 1) as usize {
-            harness.wait_acks(30)?;
+        for victim in 0..options.repeat_count(3, 1) as usize {
+            harness.wait_for_more_acks(30)?;
             harness.cluster.kill(&[victim])?;
             let (data_dir, name) =
                 (harness.cluster.node(victim).data_dir(), harness.cluster.node(victim).name.clone());
-            let backup = data_dir.with_extension("aside");
-            std::fs::rename(&data_dir, &backup).context(data_dir.display())?;
+            let backup_dir = data_dir.with_extension("aside");
+            std::fs::rename(&data_dir, &backup_dir).context(data_dir.display())?;
             for is_formatted in [false, true] {
                 std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
                 if is_formatted {
-                    harness.cluster.format(victim)?;
+                    harness.cluster.format_node_disk(victim)?;
                 }
                 harness
                     .log_fault(format!("{name} starts on a disk that is wiped, formatted: {is_formatted}"));
                 check_rejected(harness, victim)?;
                 std::fs::remove_dir_all(&data_dir).context(data_dir.display())?;
             }
-            std::fs::rename(&backup, &data_dir).context(data_dir.display())?;
+            std::fs::rename(&backup_dir, &data_dir).context(data_dir.display())?;
             harness.log_step(format!("{name} has its own disk again"));
             harness.restart(&[victim])?;
         }
@@ -41,7 +41,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 /// Starts the node and checks that it either exits or never becomes ready.
 fn check_rejected(harness: &mut Harness, victim: usize) -> Result<(), ChaosError> {
     harness.cluster.launch(victim)?;
-    let deadline = Instant::now() + OBSERVE_DURATION;
+    let deadline = Instant::now() + NOT_SERVING_CHECK_DURATION;
     while Instant::now() < deadline && harness.cluster.node_mut(victim).is_running() {
         if matches!(harness.cluster.admin_get(victim, "/readyz"), Ok((200, _))) {
             let name = &harness.cluster.node(victim).name;

@@ -18,7 +18,7 @@ pub struct LinkStats {
     pub dropped_packets: u64,
 }
 
-/// The state of one link direction.
+/// The state of one direction of a simulated WAN link.
 #[derive(Debug)]
 pub struct Link {
     pub profile: LinkProfile,
@@ -36,15 +36,15 @@ impl Link {
 
     /// Returns the delivery time of a packet of `bytes` bytes, or `None` if it is dropped.
     pub fn enqueue(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
-        let due = self.delivery_time(now, bytes, rng);
-        match due {
+        let deliver_at = self.delivery_time(now, bytes, rng);
+        match deliver_at {
             Some(_) => {
                 self.stats.passed_packets += 1;
                 self.stats.passed_bytes += bytes as u64;
             }
             None => self.stats.dropped_packets += 1,
         }
-        due
+        deliver_at
     }
 
     fn delivery_time(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
@@ -55,17 +55,17 @@ impl Link {
         if profile.loss_fraction > 0.0 && rng.random_bool(profile.loss_fraction.min(1.0)) {
             return None;
         }
-        let start = self.idle_at.max(now);
-        if start.duration_since(now) > profile.max_queue_delay {
+        let transmit_start = self.idle_at.max(now);
+        if transmit_start.duration_since(now) > profile.max_queue_delay {
             return None;
         }
         let transmit_time = match profile.bits_per_sec {
             Some(bits_per_sec) => Duration::from_secs_f64(bytes as f64 * 8.0 / bits_per_sec.max(1) as f64),
             None => Duration::ZERO,
         };
-        self.idle_at = start + transmit_time;
+        self.idle_at = transmit_start + transmit_time;
         let jitter = profile.jitter.mul_f64(rng.random_range(0.0..=1.0));
-        self.last_delivery_at = self.last_delivery_at.max(self.idle_at + profile.delay + jitter);
+        self.last_delivery_at = self.last_delivery_at.max(self.idle_at + profile.one_way_delay + jitter);
         Some(self.last_delivery_at)
     }
 }
@@ -77,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    fn link(change: impl FnOnce(&mut LinkProfile)) -> (Link, Instant, StdRng) {
+    fn new_link_with(change: impl FnOnce(&mut LinkProfile)) -> (Link, Instant, StdRng) {
         let now = Instant::now();
         let mut profile = LinkProfile::with_delay(Duration::from_millis(40));
         change(&mut profile);
@@ -86,26 +86,26 @@ mod tests {
 
     #[test]
     fn delays_packet() {
-        let (mut link, now, mut rng) = link(|_| {});
+        let (mut link, now, mut rng) = new_link_with(|_| {});
         assert_eq!(link.enqueue(now, 1500, &mut rng), Some(now + Duration::from_millis(40)));
     }
 
     #[test]
     fn limits_bandwidth_and_drops_when_queue_is_full() {
         // 1500 bytes at 1.2 Mbit/s take 10 ms.
-        let (mut link, now, mut rng) = link(|profile| {
+        let (mut link, now, mut rng) = new_link_with(|profile| {
             profile.bits_per_sec = Some(1_200_000);
             profile.max_queue_delay = Duration::from_millis(25);
         });
         let delivery_times: Vec<_> = (0..5).map(|_| link.enqueue(now, 1500, &mut rng)).collect();
-        let ms = |ms| Some(now + Duration::from_millis(ms));
-        assert_eq!(delivery_times, [ms(50), ms(60), ms(70), None, None]);
+        let after_ms = |ms| Some(now + Duration::from_millis(ms));
+        assert_eq!(delivery_times, [after_ms(50), after_ms(60), after_ms(70), None, None]);
         assert_eq!(link.stats, LinkStats { passed_packets: 3, passed_bytes: 4500, dropped_packets: 2 });
     }
 
     #[test]
     fn jitter_never_reorders() {
-        let (mut link, now, mut rng) = link(|profile| profile.jitter = Duration::from_millis(30));
+        let (mut link, now, mut rng) = new_link_with(|profile| profile.jitter = Duration::from_millis(30));
         let delivery_times: Vec<_> = (0..200).filter_map(|_| link.enqueue(now, 100, &mut rng)).collect();
         assert!(delivery_times.is_sorted() && delivery_times.len() == 200);
         assert!(
@@ -116,16 +116,17 @@ mod tests {
 
     #[test]
     fn applies_loss_rate_and_drops_all_when_down() {
-        let (mut link, now, mut rng) = link(|profile| profile.loss_fraction = 0.25);
-        let passed = (0..10_000).filter(|_| link.enqueue(now, 100, &mut rng).is_some()).count();
-        assert!((7_300..7_700).contains(&passed), "{passed}");
-        link.profile = link.profile.down();
+        let (mut link, now, mut rng) = new_link_with(|profile| profile.loss_fraction = 0.25);
+        let delivered_packet_count =
+            (0..10_000).filter(|_| link.enqueue(now, 100, &mut rng).is_some()).count();
+        assert!((7_300..7_700).contains(&delivered_packet_count), "{delivered_packet_count}");
+        link.profile = link.profile.with_link_down();
         assert_eq!(link.enqueue(now, 100, &mut rng), None);
     }
 
     #[test]
     fn drops_only_oversized_packets() {
-        let (mut link, now, mut rng) = link(|profile| profile.max_packet_bytes = Some(200));
+        let (mut link, now, mut rng) = new_link_with(|profile| profile.max_packet_bytes = Some(200));
         assert!(link.enqueue(now, 200, &mut rng).is_some() && link.enqueue(now, 201, &mut rng).is_none());
     }
 }

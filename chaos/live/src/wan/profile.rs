@@ -6,7 +6,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LinkProfile {
     /// One-way delay.
-    pub delay: Duration,
+    pub one_way_delay: Duration,
     /// Maximum extra delay, uniformly distributed. Packets still keep their order.
     pub jitter: Duration,
     /// Fraction of packets that are dropped, from 0 to 1.
@@ -23,9 +23,9 @@ pub struct LinkProfile {
 
 impl LinkProfile {
     /// Returns a lossless profile with the given one-way delay.
-    pub fn with_delay(delay: Duration) -> Self {
+    pub fn with_delay(one_way_delay: Duration) -> Self {
         Self {
-            delay,
+            one_way_delay,
             jitter: Duration::ZERO,
             loss_fraction: 0.0,
             bits_per_sec: None,
@@ -37,7 +37,7 @@ impl LinkProfile {
 
     /// Returns this profile with the link down.
     #[must_use]
-    pub fn down(self) -> Self {
+    pub fn with_link_down(self) -> Self {
         Self { is_up: false, ..self }
     }
 }

@@ -19,8 +19,8 @@ use crate::wan::{Link, LinkProfile, LinkStats};
 
 const TUN_DEVICE_NAME: &str = "wan0";
 const MTU: u16 = 1500;
-/// Transmit queue length of each device: the Linux maximum, which exceeds what a connection has in flight. The default
-/// of 500 drops packets in bursts, regardless of the profile.
+/// The transmit queue length of each network device, in packets. This is the Linux maximum, which exceeds what a
+/// connection has in flight. With the default of 500, bursts lose packets whatever loss rate the WAN profile sets.
 const DEVICE_QUEUE_LEN: u32 = 32 * 1024 - 1;
 /// Maximum time until a thread notices the stop signal.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,22 +30,22 @@ const IPV4_HEADER_BYTES: usize = 20;
 /// The WAN between a cluster's regions. Its threads stop on drop, and the devices are removed with their namespaces.
 #[derive(Debug)]
 pub struct Relay {
-    links: Links,
+    links: LinksByRegionPair,
     endpoints: BTreeMap<u8, Arc<RegionEndpoint>>,
-    stop: Arc<StopSignal>,
+    stop_signal: Arc<StopSignal>,
     threads: Vec<JoinHandle<()>>,
 }
 
-type Links = Arc<BTreeMap<(u8, u8), Mutex<Link>>>;
+type LinksByRegionPair = Arc<BTreeMap<(u8, u8), Mutex<Link>>>;
 
 struct StopSignal {
-    requested: AtomicBool,
-    interrupt: InterruptEvent,
+    is_requested: AtomicBool,
+    interrupt_event: InterruptEvent,
 }
 
 impl std::fmt::Debug for StopSignal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StopSignal").field("requested", &self.requested).finish_non_exhaustive()
+        f.debug_struct("StopSignal").field("requested", &self.is_requested).finish_non_exhaustive()
     }
 }
 
@@ -71,7 +71,8 @@ struct DeliveryQueue {
 }
 
 impl DeliveryQueue {
-    /// Queues a packet and returns whether it may be the next one due.
+    /// Queues a packet. Returns `true` if no other packet from region `from` is queued, in which case the earliest
+    /// delivery time may have changed.
     fn push(&mut self, from: u8, due: Instant, packet: &[u8]) -> bool {
         let mut buffer = self.buffer_pool.pop().unwrap_or_default();
         buffer.clear();
@@ -82,7 +83,7 @@ impl DeliveryQueue {
     }
 
     /// Returns the delivery time and source region of the next packet.
-    fn next_due(&self) -> Option<(Instant, u8)> {
+    fn next_delivery(&self) -> Option<(Instant, u8)> {
         self.packets_by_source.iter().filter_map(|(from, packets)| Some((packets.front()?.0, *from))).min()
     }
 }
@@ -101,7 +102,7 @@ impl Relay {
         let now = Instant::now();
         let pairs = regions.iter().flat_map(|from| regions.iter().map(move |to| (*from, *to)));
         let links = pairs.filter(|(from, to)| from != to);
-        let links: Links = Arc::new(
+        let links: LinksByRegionPair = Arc::new(
             links.map(|(from, to)| ((from, to), Mutex::new(Link::new(profile(from, to), now)))).collect(),
         );
         let mut endpoints = BTreeMap::new();
@@ -113,9 +114,9 @@ impl Relay {
                 Arc::new(RegionEndpoint { device, queue: Mutex::default(), wakeup: Condvar::new() }),
             );
         }
-        let interrupt = InterruptEvent::new().context("an event for the relay")?;
-        let stop = Arc::new(StopSignal { requested: AtomicBool::new(false), interrupt });
-        let mut relay = Self { links, endpoints, stop, threads: Vec::new() };
+        let interrupt_event = InterruptEvent::new().context("an event for the relay")?;
+        let stop_signal = Arc::new(StopSignal { is_requested: AtomicBool::new(false), interrupt_event });
+        let mut relay = Self { links, endpoints, stop_signal, threads: Vec::new() };
         for region in regions {
             relay.spawn(region, seed)?;
         }
@@ -124,13 +125,13 @@ impl Relay {
 
     fn spawn(&mut self, region: u8, seed: u64) -> Result<(), ChaosError> {
         let (links, endpoints, stop) =
-            (Arc::clone(&self.links), self.endpoints.clone(), Arc::clone(&self.stop));
+            (Arc::clone(&self.links), self.endpoints.clone(), Arc::clone(&self.stop_signal));
         let rng = StdRng::seed_from_u64(seed ^ u64::from(region));
-        let reader = move || read_loop(region, &links, &endpoints, &stop, rng);
-        let (endpoint, stop) = (Arc::clone(&self.endpoints[&region]), Arc::clone(&self.stop));
-        let writer = move || write_loop(&endpoint, &stop);
+        let run_read_loop = move || read_loop(region, &links, &endpoints, &stop, rng);
+        let (endpoint, stop) = (Arc::clone(&self.endpoints[&region]), Arc::clone(&self.stop_signal));
+        let run_writer = move || write_loop(&endpoint, &stop);
         for (name, work) in
-            [("reads", Box::new(reader) as Box<dyn FnOnce() + Send>), ("writes", Box::new(writer))]
+            [("reads", Box::new(run_read_loop) as Box<dyn FnOnce() + Send>), ("writes", Box::new(run_writer))]
         {
             let thread = std::thread::Builder::new().name(format!("wan-{region}-{name}")).spawn(work);
             self.threads.push(thread.context("a thread of the relay")?);
@@ -169,8 +170,8 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.stop.requested.store(true, Ordering::Release);
-        let _ = self.stop.interrupt.trigger();
+        self.stop_signal.is_requested.store(true, Ordering::Release);
+        let _ = self.stop_signal.interrupt_event.trigger();
         for endpoint in self.endpoints.values() {
             endpoint.wakeup.notify_all();
         }
@@ -193,16 +194,20 @@ fn open_device() -> Result<SyncDevice, ChaosError> {
 
 fn read_loop(
     from: u8,
-    links: &Links,
+    links: &LinksByRegionPair,
     endpoints: &BTreeMap<u8, Arc<RegionEndpoint>>,
     stop: &StopSignal,
     mut rng: StdRng,
 ) {
     let mut buffer = vec![0; usize::from(MTU) + 64];
-    while !stop.requested.load(Ordering::Acquire) {
-        // On an interrupted read or a removed device, loop to check the stop signal.
-        let recv_result =
-            endpoints[&from].device.recv_intr_timeout(&mut buffer, &stop.interrupt, Some(STOP_POLL_INTERVAL));
+    while !stop.is_requested.load(Ordering::Acquire) {
+        // The read fails if it is interrupted or the device is removed. In both cases, continue the loop, which checks
+        // the stop signal.
+        let recv_result = endpoints[&from].device.recv_intr_timeout(
+            &mut buffer,
+            &stop.interrupt_event,
+            Some(STOP_POLL_INTERVAL),
+        );
         let Ok(length) = recv_result else { continue };
         let Some(to) = destination_region(&buffer[..length]).filter(|to| *to != from) else { continue };
         let (Some(link), Some(endpoint)) = (links.get(&(from, to)), endpoints.get(&to)) else { continue };
@@ -221,9 +226,9 @@ fn destination_region(packet: &[u8]) -> Option<u8> {
 
 fn write_loop(endpoint: &RegionEndpoint, stop: &StopSignal) {
     let mut queue = endpoint.queue.lock();
-    while !stop.requested.load(Ordering::Acquire) {
+    while !stop.is_requested.load(Ordering::Acquire) {
         let now = Instant::now();
-        match queue.next_due() {
+        match queue.next_delivery() {
             Some((due, from)) if due <= now => {
                 let due_packet = queue.packets_by_source.get_mut(&from).and_then(VecDeque::pop_front);
                 if let Some((_, packet)) = due_packet {

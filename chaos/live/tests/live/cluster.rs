@@ -1,13 +1,14 @@
 //! Tests that a cluster starts on the power-loss file system.
 
 use meridian_chaos_live::cluster::{ClusterSpec, DiskKind, LiveCluster};
-use meridian_chaos_live::{or_skip, print_line};
+use meridian_chaos_live::{print_line, unwrap_or_skip};
 
 #[test]
 fn cluster_starts_on_power_loss_disk() {
-    let spec = ClusterSpec { disk: DiskKind::PowerLoss, fake_clocks: false, ..ClusterSpec::default() };
+    let spec =
+        ClusterSpec { disk: DiskKind::PowerLoss, has_steppable_clocks: false, ..ClusterSpec::default() };
     let started = std::time::Instant::now();
-    let Some(cluster) = or_skip("cluster_starts_on_power_loss_disk", LiveCluster::start(&spec)) else {
+    let Some(cluster) = unwrap_or_skip("cluster_starts_on_power_loss_disk", LiveCluster::start(&spec)) else {
         return;
     };
     let sync_count: u64 =

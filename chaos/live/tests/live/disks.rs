@@ -1,4 +1,5 @@
-//! Tests the power-loss file system and the small disk through real mounts.
+//! Tests two fault-injection file systems through real mounts: `PowerLossFs`, which simulates a power loss, and
+//! `SmallDisk`, which is small enough to fill.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -6,20 +7,22 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::disk::{PowerLoss, PowerLossFs, ReleaseMode, SmallDisk};
-use meridian_chaos_live::{HostLock, or_skip, print_line};
+use meridian_chaos_live::disk::{PowerLoss, PowerLossFs, SmallDisk, SyncReleaseMode};
+use meridian_chaos_live::{HostLock, print_line, unwrap_or_skip};
 
 const O_DIRECT: i32 = 0o40000;
 const O_DSYNC: i32 = 0o10000;
 
-/// Mounts a power-loss file system. Callers destructure the tuple, whose bindings drop in reverse order, so the file
-/// system is unmounted before its directory is removed.
-fn mount_power_fs(test_name: &str) -> Option<(HostLock, tempfile::TempDir, PowerLossFs)> {
-    let lock = or_skip(test_name, HostLock::acquire())?;
+/// Mounts a file system that simulates power loss.
+///
+/// Callers must destructure the tuple. The bindings then drop in reverse order, which unmounts the file system before
+/// its directory is removed.
+fn mount_power_loss_fs(test_name: &str) -> Option<(HostLock, tempfile::TempDir, PowerLossFs)> {
+    let lock = unwrap_or_skip(test_name, HostLock::acquire())?;
     let dir = tempfile::tempdir().unwrap();
-    let power_fs = PowerLossFs::mount(&dir.path().join("backing"), &dir.path().join("mount"));
-    let power_fs = or_skip(test_name, power_fs)?;
-    Some((lock, dir, power_fs))
+    let power_loss_fs = PowerLossFs::mount(&dir.path().join("backing"), &dir.path().join("mount"));
+    let power_loss_fs = unwrap_or_skip(test_name, power_loss_fs)?;
+    Some((lock, dir, power_loss_fs))
 }
 
 fn sync_dir(path: &Path) {
@@ -28,7 +31,7 @@ fn sync_dir(path: &Path) {
 
 #[test]
 fn power_loss_keeps_only_synced_data() {
-    let Some((_lock, dir, disk)) = mount_power_fs("power_loss_keeps_only_synced_data") else { return };
+    let Some((_lock, dir, disk)) = mount_power_loss_fs("power_loss_keeps_only_synced_data") else { return };
     let (path, backing_path) = (disk.path().join("file"), dir.path().join("backing/file"));
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
     sync_dir(disk.path());
@@ -62,7 +65,8 @@ fn power_loss_keeps_only_synced_data() {
 
 #[test]
 fn file_names_are_durable_only_after_directory_sync() {
-    let Some((_lock, _dir, disk)) = mount_power_fs("file_names_are_durable_only_after_directory_sync") else {
+    let Some((_lock, _dir, disk)) = mount_power_loss_fs("file_names_are_durable_only_after_directory_sync")
+    else {
         return;
     };
     let path_of = |name: &str| disk.path().join(name);
@@ -91,23 +95,23 @@ fn file_names_are_durable_only_after_directory_sync() {
 
 #[test]
 fn syncs_can_fail_slow_down_and_block() {
-    let Some((_lock, _dir, disk)) = mount_power_fs("syncs_can_fail_slow_down_and_block") else { return };
+    let Some((_lock, _dir, disk)) = mount_power_loss_fs("syncs_can_fail_slow_down_and_block") else { return };
     let path = disk.path().join("volume-1");
     let file = File::create(&path).unwrap();
     sync_dir(disk.path());
     file.write_all_at(b"one", 0).unwrap();
     disk.fail_syncs("volume", 1);
     let error = file.sync_data().unwrap_err();
-    assert_eq!((error.raw_os_error(), disk.failed_syncs()), (Some(5), 1));
+    assert_eq!((error.raw_os_error(), disk.injected_sync_failure_count()), (Some(5), 1));
     file.sync_data().unwrap();
     file.write_all_at(b"two", 4096).unwrap();
     file.sync_data().unwrap();
 
-    disk.slow_syncs(Some(("volume", Duration::from_millis(200))));
+    disk.set_sync_delay(Some(("volume", Duration::from_millis(200))));
     let started = Instant::now();
     file.sync_data().unwrap();
     assert!(started.elapsed() >= Duration::from_millis(200));
-    disk.slow_syncs(None);
+    disk.set_sync_delay(None);
 
     disk.block_syncs("volume");
     file.write_all_at(b"three", 8192).unwrap();
@@ -116,12 +120,12 @@ fn syncs_can_fail_slow_down_and_block() {
         move || file.sync_data()
     });
     let deadline = Instant::now() + Duration::from_secs(5);
-    while disk.blocked_syncs() == 0 && Instant::now() < deadline {
+    while disk.blocked_sync_count() == 0 && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
-    assert_eq!(disk.blocked_syncs(), 1);
+    assert_eq!(disk.blocked_sync_count(), 1);
     assert_eq!(fs::metadata(&path).unwrap().len(), 8197, "other operations still work");
-    disk.release_syncs(ReleaseMode::Abandon);
+    disk.release_syncs(SyncReleaseMode::Abandon);
     blocked_sync_thread.join().unwrap().unwrap();
     drop(file);
     disk.lose_power(PowerLoss::All).unwrap();
@@ -131,15 +135,15 @@ fn syncs_can_fail_slow_down_and_block() {
 
 #[test]
 fn small_disk_fills_and_frees() {
-    let Some(_lock) = or_skip("small_disk_fills_and_frees", HostLock::acquire()) else { return };
+    let Some(_lock) = unwrap_or_skip("small_disk_fills_and_frees", HostLock::acquire()) else { return };
     let dir = tempfile::tempdir().unwrap();
     let result = SmallDisk::create(dir.path(), &dir.path().join("mount"), 32);
-    let Some(disk) = or_skip("small_disk_fills_and_frees", result) else { return };
-    disk.fill(1 << 20).unwrap();
+    let Some(disk) = unwrap_or_skip("small_disk_fills_and_frees", result) else { return };
+    disk.fill_leaving_bytes(1 << 20).unwrap();
     let error = fs::write(disk.path().join("more"), vec![1; 4 << 20]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
     fs::remove_file(disk.path().join("more")).unwrap();
-    disk.remove_ballast().unwrap();
+    disk.remove_ballast_file().unwrap();
     fs::write(disk.path().join("more"), vec![1; 4 << 20]).unwrap();
     print_line(&format!("small disk: {} of 32 MiB are free in the end", disk.free_bytes().unwrap() >> 20));
 }

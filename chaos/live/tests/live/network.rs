@@ -1,4 +1,4 @@
-//! Tests from inside the namespaces that the WAN profiles and firewall rules take effect.
+//! Tests that the WAN profiles and firewall rules take effect, as seen from inside the network namespaces.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
 use meridian_chaos_live::wan::{LinkProfile, Relay};
-use meridian_chaos_live::{HostLock, or_skip, print_line};
+use meridian_chaos_live::{HostLock, print_line, unwrap_or_skip};
 
 const PORT: u16 = 9000;
 const REGION_1_NODE: NetHost = NetHost::Node(1, 1);
@@ -89,35 +89,37 @@ fn start_network() -> Result<(HostLock, Namespaces, Relay), ChaosError> {
 
 #[test]
 fn wan_matches_its_profile() {
-    let Some((_lock, _namespaces, relay)) = or_skip("wan_matches_its_profile", start_network()) else {
+    let Some((_lock, _namespaces, relay)) = unwrap_or_skip("wan_matches_its_profile", start_network()) else {
         return;
     };
     let server = spawn_echo_server(REGION_2_NODE, 2);
-    let to = address(REGION_2_NODE, 2);
+    let server_address = address(REGION_2_NODE, 2);
     let local_rtt = median({
-        let neighbour = spawn_echo_server(NetHost::Node(1, 2), 1);
-        let times = measure_round_trips(REGION_1_NODE, address(NetHost::Node(1, 2), 1), 100);
-        neighbour.join().unwrap();
-        times
+        let local_echo_server = spawn_echo_server(NetHost::Node(1, 2), 1);
+        let round_trip_times = measure_round_trips(REGION_1_NODE, address(NetHost::Node(1, 2), 1), 100);
+        local_echo_server.join().unwrap();
+        round_trip_times
     });
     assert!(local_rtt < Duration::from_millis(5), "within a region: {local_rtt:?}");
     server.join().unwrap();
 
     let server = spawn_echo_server(REGION_2_NODE, 2);
-    let wan_rtt = measure_round_trips(REGION_1_NODE, to, 200);
+    let wan_rtt = measure_round_trips(REGION_1_NODE, server_address, 200);
     assert_eq!(wan_rtt.len(), 200, "nothing is lost on a sound line");
     let wan_rtt = median(wan_rtt);
     assert!((40..55).contains(&wan_rtt.as_millis()), "40 ms of delay give {wan_rtt:?}");
 
     relay.update(1, 2, |profile| profile.loss_fraction = 0.3);
-    let reply_count = measure_round_trips(REGION_1_NODE, to, 1000).len();
+    let reply_count = measure_round_trips(REGION_1_NODE, server_address, 1000).len();
     assert!((600..800).contains(&reply_count), "of 1000 with a loss of 0.3 came {reply_count}");
-    relay.update(1, 2, |profile| (profile.loss_fraction, profile.delay) = (0.0, Duration::from_millis(80)));
-    let asymmetric_rtt = median(measure_round_trips(REGION_1_NODE, to, 100));
+    relay.update(1, 2, |profile| {
+        (profile.loss_fraction, profile.one_way_delay) = (0.0, Duration::from_millis(80))
+    });
+    let asymmetric_rtt = median(measure_round_trips(REGION_1_NODE, server_address, 100));
     assert!((100..115).contains(&asymmetric_rtt.as_millis()), "a direction is its own: {asymmetric_rtt:?}");
     server.join().unwrap();
 
-    relay.update_all(|profile| profile.delay = Duration::from_millis(2));
+    relay.update_all(|profile| profile.one_way_delay = Duration::from_millis(2));
     let unlimited_bits_per_sec = measure_throughput(REGION_1_NODE, REGION_2_NODE, 2, Duration::from_secs(2));
     relay.update(1, 2, |profile| profile.bits_per_sec = Some(10_000_000));
     let limited_bits_per_sec = measure_throughput(REGION_1_NODE, REGION_2_NODE, 2, Duration::from_secs(3));
@@ -133,7 +135,7 @@ fn wan_matches_its_profile() {
 #[test]
 fn network_partition_is_one_way_and_heals() {
     let Some((_lock, _namespaces, relay)) =
-        or_skip("network_partition_is_one_way_and_heals", start_network())
+        unwrap_or_skip("network_partition_is_one_way_and_heals", start_network())
     else {
         return;
     };
@@ -146,7 +148,7 @@ fn network_partition_is_one_way_and_heals() {
         server.recv(&mut [0; 8]).is_ok()
     };
     let result = firewall.block(NetHost::node_address(1, 1), REGION_2_NODE, BlockMode::Drop);
-    if or_skip("network_partition_is_one_way_and_heals", result).is_none() {
+    if unwrap_or_skip("network_partition_is_one_way_and_heals", result).is_none() {
         return;
     }
     assert!(!is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2), "cut");
@@ -159,14 +161,14 @@ fn network_partition_is_one_way_and_heals() {
         in_namespace(REGION_2_NODE, || Ok(TcpListener::bind(address(REGION_2_NODE, 2))?)).unwrap();
     let mut open_connection =
         in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2))?)).unwrap();
-    // Wait for the last handshake packet to arrive.
+    // Let the open connection finish its TCP handshake before the firewall blocks it.
     std::thread::sleep(Duration::from_millis(100));
     firewall.block(NetHost::node_address(1, 1), REGION_2_NODE, BlockMode::Reset).unwrap();
     let started = Instant::now();
-    let connect_result =
+    let connect_error_kind =
         in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2)).map(drop)));
-    let connect_result = connect_result.unwrap().unwrap_err().kind();
-    assert_eq!(connect_result, ErrorKind::ConnectionRefused);
+    let connect_error_kind = connect_error_kind.unwrap().unwrap_err().kind();
+    assert_eq!(connect_error_kind, ErrorKind::ConnectionRefused);
     assert!(started.elapsed() < Duration::from_secs(1), "a reset must arrive immediately");
     let _ = open_connection.write_all(b"x");
     assert_eq!(

@@ -8,7 +8,7 @@ use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::record::PublishLoad;
 use meridian_chaos_live::runner::{RunStatus, run_once};
 use meridian_chaos_live::scenario::{Harness, RunOptions, all_scenarios};
-use meridian_chaos_live::{or_skip, print_line};
+use meridian_chaos_live::{print_line, unwrap_or_skip};
 use rand::RngExt as _;
 
 fn assert_scenario_passes(name: &str) {
@@ -19,13 +19,13 @@ fn assert_scenario_passes(name: &str) {
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
     print_line(&format!("{name}: MERIDIAN_SEED={seed}"));
-    let result = run_once(&scenario, RunOptions { seed, short: true }, 1);
+    let result = run_once(&scenario, RunOptions { seed, is_short_run: true }, 1);
     let verdict = match result.ended {
         RunStatus::Ok => Ok(result.verdict),
         RunStatus::Skipped(reason) => Err(ChaosError::Skip(reason)),
         RunStatus::Failed(message) => Err(ChaosError::Violation(message)),
     };
-    let Some(verdict) = or_skip(name, verdict) else { return };
+    let Some(verdict) = unwrap_or_skip(name, verdict) else { return };
     assert!(verdict.injected > 0 && verdict.acknowledged > 0, "{verdict:?}");
     assert_eq!((verdict.lost, verdict.doubled), (0, 0));
 }
@@ -41,7 +41,7 @@ fn torn_tail() {
 }
 
 #[test]
-fn power_loss_while_files_are_settled() {
+fn survives_power_loss_during_compaction() {
     assert_scenario_passes("08-power-while-settling");
 }
 
@@ -51,7 +51,7 @@ fn sync_failure() {
 }
 
 #[test]
-fn clock_steps() {
+fn survives_clock_steps() {
     assert_scenario_passes("13-clock");
 }
 
@@ -61,7 +61,7 @@ fn clock_ten_years_ahead() {
 }
 
 #[test]
-fn producer_retries() {
+fn producer_retry_scenario_passes() {
     assert_scenario_passes("17-retry");
 }
 
@@ -80,21 +80,22 @@ fn kill_before_sync() {
 fn detects_disk_that_ignores_syncs() {
     let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
     let started = Instant::now();
-    let result = Harness::run(RunOptions { seed: 1, short: true }, spec, PublishLoad::default(), |harness| {
-        harness.keep_logs_on_failure = false;
-        let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
-        for index in &all_nodes {
-            harness.cluster.node(*index).power_fs()?.ignore_syncs("volume/volume-");
-        }
-        harness.wait_acks(300)?;
-        harness.cluster.kill(&all_nodes)?;
-        for index in &all_nodes {
-            harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
-        }
-        harness.log_fault("every disk lied, and lost power");
-        harness.restart(&all_nodes)?;
-        Ok(())
-    });
+    let result =
+        Harness::run(RunOptions { seed: 1, is_short_run: true }, spec, PublishLoad::default(), |harness| {
+            harness.keep_logs_on_failure = false;
+            let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
+            for index in &all_nodes {
+                harness.cluster.node(*index).power_fs()?.ignore_syncs("volume/volume-");
+            }
+            harness.wait_for_more_acks(300)?;
+            harness.cluster.kill(&all_nodes)?;
+            for index in &all_nodes {
+                harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
+            }
+            harness.log_fault("every disk lied, and lost power");
+            harness.restart(&all_nodes)?;
+            Ok(())
+        });
     let summary = match result {
         Ok(verdict) => format!(
             "{} lost, first of {} breaches: {:?}",
@@ -104,7 +105,7 @@ fn detects_disk_that_ignores_syncs() {
         ),
         Err(ChaosError::Violation(message)) => format!("refused: {message}"),
         Err(error) => {
-            or_skip::<()>("detects_disk_that_ignores_syncs", Err(error));
+            unwrap_or_skip::<()>("detects_disk_that_ignores_syncs", Err(error));
             return;
         }
     };

@@ -6,8 +6,8 @@ use meridian_types::NodeId;
 use super::reference::ReferenceLog;
 
 /// Checks that the frames which `node` sends to a mirror or consumer are committed.
-pub fn check_sent(
-    reference: &ReferenceLog,
+pub fn check_sent_frames_committed(
+    reference_log: &ReferenceLog,
     node: NodeId,
     recipient: &str,
     frames: &[Frame],
@@ -15,7 +15,7 @@ pub fn check_sent(
     for frame in frames {
         // Deleted frames are sent as one checkpoint frame, which carries the chain hash of the last deleted frame.
         let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());
-        match reference.chain_hash(shard, seq) {
+        match reference_log.chain_hash(shard, seq) {
             Some(chain_hash) if chain_hash == frame.header.chain_hash => {}
             Some(_) => {
                 return Err(format!(
@@ -25,7 +25,7 @@ pub fn check_sent(
             None => {
                 return Err(format!(
                     "node {node} shows {recipient} frame {seq} of shard {shard}, which is committed up to {}",
-                    reference.last_seq(shard)
+                    reference_log.last_seq(shard)
                 ));
             }
         }

@@ -20,7 +20,7 @@ impl ContiguityChecker {
     pub fn check_append(node: NodeId, previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (last_seq, chain_hash) = previous
             .map_or((Seq::ZERO, ChainHash::GENESIS), |frame| (frame.header.seq, frame.header.chain_hash));
-        if frame.header.seq == last_seq.next() && frame.follows(chain_hash) {
+        if frame.header.seq == last_seq.next() && frame.directly_follows(chain_hash) {
             return Ok(());
         }
         let (seq, shard) = (frame.header.seq, frame.header.shard_id());
@@ -34,7 +34,7 @@ impl ContiguityChecker {
         let header = &frame.header;
         let shard = header.shard_id();
         let (last_seq, chain_hash) = self.log_ends.entry(shard).or_insert((Seq::ZERO, ChainHash::GENESIS));
-        if header.seq != last_seq.next() || !frame.follows(*chain_hash) {
+        if header.seq != last_seq.next() || !frame.directly_follows(*chain_hash) {
             return Err(format!("frame {} of shard {shard} does not follow frame {last_seq}", header.seq));
         }
         (*last_seq, *chain_hash) = (header.seq, header.chain_hash);
@@ -57,23 +57,24 @@ impl ContiguityChecker {
         // After a region restore, a producer continues its old sequence, so any first sequence is accepted.
         // `incarnations.rs` checks for duplicates across incarnations.
         let first_sequence = if lane.origin.incarnation.0 > 1 { base_sequence } else { 0 };
-        let expected = self.next_sequences.entry((lane, producer_id)).or_insert((epoch, first_sequence));
-        if epoch < expected.0 {
+        let expected_epoch_and_sequence =
+            self.next_sequences.entry((lane, producer_id)).or_insert((epoch, first_sequence));
+        if epoch < expected_epoch_and_sequence.0 {
             return Err(format!(
                 "producer {producer_id} of epoch {epoch} writes to {lane} after epoch {}",
-                expected.0
+                expected_epoch_and_sequence.0
             ));
         }
-        if epoch > expected.0 {
-            *expected = (epoch, 0);
+        if epoch > expected_epoch_and_sequence.0 {
+            *expected_epoch_and_sequence = (epoch, 0);
         }
-        if base_sequence != expected.1 {
+        if base_sequence != expected_epoch_and_sequence.1 {
             return Err(format!(
                 "producer {producer_id} in epoch {epoch} has sequence {base_sequence} in {lane}, where {} comes next: a hole or a twin",
-                expected.1
+                expected_epoch_and_sequence.1
             ));
         }
-        expected.1 = base_sequence + i32::try_from(header.events).unwrap_or(0);
+        expected_epoch_and_sequence.1 = base_sequence + i32::try_from(header.events).unwrap_or(0);
         Ok(())
     }
 }

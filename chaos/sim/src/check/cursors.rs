@@ -8,12 +8,12 @@ use meridian_types::{Lane, Offset};
 
 /// Tracks each consumer's position in each lane.
 #[derive(Debug, Default)]
-pub struct Cursors {
+pub struct CursorChecker {
     positions: BTreeMap<(usize, Lane), Offset>,
     pub delivered_events: u64,
 }
 
-impl Cursors {
+impl CursorChecker {
     pub fn position(&self, consumer: usize, lane: Lane) -> Offset {
         self.positions.get(&(consumer, lane)).copied().unwrap_or_default()
     }
@@ -34,7 +34,8 @@ impl Cursors {
         let next_offset = self.positions.entry((consumer, lane)).or_default();
         for frame in frames {
             let header = &frame.header;
-            // The cursor may lie inside a batch, because a gap reported by another node may end there.
+            // Accept a cursor in the middle of a batch: the consumer may have skipped a gap, reported by another node,
+            // that ends at that offset.
             if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next_offset) {
                 return Err(format!(
                     "consumer {consumer} requested {lane} from {next_offset}, but received {} of {}",

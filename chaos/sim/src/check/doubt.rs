@@ -1,7 +1,7 @@
-//! Checks recovery from disk damage (faults 4 and 6).
+//! Checks recovery from disk damage.
 //!
-//! Applied frames survive. A log that may have lost its tail reports that it is in doubt, across restarts, until it
-//! again has every committed frame that it had before.
+//! Applied frames must survive. A replica that may have lost the tail of its log must report that it is in doubt, even
+//! across restarts, until it has regained every committed frame that it had before the damage.
 
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
@@ -9,7 +9,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use super::reference::ReferenceLog;
 use super::stored::StoredLog;
 
-/// The state of a shard as a process recovered it.
+/// The state of a shard's replica after a restarted process has recovered it from disk.
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveredState<'a> {
     pub frames: &'a [Frame],
@@ -17,7 +17,7 @@ pub struct RecoveredState<'a> {
     /// First seq from which the replica reports that frames may be missing.
     pub doubt_from: Option<Seq>,
     /// Whether the replica reports that it no longer knows which leader epoch it promised.
-    pub promise_unknown: bool,
+    pub promise_maybe_lost: bool,
     pub applied_seq: Seq,
 }
 
@@ -30,8 +30,8 @@ pub fn check_recovery(
     in_flight_log: &StoredLog,
     state: RecoveredState<'_>,
 ) -> Result<(), String> {
-    let RecoveredState { frames, promised_epoch, doubt_from, promise_unknown, applied_seq } = state;
-    let fail = |reason: &str| {
+    let RecoveredState { frames, promised_epoch, doubt_from, promise_maybe_lost, applied_seq } = state;
+    let recovery_error = |reason: &str| {
         Err(format!(
             "node {node} recovers shard {shard} up to {:?} with promise {promised_epoch}, applied up to {applied_seq}, unsure from {doubt_from:?}; synced was {} with promise {}, in doubt from {:?}: {reason}",
             frames.last().map(|frame_at| (frame_at.header.log_epoch, frame_at.header.seq)),
@@ -42,39 +42,39 @@ pub fn check_recovery(
     };
     let Some(first_doubtful_seq) = doubt_from else {
         if synced_log.doubt_from.is_some() && in_flight_log.doubt_from.is_some() {
-            return fail("its doubt is forgotten");
+            return recovery_error("its doubt is forgotten");
         }
         let matches_log = |log: &&StoredLog| {
-            log.matches(frames, if promise_unknown { log.promised_epoch } else { promised_epoch })
+            log.matches(frames, if promise_maybe_lost { log.promised_epoch } else { promised_epoch })
         };
         return match [synced_log, in_flight_log].iter().any(matches_log) {
             true => Ok(()),
-            false => fail("it lacks something, and is sure"),
+            false => recovery_error("it lacks something, and is sure"),
         };
     };
-    let undoubted_frames = frames.len().min(usize::try_from(first_doubtful_seq.prev().0).unwrap_or(0));
-    let trusted_end = Seq(undoubted_frames.max(usize::try_from(applied_seq.0).unwrap_or(0)) as u64);
+    let trusted_frame_count = frames.len().min(usize::try_from(first_doubtful_seq.prev().0).unwrap_or(0));
+    let last_trusted_seq = Seq(trusted_frame_count.max(usize::try_from(applied_seq.0).unwrap_or(0)) as u64);
     let frame_at = |seq: Seq| usize::try_from(seq.0).ok().and_then(|n| frames.get(n.checked_sub(1)?));
     let matches_trusted_prefix = |log: &&StoredLog| {
-        trusted_end == Seq::ZERO
-            || frame_at(trusted_end)
-                .is_some_and(|frame| log.chain_hash(trusted_end) == Some(frame.header.chain_hash))
+        last_trusted_seq == Seq::ZERO
+            || frame_at(last_trusted_seq)
+                .is_some_and(|frame| log.chain_hash(last_trusted_seq) == Some(frame.header.chain_hash))
     };
     if [synced_log, in_flight_log].iter().any(matches_trusted_prefix) {
         return Ok(());
     }
-    fail("what it is sure of is not what was synced")
+    recovery_error("what it is sure of is not what was synced")
 }
 
 /// Checks that an origin replica which declares its log repaired has every committed frame that it had before the
 /// damage.
-pub fn check_resolved(
+pub fn check_doubt_resolved(
     node: NodeId,
     shard: ShardId,
     log: &StoredLog,
-    reference: &ReferenceLog,
+    reference_log: &ReferenceLog,
 ) -> Result<(), String> {
-    for (committed_frame, seq) in reference.log(shard).iter().zip(1..) {
+    for (committed_frame, seq) in reference_log.log(shard).iter().zip(1..) {
         let (seq, chain_hash) = (Seq(seq), committed_frame.header.chain_hash);
         if log.chain_hash(seq) != Some(chain_hash) && log.ever_had_frame(seq, chain_hash) {
             return Err(format!(

@@ -11,15 +11,15 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use super::reference::ReferenceLog;
 use super::stored::StoredLog;
 
-/// Tracks acknowledged publishes.
+/// Checks that acknowledged publishes are durable, and tracks each shard's highest acknowledged seq.
 #[derive(Debug, Default)]
-pub struct DurableAck {
+pub struct DurableAckChecker {
     /// Highest acknowledged seq of each shard.
     highest_acked: BTreeMap<ShardId, Seq>,
     pub ack_count: u64,
 }
 
-impl DurableAck {
+impl DurableAckChecker {
     /// Checks that the frame with this chain hash, and therefore every earlier frame, is synced at a majority of
     /// `replica_set`.
     pub fn check_majority<'a>(
@@ -44,8 +44,9 @@ impl DurableAck {
         ))
     }
 
-    /// Checks that a frame which the leader counts as flushed at `node` is on that node's disk (fault 32). A node that
-    /// has since promised a later epoch is exempt, because it may have truncated the frame.
+    /// Checks that a frame which the leader counts as flushed at `node` is on that node's disk. This catches a frame of
+    /// an old epoch being counted as the new epoch's frame at the same seq. A node that has since promised a later
+    /// epoch is exempt, because it may have truncated the frame.
     pub fn check_flushed(
         leader: NodeId,
         (shard, epoch): (ShardId, LeaderEpoch),
@@ -53,8 +54,9 @@ impl DurableAck {
         (seq, chain_hash): (Seq, ChainHash),
         stored_log: Option<&StoredLog>,
     ) -> Result<(), String> {
-        let has_frame = |log: &StoredLog| log.promised_epoch > epoch || log.ever_had_frame(seq, chain_hash);
-        if stored_log.is_some_and(has_frame) {
+        let justifies_ack =
+            |log: &StoredLog| log.promised_epoch > epoch || log.ever_had_frame(seq, chain_hash);
+        if stored_log.is_some_and(justifies_ack) {
             return Ok(());
         }
         Err(format!(

@@ -6,17 +6,19 @@ use std::collections::BTreeMap;
 use meridian_mirror::DurableMark;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
-/// Identifies a mark by source node, process, shard and mirror region.
+/// Identifies a `DurableMark` by the source's node and process, the shard, and the region that mirrors the shard.
 type MarkKey = (NodeId, u64, ShardId, usize);
 
-/// Tracks, for each mirror source, the newest report of how far another region has durably stored a shard.
+/// For each source node of a link, tracks the newest durable mark: a report of how far another region has durably
+/// stored a shard.
 #[derive(Debug, Default)]
 pub struct DurableMarks {
     newest_marks: BTreeMap<MarkKey, ((u32, LeaderEpoch), Seq)>,
 }
 
 impl DurableMarks {
-    /// Records that a source received `mark`, and checks that `reported_mark` is the newest mark so far.
+    /// Records that a source node received `mark` from a mirror. Checks that `reported_mark`, which the source now
+    /// reports, is the newest mark that it has received.
     pub fn check_mark(
         &mut self,
         key: MarkKey,

@@ -1,5 +1,5 @@
-//! Checks invariant 9 for the progress of a group or queue: no event is skipped, the cursor never passes an unhandled
-//! event, and acknowledged commits are never lost.
+//! Checks the progress of a consumer group or work queue (invariant 9): no event is skipped, the cursor never passes an
+//! unhandled event, and acknowledged commits are never lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ impl HandledEvents {
         self.events.insert(position);
     }
 
-    /// Checks that every event before `cursor` was handled or is exempt.
+    /// Checks that every event before `cursor` was handled, apart from those for which `is_exempt` returns true.
     pub fn check_handled_before(
         &self,
         cursor: &Cursor,

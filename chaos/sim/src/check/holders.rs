@@ -1,5 +1,5 @@
-//! Checks invariant 9 for ownership. An event is leased to one worker at a time, as is a key in a key-ordered queue.
-//! Only a partition's latest owner commits it.
+//! Checks the ownership rules of invariant 9 (docs/internals/invariants.md). An event, or a key in a key-ordered queue,
+//! is leased to one worker at a time. Only a partition's latest owner commits a position for that partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,12 +28,12 @@ pub struct OwnershipChecker {
 impl OwnershipChecker {
     /// Records a granted lease and checks that no unexpired lease covers the same event or ordering key.
     pub fn check_lease(&mut self, new_lease: Lease) -> Result<(), String> {
-        let conflicts = |existing_lease: &&Lease| {
+        let conflicts_with_new_lease = |existing_lease: &&Lease| {
             existing_lease.expires_at_ms > new_lease.granted_at_ms
                 && (existing_lease.position == new_lease.position
                     || existing_lease.key.is_some() && existing_lease.key == new_lease.key)
         };
-        if let Some(existing_lease) = self.leases.values().find(conflicts) {
+        if let Some(existing_lease) = self.leases.values().find(conflicts_with_new_lease) {
             return Err(format!("{new_lease:?} is given while a worker has {existing_lease:?}"));
         }
         self.leases.insert(new_lease.position, new_lease);

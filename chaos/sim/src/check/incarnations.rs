@@ -1,5 +1,6 @@
-//! Checks region restores (fault 22). Frames that any surviving node applied in a past incarnation are not lost, and
-//! batches reported to the next incarnation are not stored again.
+//! Checks region restores (fault 22 in docs/internals/invariants.md). A frame that any surviving node applied in a past
+//! incarnation must not be lost, and the next incarnation must not store a batch again after learning that the batch is
+//! already stored.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use meridian_types::{Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardI
 use super::reference::ReferenceLog;
 
 /// Checks, after recovery, that the shard's final `end` covers everything that a survivor had applied.
-pub fn check_survived(shard: ShardId, survivor_applied: Seq, end: Seq) -> Result<(), String> {
+pub fn check_applied_frames_survived(shard: ShardId, survivor_applied: Seq, end: Seq) -> Result<(), String> {
     if end >= survivor_applied {
         return Ok(());
     }
@@ -54,9 +55,9 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
     Ok(())
 }
 
-/// Checks a producer that restarts its sequence after being rejected as unknown. Its batch must not be in the old log
-/// up to `reported_seq`, or resending the batch would create a duplicate.
-pub fn check_unknown_producer(
+/// Checks that a producer which was rejected as unknown can restart its sequence without creating a duplicate. The
+/// rejected batch must not be in the log of `shard` up to `reported_seq`.
+pub fn check_unknown_producer_response(
     reference: &ReferenceLog,
     shard: ShardId,
     reported_seq: Seq,

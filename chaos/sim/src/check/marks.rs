@@ -4,38 +4,39 @@
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)
 //! ```
 
-use meridian_shard::Marks;
+use meridian_shard::LogPositions;
 use meridian_types::{NodeId, Seq, ShardId};
 
-/// Checks the order of a replica's marks before and after it handles one input. `stored_seq` is how far the disk has
-/// synced the log, and `indexed_seq` is how far the index has applied it.
-pub fn check_step(
+/// Checks that a replica's log positions (applied, committed, flushed and appended) are correctly ordered, given their
+/// values before and after one input. `stored_seq` is how far the disk has synced the log, and `indexed_seq` is how far
+/// the index has applied the log.
+pub fn check_marks_after_step(
     node: NodeId,
     shard: ShardId,
-    before: Marks,
-    after: Marks,
+    marks_before: LogPositions,
+    marks_after: LogPositions,
     stored_seq: Seq,
     indexed_seq: Seq,
 ) -> Result<(), String> {
-    let fail = |rule: &str| {
+    let rule_violation_error = |rule: &str| {
         Err(format!(
-            "node {node}, shard {shard}: {rule}: {before:?} then {after:?}, stored {stored_seq}, indexed {indexed_seq}"
+            "node {node}, shard {shard}: {rule}: {marks_before:?} then {marks_after:?}, stored {stored_seq}, indexed {indexed_seq}"
         ))
     };
-    if after.applied > after.committed.min(after.flushed) {
-        return fail("applied ≤ min(committed, flushed)");
+    if marks_after.applied > marks_after.committed.min(marks_after.flushed) {
+        return rule_violation_error("applied ≤ min(committed, flushed)");
     }
-    if after.committed.max(after.flushed) > after.appended {
-        return fail("max(committed, flushed) ≤ appended");
+    if marks_after.committed.max(marks_after.flushed) > marks_after.appended {
+        return rule_violation_error("max(committed, flushed) ≤ appended");
     }
-    if after.committed < before.committed || after.applied < before.applied {
-        return fail("committed and applied never go back");
+    if marks_after.committed < marks_before.committed || marks_after.applied < marks_before.applied {
+        return rule_violation_error("committed and applied never go back");
     }
-    if after.flushed > stored_seq {
-        return fail("flushed is what the disk has synced");
+    if marks_after.flushed > stored_seq {
+        return rule_violation_error("flushed is what the disk has synced");
     }
-    if after.applied != indexed_seq {
-        return fail("applied is what the index holds");
+    if marks_after.applied != indexed_seq {
+        return rule_violation_error("applied is what the index holds");
     }
     Ok(())
 }

@@ -40,7 +40,8 @@ pub enum Invariant {
     OnlyCommittedVisible,
     /// Invariant 5: the committed log has no gaps and no duplicate batches.
     NoGapOrDuplicate,
-    /// Invariant 6: consumers receive each event once and in order. Only the cores' cursor handling is checked.
+    /// Invariant 6: consumers receive each event once and in order. The check covers only how the pure cores handle
+    /// cursors.
     NoCursorAhead,
     /// Invariant 7: the HLC increases within a shard.
     MonotonicHlc,
@@ -118,14 +119,14 @@ pub struct Violation {
 /// The invariant checkers of one simulation run, and the first violation that they found.
 #[derive(Default)]
 pub(crate) struct Checkers {
-    pub reference: reference::ReferenceLog,
-    pub one_writer: one_writer::OneWriter,
-    pub durable_ack: durable_ack::DurableAck,
+    pub reference_log: reference::ReferenceLog,
+    pub one_writer: one_writer::SingleWriterChecker,
+    pub durable_ack: durable_ack::DurableAckChecker,
     pub contiguity: contiguity::ContiguityChecker,
     pub retention: retention::RetentionChecker,
-    pub rows: rows::RowChecker,
-    pub cursors: cursors::Cursors,
-    pub hlc: monotonic_hlc::MonotonicHlc,
+    pub row_checker: rows::RowChecker,
+    pub cursors: cursors::CursorChecker,
+    pub hlc_checker: monotonic_hlc::MonotonicHlcChecker,
     pub durable_marks: durable_marks::DurableMarks,
     pub violation: Option<Violation>,
 }

@@ -7,11 +7,11 @@ use meridian_types::{Hlc, ShardId};
 
 /// Tracks the HLC of each shard's last committed frame.
 #[derive(Debug, Default)]
-pub struct MonotonicHlc {
+pub struct MonotonicHlcChecker {
     last_hlcs: BTreeMap<ShardId, Hlc>,
 }
 
-impl MonotonicHlc {
+impl MonotonicHlcChecker {
     /// Checks that an appended frame has a later HLC than `previous`.
     pub fn check_append(previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (header, last_hlc) = (&frame.header, previous.map_or(Hlc::ZERO, |frame| frame.header.hlc));

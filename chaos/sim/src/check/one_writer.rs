@@ -7,11 +7,11 @@ use meridian_types::{Boot, LeaderEpoch, LogEpoch, NodeId, ShardId};
 
 /// Tracks the writer of each epoch of each shard.
 #[derive(Debug, Default)]
-pub struct OneWriter {
-    writers: BTreeMap<(ShardId, LogEpoch), (NodeId, Boot)>,
+pub struct SingleWriterChecker {
+    writer_by_epoch: BTreeMap<(ShardId, LogEpoch), (NodeId, Boot)>,
 }
 
-impl OneWriter {
+impl SingleWriterChecker {
     /// Checks that a new frame was written in its origin region, by the only leader of its epoch.
     pub fn check_write(
         &mut self,
@@ -34,7 +34,7 @@ impl OneWriter {
                 header.seq
             ));
         }
-        let writer = *self.writers.entry((shard, epoch)).or_insert((node, boot));
+        let writer = *self.writer_by_epoch.entry((shard, epoch)).or_insert((node, boot));
         if writer != (node, boot) {
             return Err(format!(
                 "epoch {epoch} of shard {shard} has two writers: node {} in its life {}, node {node} in its life {boot}",

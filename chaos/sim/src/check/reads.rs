@@ -3,7 +3,12 @@
 use meridian_types::{NodeId, Seq, ShardId};
 
 /// Checks that a read's `committed_seq` covers `acked_seq`, the highest seq acknowledged before the read started.
-pub fn check_read(node: NodeId, shard: ShardId, committed_seq: Seq, acked_seq: Seq) -> Result<(), String> {
+pub fn check_read_covers_acks(
+    node: NodeId,
+    shard: ShardId,
+    committed_seq: Seq,
+    acked_seq: Seq,
+) -> Result<(), String> {
     if committed_seq >= acked_seq {
         return Ok(());
     }

@@ -9,7 +9,6 @@ use meridian_types::{Lane, Offset, Partition, ShardId, StreamId, Timestamp};
 
 use super::reference::ReferenceLog;
 
-/// A committed batch.
 #[derive(Debug)]
 struct CommittedBatch {
     base_offset: Offset,
@@ -24,7 +23,7 @@ pub struct RetentionChecker {
     lane_batches: BTreeMap<Lane, Vec<CommittedBatch>>,
     /// First offset of each lane that every region still retains. Any replica may lack earlier events, because it may
     /// have copied the lane from a region that deleted them.
-    retained_from: BTreeMap<Lane, Offset>,
+    retention_start_offsets: BTreeMap<Lane, Offset>,
 }
 
 impl RetentionChecker {
@@ -47,27 +46,27 @@ impl RetentionChecker {
         let (mut retention_start, mut newer_bytes) = (end, 0);
         let batches = self.lane_batches.get(&lane).map(Vec::as_slice).unwrap_or_default();
         for batch in batches.iter().rev().filter(|batch| batch.next_offset <= end) {
-            let within_age = policy
+            let is_within_max_age = policy
                 .max_age
                 .is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
-            let within_size = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
+            let is_within_size_limit = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
             let trim_offset =
                 policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
-            if !within_age
-                || !within_size
+            if !is_within_max_age
+                || !is_within_size_limit
                 || trim_offset.is_some_and(|trim_offset| batch.next_offset <= trim_offset)
             {
                 break;
             }
             (retention_start, newer_bytes) = (batch.base_offset, newer_bytes + batch.payload_bytes);
         }
-        let retained_from = self.retained_from.entry(lane).or_default();
+        let retained_from = self.retention_start_offsets.entry(lane).or_default();
         *retained_from = retention_start.max(*retained_from);
     }
 
     /// Returns the offset from which every replica must have the lane's events.
-    pub fn retained_from(&self, lane: Lane) -> Offset {
-        self.retained_from.get(&lane).copied().unwrap_or_default()
+    pub fn retention_start_offsets(&self, lane: Lane) -> Offset {
+        self.retention_start_offsets.get(&lane).copied().unwrap_or_default()
     }
 
     /// Returns each non-empty lane with its end offset.
@@ -75,9 +74,9 @@ impl RetentionChecker {
         self.lane_batches.iter().filter_map(|(lane, batches)| Some((*lane, batches.last()?.next_offset)))
     }
 
-    /// Checks that the missing events in `first..next` are ones that retention may have deleted.
+    /// Checks that retention was allowed to delete the missing events in `first..next`.
     pub fn check_gap(&self, subject: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
-        let retained_from = self.retained_from(lane);
+        let retained_from = self.retention_start_offsets(lane);
         if next <= retained_from {
             return Ok(());
         }
@@ -86,7 +85,8 @@ impl RetentionChecker {
         ))
     }
 
-    /// Checks a checkpoint that replaces deleted frames against the committed log.
+    /// Checks that a checkpoint is consistent with the committed frames that it replaces, as recorded in the reference
+    /// log.
     pub fn check_checkpoint(
         &self,
         reference: &ReferenceLog,

@@ -33,8 +33,8 @@ impl RowChecker {
         rows: &[StateRow],
         has_dropped_frames: bool,
     ) -> Result<(), String> {
-        let empty = BTreeMap::new();
-        let writes_by_key = self.writes.get(&shard).unwrap_or(&empty);
+        let no_writes = BTreeMap::new();
+        let writes_by_key = self.writes.get(&shard).unwrap_or(&no_writes);
         if let Some(row) = rows.iter().find(|row| !writes_by_key.contains_key(&row.key)) {
             return Err(format!("{replica_name} has {row:?} of shard {shard}, which nobody has written"));
         }

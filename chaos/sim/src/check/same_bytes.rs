@@ -6,7 +6,7 @@ use meridian_types::{NodeId, Seq, ShardId};
 use super::reference::ReferenceLog;
 use super::retention::RetentionChecker;
 
-/// Checks the `frame` at a replica's committed mark `seq` against the reference log.
+/// Checks that a replica's last committed frame, `frame` at `seq`, exists and matches the reference log.
 pub fn check_commit(
     reference: &ReferenceLog,
     node: NodeId,

@@ -8,8 +8,8 @@ use meridian_coordination::queue::jobs::EventPosition;
 /// The delivery history of one queue event. Times are counted in simulation steps.
 #[derive(Debug, Default)]
 struct EventHistory {
-    dead_letters: u32,
-    redrives: u32,
+    dead_letter_count: u32,
+    redrive_count: u32,
     redrive_step: u64,
     done_step: u64,
 }
@@ -27,7 +27,7 @@ impl SettledEvents {
     /// Records that the event's dead letter was redriven at `step`.
     pub fn record_redrive(&mut self, position: EventPosition, step: u64) {
         let history = self.0.entry(position).or_default();
-        (history.redrives, history.redrive_step) = (history.redrives + 1, step);
+        (history.redrive_count, history.redrive_step) = (history.redrive_count + 1, step);
     }
 
     /// Checks that a newly leased event has not already been completed.
@@ -40,11 +40,11 @@ impl SettledEvents {
         }
     }
 
-    /// Records a dead letter and checks that there is at most one per delivery cycle.
+    /// Records a dead letter, and checks that the event is dead-lettered at most once, plus once for each redrive.
     pub fn check_dead_letter(&mut self, position: EventPosition) -> Result<(), String> {
         let history = self.0.entry(position).or_default();
-        history.dead_letters += 1;
-        if history.dead_letters > history.redrives + 1 {
+        history.dead_letter_count += 1;
+        if history.dead_letter_count > history.redrive_count + 1 {
             Err(format!("{position:?} has {history:?}"))
         } else {
             Ok(())
@@ -53,6 +53,6 @@ impl SettledEvents {
 
     /// Returns whether the event was ever dead-lettered.
     pub fn was_dead_lettered(&self, position: EventPosition) -> bool {
-        self.0.get(&position).is_some_and(|history| history.dead_letters > 0)
+        self.0.get(&position).is_some_and(|history| history.dead_letter_count > 0)
     }
 }

@@ -1,5 +1,5 @@
-//! Checks that a recovered log matches the last state written: it has every synced frame and no truncated frame (fault
-//! 35).
+//! Checks that a recovered log matches the last state written: the log has every synced frame, and no frame that was
+//! truncated. This covers fault 35.
 
 use meridian_storage::{ChainHash, Entry, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
@@ -13,10 +13,10 @@ pub struct StoredLog {
     pub promised_epoch: LeaderEpoch,
     /// Highest seq that the volume records as applied.
     pub applied_seq: Seq,
-    /// Seq from which the volume records that frames may be lost.
+    /// The first seq that may have been lost, if the volume records that the replica is in doubt.
     pub doubt_from: Option<Seq>,
-    /// States of the log before bits flipped, retained until it is repaired. See `doubt.rs`.
-    pub undamaged_versions: Vec<Self>,
+    /// Copies of the log from before each injected bit flip, retained until the log is repaired. See `doubt.rs`.
+    pub versions_before_damage: Vec<Self>,
 }
 
 impl StoredLog {
@@ -30,12 +30,12 @@ impl StoredLog {
     /// Returns whether the log has the frame, or had it before bits flipped.
     pub fn ever_had_frame(&self, seq: Seq, chain_hash: ChainHash) -> bool {
         self.chain_hash(seq) == Some(chain_hash)
-            || self.undamaged_versions.iter().any(|earlier| earlier.ever_had_frame(seq, chain_hash))
+            || self.versions_before_damage.iter().any(|earlier| earlier.ever_had_frame(seq, chain_hash))
     }
 
     /// Returns the highest promised leader epoch that was ever synced, including before any disk damage.
     pub fn highest_promised_epoch(&self) -> LeaderEpoch {
-        self.undamaged_versions
+        self.versions_before_damage
             .iter()
             .map(Self::highest_promised_epoch)
             .fold(self.promised_epoch, LeaderEpoch::max)
@@ -66,7 +66,7 @@ impl StoredLog {
             Entry::Promise(promise) => {
                 self.promised_epoch = promise.epoch;
                 if self.doubt_from.is_none() && promise.epoch >= self.highest_promised_epoch() {
-                    self.undamaged_versions.clear();
+                    self.versions_before_damage.clear();
                 }
             }
             Entry::Doubt { from: Some(from), .. } => {
@@ -74,7 +74,7 @@ impl StoredLog {
             }
             Entry::Doubt { from: None, .. } => {
                 self.doubt_from = None;
-                self.undamaged_versions.clear();
+                self.versions_before_damage.clear();
             }
             // Relocating frames does not change the log's contents.
             Entry::Moved(_) => {}
@@ -95,10 +95,10 @@ impl StoredLog {
 pub fn check_idle(
     node: NodeId,
     shard: ShardId,
-    stored: &StoredLog,
+    stored_log: &StoredLog,
     replica_log: &[Frame],
 ) -> Result<(), String> {
-    if stored.matches(replica_log, stored.promised_epoch) {
+    if stored_log.matches(replica_log, stored_log.promised_epoch) {
         return Ok(());
     }
     let log_end_of = |frames: &[Frame]| {
@@ -110,38 +110,38 @@ pub fn check_idle(
     Err(format!(
         "node {node} holds shard {shard} up to {}, and its disk has it up to {}",
         log_end_of(replica_log),
-        stored.end()
+        stored_log.end()
     ))
 }
 
 /// Checks the recovery of a past incarnation's shard. The log must hold exactly the synced frames that were applied,
 /// according to the index or the volume's applied mark.
-pub fn check_past_recovery(
+pub fn check_past_incarnation_recovery(
     node: NodeId,
     shard: ShardId,
     synced_log: &StoredLog,
     in_flight_log: &StoredLog,
     frames: &[Frame],
-    applied: Seq,
+    index_applied_seq: Seq,
 ) -> Result<(), String> {
     let chain_hash = frames.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
     let matches_log = |log: &&StoredLog| {
-        let last_applied = log.applied_seq.max(applied);
-        log.chain_hash(last_applied) == Some(chain_hash) && frames.len() as u64 == last_applied.0
+        let last_applied_seq = log.applied_seq.max(index_applied_seq);
+        log.chain_hash(last_applied_seq) == Some(chain_hash) && frames.len() as u64 == last_applied_seq.0
     };
     if [synced_log, in_flight_log].iter().any(matches_log) {
         return Ok(());
     }
     Err(format!(
-        "node {node} keeps {} frames of shard {shard}, applied up to {applied} by its index and to {} by its volume, which is not what was synced: {}",
+        "node {node} keeps {} frames of shard {shard}, applied up to {index_applied_seq} by its index and to {} by its volume, which is not what was synced: {}",
         frames.len(),
         synced_log.applied_seq,
         synced_log.end()
     ))
 }
 
-/// Checks that a recovered log equals the synced log, with or without the write round (one write and fsync) that was in
-/// flight at the crash.
+/// Checks that a recovered log equals either the synced log, or the synced log plus the round that was being written at
+/// the crash.
 pub fn check_recovery(
     node: NodeId,
     shard: ShardId,

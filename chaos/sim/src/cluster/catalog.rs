@@ -49,8 +49,8 @@ impl SimCluster {
         let outcome = self.catalog.state.apply(command);
         let node_ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in node_ids {
-            let delay = self.random_up_to(if self.faults_stopped { 50_000 } else { 1_500_000 });
-            self.schedule_after(delay, Event::ApplyCatalog(id));
+            let apply_delay_us = self.random_up_to(if self.faults_stopped { 50_000 } else { 1_500_000 });
+            self.schedule_after(apply_delay_us, Event::ApplyCatalog(id));
         }
         match outcome {
             Ok(outcome) => Some(outcome),
@@ -63,13 +63,13 @@ impl SimCluster {
 
     /// Returns the shards that a node's process should host.
     pub(super) fn hosted_shards(&self, id: NodeId) -> Vec<ShardId> {
-        self.nodes.get(&id).map_or_else(Vec::new, |node| node.catalog.shards_for(node.origin))
+        self.nodes.get(&id).map_or_else(Vec::new, |node| node.catalog.servable_shards(node.origin))
     }
 
     pub(super) fn apply_catalog(&mut self, id: NodeId) {
         let is_connected = self.nodes.keys().any(|peer| *peer != id && self.network.is_connected(id, *peer));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
-        let (applied_count, log_len) = (node.catalog_applied, self.catalog.log.len());
+        let (applied_count, log_len) = (node.applied_catalog_entries, self.catalog.log.len());
         if applied_count >= log_len {
             return;
         }
@@ -81,10 +81,10 @@ impl SimCluster {
                 return self.record_result(Invariant::CoreAssertions, Err(format!("the catalog: {error}")));
             }
         }
-        node.catalog_applied = log_len;
+        node.applied_catalog_entries = log_len;
         let (origin, region) = (node.origin, node.region);
-        if self.catalog_origin(id) != Some(origin) {
-            self.coverage.hit("process: restarts after a region restore");
+        if self.origin_in_local_catalog(id) != Some(origin) {
+            self.coverage.record_hit("process: restarts after a region restore");
             return restore::restart_in_new_incarnation(self, id);
         }
         let shards = self.hosted_shards(id);
@@ -99,17 +99,17 @@ impl SimCluster {
     }
 
     /// Returns the origin of a node's region according to that node's catalog.
-    pub(super) fn catalog_origin(&self, id: NodeId) -> Option<meridian_types::Origin> {
+    pub(super) fn origin_in_local_catalog(&self, id: NodeId) -> Option<meridian_types::Origin> {
         let node = self.nodes.get(&id)?;
         Some(node.catalog.region(region_id(node.region))?.origin())
     }
 
-    /// Schedules each mirror in the process to report its progress to the cross-region links.
+    /// Schedules a progress report from each mirror shard in the process to the cross-region links.
     pub(super) fn schedule_all_reports(&mut self, pid: ProcessId) {
         let shards: Vec<ShardId> =
             self.process(pid).map(|process| process.hosts.keys().copied().collect()).unwrap_or_default();
         for shard in shards {
-            self.schedule_report(pid, shard);
+            self.schedule_mirror_report(pid, shard);
         }
     }
 }

@@ -104,14 +104,14 @@ impl Clients {
 impl SimCluster {
     pub(super) fn run_operation(&mut self) {
         if !self.faults_stopped {
-            let delay = 1 + self.random_up_to(2 * self.swarm_config.operation_interval_us);
-            self.schedule_after(delay, Event::ClientOperation);
+            let delay_us = 1 + self.random_up_to(2 * self.swarm_config.operation_interval_us);
+            self.schedule_after(delay_us, Event::ClientOperation);
         }
         let outcome = match self.rng.random_range(0..22) {
-            0..=11 => self.produce(),
+            0..=11 => self.produce_random_batch(),
             12..=16 => self.consume(),
             17 | 18 => self.linearizable_read(),
-            19 | 20 => rows::write_rows(self),
+            19 | 20 => rows::write_random_rows(self),
             _ if self.percent_chance(30) => self.bump_producer_epoch(),
             _ => self.send_stale_retry(),
         };
@@ -126,13 +126,14 @@ impl SimCluster {
         ShardId { origin, no: shard_of(STREAM, partition, self.swarm_config.shard_count) }
     }
 
-    fn produce(&mut self) -> Option<()> {
+    fn produce_random_batch(&mut self) -> Option<()> {
         let client_index = self.rng.random_range(0..self.clients.producers.len());
         let (event_count, padding_bytes) = (self.rng.random_range(1..4u32), self.rng.random_range(0..300));
         self.clients.last_batch_id += 1;
         let batch_id = self.clients.last_batch_id;
         let client = &mut self.clients.producers[client_index];
-        // Like a Kafka client, limit how far a new batch may run ahead of the oldest unacknowledged batch.
+        // Like a Kafka client, send no new batch if it would be `max_in_flight_batches` or more batches after the
+        // oldest unacknowledged one.
         let oldest_pending_index =
             client.pending_batches.front().map_or(client.batch_count, |batch| batch.client_batch_index);
         if client.batch_count - oldest_pending_index >= self.swarm_config.max_in_flight_batches as u64 {
@@ -164,7 +165,7 @@ impl SimCluster {
             attempt_id: None,
             padding_bytes,
         });
-        self.coverage.hit("operation: publish");
+        self.coverage.record_hit("operation: publish");
         self.send_pending(client_index);
         Some(())
     }
@@ -181,7 +182,7 @@ impl SimCluster {
         let stale_retries: Vec<(usize, Publish)> =
             client.pending_batches.drain(..).map(|batch| (client_index, batch.publish)).collect();
         self.clients.stale_retries.extend(stale_retries);
-        self.coverage.hit("operation: producer renewed");
+        self.coverage.record_hit("operation: producer renewed");
         Some(())
     }
 
@@ -190,10 +191,10 @@ impl SimCluster {
         let stale_retries = self.clients.stale_retries.clone();
         let (client, publish) = self.pick_random(&stale_retries)?;
         let node = self.guess_leader(self.clients.producers[client].region, publish.partition)?;
-        self.coverage.hit("operation: retry of an old producer epoch");
-        let delay = self.random_up_to(self.swarm_config.max_lan_delay_us);
+        self.coverage.record_hit("operation: retry of an old producer epoch");
+        let delay_us = self.random_up_to(self.swarm_config.max_lan_delay_us);
         let publish = Box::new(publish);
-        self.schedule_after(delay, Event::Publish { node, client, batch_id: 0, publish });
+        self.schedule_after(delay_us, Event::Publish { node, client, batch_id: 0, publish });
         Some(())
     }
 
@@ -225,11 +226,11 @@ impl SimCluster {
             attempts.push((self.last_id, batch.batch_id, batch.publish.clone()));
         }
         for (attempt_id, batch_id, publish) in attempts {
-            let delay = 100 + self.random_up_to(self.swarm_config.max_lan_delay_us);
-            let time = self.clients.producers[client_index].last_arrival_us.max(self.now_us + delay);
-            self.clients.producers[client_index].last_arrival_us = time;
+            let delay_us = 100 + self.random_up_to(self.swarm_config.max_lan_delay_us);
+            let arrival_us = self.clients.producers[client_index].last_arrival_us.max(self.now_us + delay_us);
+            self.clients.producers[client_index].last_arrival_us = arrival_us;
             let publish = Box::new(Publish { request: RequestId(batch_id), ..publish });
-            self.schedule_at(time, Event::Publish { node, client: client_index, batch_id, publish });
+            self.schedule_at(arrival_us, Event::Publish { node, client: client_index, batch_id, publish });
             self.schedule_after(
                 REQUEST_TIMEOUT_US,
                 Event::PublishTimedOut { client: client_index, attempt_id },
@@ -239,8 +240,8 @@ impl SimCluster {
 
     fn retry_later(&mut self, client_index: usize) {
         if !std::mem::replace(&mut self.clients.producers[client_index].is_retry_scheduled, true) {
-            let delay = 10_000 + self.random_up_to(100_000);
-            self.schedule_after(delay, Event::SendPending(client_index));
+            let retry_delay_us = 10_000 + self.random_up_to(100_000);
+            self.schedule_after(retry_delay_us, Event::SendPending(client_index));
         }
     }
 
@@ -249,21 +250,21 @@ impl SimCluster {
         let Some(pid) = self.running_process(node) else { return };
         let is_recovered = self.has_recovered(pid, shard);
         if !is_recovered {
-            self.coverage.hit("operation: held back, for the past is not recovered");
+            self.coverage.record_hit("operation: held back, for the past is not recovered");
         }
         let Some(process) = self.process(pid) else { return };
         let is_disk_full = process.volume.is_full();
         if is_disk_full {
             // Like the gateway, reject the publish before assigning an offset, so that the client retries.
-            self.coverage.hit("operation: refused, the disk is full");
+            self.coverage.record_hit("operation: refused, the disk is full");
         }
         if is_disk_full
             || !is_recovered
             || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
         {
-            let delay = self.random_up_to(self.swarm_config.max_lan_delay_us);
+            let delay_us = self.random_up_to(self.swarm_config.max_lan_delay_us);
             return self.schedule_after(
-                delay,
+                delay_us,
                 Event::PublishResponse { client, batch_id, response: Err(PublishRejection::NotLeader) },
             );
         }
@@ -295,7 +296,7 @@ impl SimCluster {
                 }
                 Err(error) => return self.record_result(Invariant::CoreAssertions, Err(error.to_string())),
             }
-            self.coverage.hit("replica: producer loaded from the index");
+            self.coverage.record_hit("replica: producer loaded from the index");
         }
         if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
             let pending = PendingRequest::Publish { client, batch_id, publish: Box::new(publish.clone()) };
@@ -323,10 +324,10 @@ impl SimCluster {
             Ok(ack) => {
                 client.pending_batches.remove(position);
                 client.sequence_errors = 0;
-                let idempotent = client.id.is_some();
-                self.coverage.hit("operation: acknowledged");
+                let is_idempotent = client.id.is_some();
+                self.coverage.record_hit("operation: acknowledged");
                 let first_ack = *self.clients.first_acks.entry(batch_id).or_insert(ack);
-                if idempotent
+                if is_idempotent
                     && (first_ack.lane, first_ack.base_offset, first_ack.seq)
                         != (ack.lane, ack.base_offset, ack.seq)
                 {
@@ -349,7 +350,8 @@ impl SimCluster {
                 );
                 client.sequence_errors += u32::from(is_sequence_error && position == 0);
                 if client.sequence_errors > 3
-                    && self.placement_groups[self.current_groups[self.clients.producers[client_index].region]]
+                    && self.placement_groups
+                        [self.current_placement_group_indexes[self.clients.producers[client_index].region]]
                         .origin
                         .incarnation
                         .0
@@ -373,14 +375,18 @@ impl SimCluster {
         let shard = self
             .origin_shard(Origin { incarnation: previous_incarnation, ..current_origin }, client.partition);
         let reported_seq = self.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or_default();
-        let result =
-            incarnations::check_unknown_producer(&self.checkers.reference, shard, reported_seq, producer);
+        let result = incarnations::check_unknown_producer_response(
+            &self.checkers.reference_log,
+            shard,
+            reported_seq,
+            producer,
+        );
         self.record_result(Invariant::NoGapOrDuplicate, result);
     }
 
     /// Starts a new producer epoch and rebuilds the pending batches for it.
     fn reset_sequences(&mut self, client_index: usize) {
-        self.coverage.hit("operation: a producer restarts after its region lost its writes");
+        self.coverage.record_hit("operation: a producer restarts after its region lost its writes");
         let clients = &mut self.clients;
         let client = &mut clients.producers[client_index];
         client.sequence_errors = 0;
@@ -400,13 +406,14 @@ impl SimCluster {
         }
     }
 
-    /// Returns whether the node has recovered the shard's past incarnations, using the production check.
+    /// Returns whether the node has applied enough of the shard's past incarnations to accept publishes. Uses the same
+    /// check as a production node.
     fn has_recovered(&mut self, pid: ProcessId, shard: ShardId) -> bool {
         let region = self.nodes.get(&pid.node).and_then(|node| node.catalog.region(shard.origin.region));
-        let past_shards = region.map(|region| region.recovery_targets(shard)).unwrap_or_default();
+        let recovery_targets = region.map(|region| region.recovery_targets(shard)).unwrap_or_default();
         let Some(process) = self.process(pid) else { return false };
-        let applied_seq_of = |shard| Some(process.hosts.get(&shard)?.replica.marks().applied);
-        has_recovered(&past_shards, applied_seq_of) || mutant::is(Mutant::PublishesTooEarly)
+        let applied_seq_of = |shard| Some(process.hosts.get(&shard)?.replica.log_positions().applied);
+        has_recovered(&recovery_targets, applied_seq_of) || mutant::is(Mutant::PublishesTooEarly)
     }
 
     pub(super) fn on_timeout(&mut self, client_index: usize, attempt_id: u64) {
@@ -415,7 +422,7 @@ impl SimCluster {
             for batch in &mut client.pending_batches {
                 batch.attempt_id = None;
             }
-            self.coverage.hit("operation: timed out");
+            self.coverage.record_hit("operation: timed out");
             self.retry_later(client_index);
         }
     }
@@ -435,10 +442,10 @@ impl SimCluster {
         let (cursor, shard) =
             (self.checkers.cursors.position(consumer, lane), self.origin_shard(origin, partition));
         let process = self.process(pid)?;
-        let read = match process.reader.lane_frames(lane, cursor, 3_000) {
-            Ok(read) => read,
+        let lane_read = match process.reader.lane_frames(lane, cursor, 3_000) {
+            Ok(lane_read) => lane_read,
             Err(_) if process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0 => {
-                self.coverage.hit("operation: a damaged frame is not served");
+                self.coverage.record_hit("operation: a damaged frame is not served");
                 return Some(());
             }
             Err(error) => {
@@ -447,7 +454,7 @@ impl SimCluster {
                 return None;
             }
         };
-        let (mut frames, mut end) = (read.frames, read.end_offset);
+        let (mut frames, mut end) = (lane_read.frames, lane_read.end_offset);
         if mutant::is(Mutant::UncommittedLeaves)
             && let Some(host) = process.hosts.get(&shard)
         {
@@ -461,16 +468,21 @@ impl SimCluster {
         let gap_index =
             frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
         frames.truncate(gap_index.map_or(frames.len(), |pid| pid + 1));
-        let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start);
+        let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start_offset);
         let first_offset = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
         if first_offset > cursor && !mutant::is(Mutant::GapNotTold) {
-            self.coverage.hit("operation: a consumer is notified of a gap");
+            self.coverage.record_hit("operation: a consumer is notified of a gap");
             self.checkers.cursors.skip_gap(consumer, lane, first_offset);
             let result = self.checkers.retention.check_gap("a consumer", lane, cursor, first_offset);
             self.record_result(Invariant::Retention, result);
         }
-        self.coverage.hit("operation: consume");
-        let result = committed_visible::check_sent(&self.checkers.reference, pid.node, "a consumer", &frames);
+        self.coverage.record_hit("operation: consume");
+        let result = committed_visible::check_sent_frames_committed(
+            &self.checkers.reference_log,
+            pid.node,
+            "a consumer",
+            &frames,
+        );
         self.record_result(Invariant::OnlyCommittedVisible, result);
         let result = self.checkers.cursors.check_delivery(consumer, lane, &frames, end);
         self.record_result(Invariant::NoCursorAhead, result);
@@ -501,14 +513,16 @@ impl SimCluster {
         let process = self.process(pid)?;
         process.last_request_id += 1;
         let request = RequestId(process.last_request_id);
-        if let Some(host) = process.hosts.get_mut(&shard) {
-            host.pending_requests.insert(request, PendingRequest::Read { acked_seq });
+        if let Some(shard_host) = process.hosts.get_mut(&shard) {
+            shard_host.pending_requests.insert(request, PendingRequest::Read { acked_seq });
         }
-        self.coverage.hit("operation: linearizable read");
-        let host = self.process(pid).and_then(|process| process.hosts.get(&shard));
-        if let Some(host) = host.filter(|host| mutant::is(Mutant::StaleRead) && host.replica.is_ready()) {
-            let committed = host.replica.marks().committed;
-            observe::on_readable(self, pid, shard, request, committed);
+        self.coverage.record_hit("operation: linearizable read");
+        let shard_host = self.process(pid).and_then(|process| process.hosts.get(&shard));
+        if let Some(shard_host) =
+            shard_host.filter(|shard_host| mutant::is(Mutant::StaleRead) && shard_host.replica.is_ready())
+        {
+            let committed_seq = shard_host.replica.log_positions().committed;
+            observe::on_readable(self, pid, shard, request, committed_seq);
             return Some(());
         }
         self.step_replica(pid.node, shard, Input::Read { request });

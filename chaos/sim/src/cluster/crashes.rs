@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use meridian_mirror::LinkConnections;
 use meridian_shard::Input;
-use meridian_storage::{PowerLoss, VolumeError};
+use meridian_storage::{PowerLossMode, VolumeError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
@@ -22,27 +22,33 @@ impl SimCluster {
 
     /// Like `crash`, but restarts the node after `downtime_us`.
     pub(super) fn crash_for(&mut self, id: NodeId, power_loss: bool, downtime_us: u64) {
-        let crash_mid_round = self.rng.random_bool(0.5);
+        let should_crash_mid_round = self.rng.random_bool(0.5);
         let ops_until_crash = self.rng.random_range(1..4);
-        let loss_mode =
-            [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom, PowerLoss::KeepRandom]
-                [self.rng.random_range(0..4)];
+        let loss_mode = [
+            PowerLossMode::KeepNone,
+            PowerLossMode::KeepAll,
+            PowerLossMode::KeepRandom,
+            PowerLossMode::KeepRandom,
+        ][self.rng.random_range(0..4)];
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Some(mut process) = node.process.take() else { return };
         node.frozen_until_us = 0;
         node.last_synced_round = process.volume.next_round() - 1;
-        node.in_flight_logs = node.stored_logs.clone();
-        let direct_write = process.direct_write.take();
+        node.logs_with_unfinished_writes = node.stored_logs.clone();
+        let direct_write = process.direct_write_entry.take();
         let round_entries =
             direct_write.map_or_else(|| process.write_queue.round_entries().to_vec(), |entry| vec![entry]);
         for entry in &round_entries {
-            node.in_flight_logs.entry(entry.shard()).or_default().apply(entry, &self.checkers.reference);
+            node.logs_with_unfinished_writes
+                .entry(entry.shard())
+                .or_default()
+                .apply(entry, &self.checkers.reference_log);
         }
-        if crash_mid_round && !round_entries.is_empty() && !node.disk.crashed() {
+        if should_crash_mid_round && !round_entries.is_empty() && !node.disk.crashed() {
             // Crash during the write or the fsync of the pending entries.
-            node.disk.crash_at(node.disk.op_count() + ops_until_crash);
+            node.disk.crash_at_operation(node.disk.op_count() + ops_until_crash);
             let _ = process.volume.write_round(&round_entries);
-            self.coverage.hit("fault: crash in the middle of a round");
+            self.coverage.record_hit("fault: crash in the middle of a round");
         }
         drop(process);
         node.index_store.crash();
@@ -51,7 +57,7 @@ impl SimCluster {
         } else {
             node.disk.kill();
         }
-        self.coverage.hit(if power_loss { "fault: power lost" } else { "fault: process killed" });
+        self.coverage.record_hit(if power_loss { "fault: power lost" } else { "fault: process killed" });
         self.trace.write_line(
             self.now_us,
             format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }),
@@ -68,7 +74,7 @@ impl SimCluster {
     /// Moves a starting node to the placement group of its region's current incarnation, as listed in the node's copy
     /// of the catalog.
     fn join_current_group(&mut self, id: NodeId) {
-        let Some(origin) = self.catalog_origin(id) else { return };
+        let Some(origin) = self.origin_in_local_catalog(id) else { return };
         let Some(group) = self.placement_groups.iter().position(|group| group.origin == origin) else {
             return;
         };
@@ -76,7 +82,7 @@ impl SimCluster {
             self.nodes.get_mut(&id).filter(|node| !node.is_up() && node.placement_group != group)
         {
             (node.origin, node.placement_group) = (origin, group);
-            (node.placement, node.placement_applied) = Default::default();
+            (node.placement, node.applied_placement_commands) = Default::default();
         }
     }
 
@@ -93,20 +99,20 @@ impl SimCluster {
         }
         let origin = node.origin;
         if crash_at_startup {
-            node.disk.crash_at(node.disk.op_count() + ops_until_crash);
+            node.disk.crash_at_operation(node.disk.op_count() + ops_until_crash);
         }
         let report = match node.start(generation, config, &hosted_shards, &self.checkers) {
             Ok(report) => report,
             Err(_) if node.disk.crashed() => {
                 node.process = None;
                 node.index_store.crash();
-                node.disk.lose_power(PowerLoss::KeepRandom);
-                self.coverage.hit("fault: crash while it starts");
+                node.disk.lose_power(PowerLossMode::KeepRandom);
+                self.coverage.record_hit("fault: crash while it starts");
                 return self.schedule_after(20_000, Event::StartNode(id));
             }
             Err(error) if node.disk_full && error == VolumeError::NoSpace.to_string() => {
                 node.process = None;
-                self.coverage.hit("disk: no room to start");
+                self.coverage.record_hit("disk: no room to start");
                 return self.schedule_after(200_000, Event::StartNode(id));
             }
             Err(error) => {
@@ -120,72 +126,79 @@ impl SimCluster {
         let Some(process) = &mut node.process else { return };
         let (mut recovery_result, mut doubt_result, mut surviving_shards) = (Ok(()), Ok(()), Vec::new());
         let mut shards: Vec<ShardId> =
-            process.hosts.keys().copied().chain(node.in_flight_logs.keys().copied()).collect();
+            process.hosts.keys().copied().chain(node.logs_with_unfinished_writes.keys().copied()).collect();
         shards.sort_unstable();
         shards.dedup();
         let empty_log = StoredLog::default();
         for shard in shards {
-            let host = process.hosts.get(&shard);
-            let frames = host.map(|host| host.log.clone()).unwrap_or_default();
-            let doubt_from = host.and_then(|host| host.replica.doubt_from());
+            let shard_host = process.hosts.get(&shard);
+            let frames = shard_host.map(|shard_host| shard_host.log.clone()).unwrap_or_default();
+            let doubt_from = shard_host.and_then(|shard_host| shard_host.replica.doubt_from());
             let mut promised_epoch =
                 report.recovered.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
-            if let Some(host) = host.filter(|_| node.bits_flipped) {
-                promised_epoch = host.replica.promised_epoch();
+            if let Some(shard_host) = shard_host.filter(|_| node.bits_flipped) {
+                promised_epoch = shard_host.replica.promised_epoch();
             }
-            let synced = node.stored_logs.get(&shard).unwrap_or(&empty_log);
-            let in_flight = node.in_flight_logs.get(&shard).unwrap_or(synced);
+            let synced_log = node.stored_logs.get(&shard).unwrap_or(&empty_log);
+            let in_flight_log = node.logs_with_unfinished_writes.get(&shard).unwrap_or(synced_log);
             let applied_mark =
                 report.recovered.shards.get(&shard).map(|state| state.applied_seq).unwrap_or_default();
-            let undamaged_versions = synced.undamaged_versions.clone();
+            let versions_before_damage = synced_log.versions_before_damage.clone();
             let mut log = StoredLog {
                 promised_epoch,
                 applied_seq: applied_mark,
                 doubt_from,
-                undamaged_versions,
+                versions_before_damage,
                 frames,
             };
-            if host.is_some_and(|host| host.is_past_incarnation) {
-                // Unapplied frames of a past incarnation are always discarded.
-                let applied_seq = host.map(|host| host.replica.marks().applied).unwrap_or_default();
-                recovery_result = recovery_result.and(stored::check_past_recovery(
+            if shard_host.is_some_and(|shard_host| shard_host.is_past_incarnation) {
+                // Check a past incarnation's shard against its applied seq, because recovery always discards such a
+                // shard's unapplied frames.
+                let applied_seq = shard_host
+                    .map(|shard_host| shard_host.replica.log_positions().applied)
+                    .unwrap_or_default();
+                recovery_result = recovery_result.and(stored::check_past_incarnation_recovery(
                     id,
                     shard,
-                    synced,
-                    in_flight,
+                    synced_log,
+                    in_flight_log,
                     &log.frames,
                     applied_seq,
                 ));
                 surviving_shards.push((shard, log.last_seq()));
-                log.undamaged_versions.clear();
+                log.versions_before_damage.clear();
             } else if node.bits_flipped {
-                let applied_seq = host.map(|host| host.replica.marks().applied).unwrap_or_default();
-                let promise_unknown = host.is_some_and(|host| host.replica.awaits_latest_epoch());
+                let applied_seq = shard_host
+                    .map(|shard_host| shard_host.replica.log_positions().applied)
+                    .unwrap_or_default();
+                let is_promised_epoch_unknown =
+                    shard_host.is_some_and(|shard_host| shard_host.replica.awaits_latest_epoch());
                 let state = doubt::RecoveredState {
                     frames: &log.frames,
                     promised_epoch,
                     doubt_from,
-                    promise_unknown,
+                    promise_maybe_lost: is_promised_epoch_unknown,
                     applied_seq,
                 };
-                doubt_result = doubt_result.and(doubt::check_recovery(id, shard, synced, in_flight, state));
-                if doubt_from.is_some() || promise_unknown {
-                    log.undamaged_versions
-                        .push(StoredLog { undamaged_versions: Vec::new(), ..synced.clone() });
+                doubt_result =
+                    doubt_result.and(doubt::check_recovery(id, shard, synced_log, in_flight_log, state));
+                if doubt_from.is_some() || is_promised_epoch_unknown {
+                    log.versions_before_damage
+                        .push(StoredLog { versions_before_damage: Vec::new(), ..synced_log.clone() });
                 }
             } else {
                 recovery_result = recovery_result.and(stored::check_recovery(
                     id,
                     shard,
-                    synced,
-                    in_flight,
+                    synced_log,
+                    in_flight_log,
                     &log.frames,
                     promised_epoch,
                 ));
             }
             node.stored_logs.insert(shard, log);
         }
-        node.in_flight_logs = node.stored_logs.clone();
+        node.logs_with_unfinished_writes = node.stored_logs.clone();
         for remote_region in (0..regions).filter(|remote_region| *remote_region != node.region) {
             let connections =
                 LinkConnections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
@@ -197,7 +210,7 @@ impl SimCluster {
             };
             process.links.insert(remote_region, link);
         }
-        let boot = process.boot;
+        let boot_number = process.boot_number;
         if found_damage && !node.bits_flipped {
             recovery_result =
                 recovery_result.and(Err(format!("node {id} finds damage: {:?}", report.recovered.damage)));
@@ -206,19 +219,19 @@ impl SimCluster {
         self.coverage.add("disk: file passed at a start", report.recovered.files_skipped as u64);
         for damage in &report.recovered.damage {
             self.trace.write_line(self.now_us, format_args!("{id} finds {damage:?}"));
-            self.coverage.hit(labels::damage(damage));
+            self.coverage.record_hit(labels::damage_label(damage));
         }
         if report.recovered.torn_tail.is_some() {
-            self.coverage.hit("disk: torn round");
+            self.coverage.record_hit("disk: torn round");
         }
         self.trace.write_line(
             self.now_us,
-            format_args!("{id} starts, boot {boot}, {} replayed", report.replayed_frames),
+            format_args!("{id} starts, boot {boot_number}, {} replayed", report.replayed_frames),
         );
         self.record_result(Invariant::RecoveryMatchesDisk, recovery_result);
         self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
         for (shard, applied_seq) in surviving_shards {
-            restore::record_survived(self, shard, applied_seq);
+            restore::record_surviving_seq(self, shard, applied_seq);
         }
         let pid = ProcessId { node: id, generation };
         let shards: Vec<ShardId> =
@@ -226,26 +239,30 @@ impl SimCluster {
         for shard in shards {
             rows::check_rows(self, pid, shard);
             let process = self.process(pid);
-            let recovered_applied =
-                process.and_then(|process| Some(process.hosts.get(&shard)?.recovered_applied));
-            self.step_replica(id, shard, Input::RecoveredAppliedMark(recovered_applied.unwrap_or_default()));
-            self.schedule_report(pid, shard);
+            let recovered_applied_seq =
+                process.and_then(|process| Some(process.hosts.get(&shard)?.recovered_applied_seq));
+            self.step_replica(
+                id,
+                shard,
+                Input::RecoveredAppliedMark(recovered_applied_seq.unwrap_or_default()),
+            );
+            self.schedule_mirror_report(pid, shard);
         }
-        let delay = self.random_up_to(self.swarm_config.index_flush_interval_us);
-        self.schedule_after(delay, Event::FlushIndex(pid));
-        let delay = self.random_up_to(100_000);
-        self.schedule_after(delay, Event::Heartbeat(pid));
-        self.schedule_after(delay, Event::ApplyPlacement(id));
-        self.schedule_after(delay, Event::StartRepairs(pid));
-        self.schedule_after(delay, Event::ApplyCatalog(id));
-        if let Some(interval) = self.retention.as_ref().map(|retention| retention.interval_us) {
-            let delay = self.random_up_to(interval);
-            self.schedule_after(delay, Event::RunRetention(pid));
+        let flush_delay_us = self.random_up_to(self.swarm_config.index_flush_interval_us);
+        self.schedule_after(flush_delay_us, Event::FlushIndex(pid));
+        let flush_delay_us = self.random_up_to(100_000);
+        self.schedule_after(flush_delay_us, Event::Heartbeat(pid));
+        self.schedule_after(flush_delay_us, Event::ApplyPlacement(id));
+        self.schedule_after(flush_delay_us, Event::StartRepairs(pid));
+        self.schedule_after(flush_delay_us, Event::ApplyCatalog(id));
+        if let Some(interval) = self.retention.as_ref().map(|retention| retention.pass_interval_us) {
+            let flush_delay_us = self.random_up_to(interval);
+            self.schedule_after(flush_delay_us, Event::RunRetention(pid));
         }
         if regions > 1 {
-            self.schedule_after(delay, Event::LinkTick(pid));
+            self.schedule_after(flush_delay_us, Event::LinkTick(pid));
             for remote_region in (0..regions).filter(|remote_region| *remote_region != Self::region_of(id)) {
-                self.schedule_after(delay, Event::LinkConnect(pid, remote_region));
+                self.schedule_after(flush_delay_us, Event::LinkConnect(pid, remote_region));
             }
         }
         let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use meridian_metadata::placement::ShardRow;
 use meridian_shard::{DamagedRange, Input, RepairVerifier, VerifiedFrames};
-use meridian_storage::record::{RECORD_BYTES, RECORD_KIND_MIN};
+use meridian_storage::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE};
 use meridian_storage::round::{ROUND_HEADER_BYTES, RoundHeader};
 use meridian_storage::volume::{file_name, file_number};
 use meridian_storage::{BLOCK_BYTES, Disk as _, DiskIdentity, FRAME_HEADER_BYTES, FrameHeader};
@@ -27,7 +27,9 @@ struct RoundLocation {
 pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     clear_repaired_nodes(cluster);
     // Inject no damage after a region loss, because another region may hold the only remaining replica.
-    if cluster.current_groups.len() < cluster.placement_groups.len() || !cluster.lost_regions.is_empty() {
+    if cluster.current_placement_group_indexes.len() < cluster.placement_groups.len()
+        || !cluster.lost_regions.is_empty()
+    {
         return false;
     }
     let running_nodes: Vec<NodeId> =
@@ -35,13 +37,13 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     let region_nodes: Vec<NodeId> =
         running_nodes.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
     let Some(id) = cluster.pick_random(&region_nodes) else { return false };
-    let can_damage_all = may_damage(cluster, id, |_| true);
+    let can_damage_all_shards = may_damage(cluster, id, |_| true);
     let damageable_shards: BTreeSet<ShardId> = cluster
         .shards()
         .into_iter()
         .filter(|shard| may_damage(cluster, id, |other| other == *shard))
         .collect();
-    if !can_damage_all && damageable_shards.is_empty() {
+    if !can_damage_all_shards && damageable_shards.is_empty() {
         return false;
     }
     if cluster.percent_chance(80) {
@@ -60,9 +62,9 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
         let mask = 1u8 << cluster.rng.random_range(0..8);
         let Some(node) = cluster.nodes.get(&id) else { return false };
         let body_bytes = u64::from(round.header.body_len);
-        let byte_offset = if !can_damage_all {
-            let payloads = payload_ranges(node, round, &damageable_shards);
-            let Some((byte_offset, len)) = cluster.pick_random(&payloads) else { continue };
+        let byte_offset = if !can_damage_all_shards {
+            let damageable_ranges = payload_ranges(node, round, &damageable_shards);
+            let Some((byte_offset, len)) = cluster.pick_random(&damageable_ranges) else { continue };
             byte_offset + cluster.rng.random_range(0..len)
         } else if cluster.percent_chance(4) {
             cluster.rng.random_range(0..64)
@@ -77,7 +79,7 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     if flipped_count == 0 {
         return false;
     }
-    cluster.coverage.hit(if can_damage_all {
+    cluster.coverage.record_hit(if can_damage_all_shards {
         "fault: bits flip"
     } else {
         "fault: bits flip in the only copy"
@@ -91,11 +93,11 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     true
 }
 
-/// Returns whether every selected shard keeps an undamaged majority if this node is damaged. A mirror's only replica
-/// may also be damaged, because its origin has the data.
+/// Returns whether node `id` may be damaged: every selected shard must keep a majority of undamaged replicas. A mirror
+/// with a single replica is exempt, because the mirror's origin still has the data.
 fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> bool) -> bool {
     let local_origin = cluster.node_origin(id);
-    let placement = &cluster.placement_groups[cluster.group_of(id)].state;
+    let placement = &cluster.placement_groups[cluster.placement_group_of(id)].state;
     let leaves_a_majority = |members: &Vec<NodeId>, shard: ShardId| {
         let damaged_peers =
             members.iter().filter(|node| **node != id && cluster.damaged_nodes.contains_key(*node)).count();
@@ -106,7 +108,8 @@ fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) ->
         placement.shard(shard).is_some_and(|row: &ShardRow| {
             leaves_a_majority(&row.members, shard)
                 && row.previous_members.as_ref().is_none_or(|members| leaves_a_majority(members, shard))
-                // Spare a learner, because it could become the only replica before it restarts and detects the damage.
+                // Do not damage a learner, because the learner could become the only replica before it restarts and
+                // detects the damage.
                 && (shard.origin != local_origin || row.learner != Some(id))
         })
     })
@@ -124,7 +127,7 @@ pub(super) fn clear_repaired_nodes(cluster: &mut SimCluster) {
 /// Asks the placement group, with a linearizable read, for the shard's latest leader epoch, as a damaged replica does
 /// in production.
 pub(super) fn query_placement(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let group = cluster.group_of(pid.node);
+    let group = cluster.placement_group_of(pid.node);
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if mutant::is(Mutant::DoubtFollowsAtOnce) {
         let epoch = host.replica.promised_epoch();
@@ -138,17 +141,17 @@ pub(super) fn query_placement(cluster: &mut SimCluster, pid: ProcessId, shard: S
     let is_reachable = leader.is_some_and(|leader| {
         cluster.network.is_connected(leader, pid.node) && cluster.reaches_majority(group, leader)
     });
-    let delay = if is_reachable {
+    let delay_us = if is_reachable {
         500 + cluster.random_up_to(2 * cluster.swarm_config.max_lan_delay_us)
     } else {
         1_000_000
     };
     let read_index = is_reachable.then_some(read_index);
-    cluster.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
+    cluster.schedule_after(delay_us, Event::PlacementResponse { pid, shard, read_index });
 }
 
-/// Handles the result of a placement query. `read_index` is the number of commands to apply first, or `None` if the
-/// query failed.
+/// Handles the result of a damaged replica's query for the latest epoch. `read_index` is the number of placement
+/// commands that the node must have applied for its answer to be current, or `None` if the query failed.
 pub(super) fn on_placement_response(
     cluster: &mut SimCluster,
     pid: ProcessId,
@@ -162,11 +165,11 @@ pub(super) fn on_placement_response(
         return;
     }
     let Some(node) = cluster.nodes.get(&pid.node) else { return };
-    if read_index.is_none_or(|read_index| node.placement_applied < read_index) {
+    if read_index.is_none_or(|read_index| node.applied_placement_commands < read_index) {
         return query_placement(cluster, pid, shard);
     }
     let Some(row) = node.placement.shard(shard).cloned() else { return };
-    cluster.coverage.hit("replica: asked placement what it has begun");
+    cluster.coverage.record_hit("replica: asked placement what it has begun");
     cluster.step_replica(
         pid.node,
         shard,
@@ -192,14 +195,14 @@ pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
     }
     for range in ranges {
         if cluster.process(pid).is_some_and(|process| process.reader.recheck_range(&range)) {
-            cluster.coverage.hit("repair: the frames are whole");
+            cluster.coverage.record_hit("repair: the frames are whole");
             continue;
         }
         let sources = repair_sources(cluster, pid.node, range.shard);
         request_repair(cluster, pid, sources, Box::new(range));
     }
-    let delay = 200_000 + cluster.random_up_to(500_000);
-    cluster.schedule_after(delay, Event::StartRepairs(pid));
+    let repair_delay_us = 200_000 + cluster.random_up_to(500_000);
+    cluster.schedule_after(repair_delay_us, Event::StartRepairs(pid));
 }
 
 /// Returns repair sources in production order: the shard's other local replicas, other local nodes, the origin's nodes,
@@ -210,10 +213,10 @@ fn repair_sources(cluster: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<
     let is_origin_region = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
     let mut peers: Vec<&Node> = cluster.nodes.values().filter(|other| other.id != id).collect();
     peers.sort_by_key(|other| {
-        let is_local = other.region == node.region;
+        let is_same_region = other.region == node.region;
         (
-            !is_local,
-            is_local && !voters.contains(&other.id),
+            !is_same_region,
+            is_same_region && !voters.contains(&other.id),
             !is_origin_region(other.region),
             other.region,
             other.id,
@@ -236,8 +239,8 @@ fn request_repair(
             pid.node, range.first_seq, range.last_seq, range.shard
         ),
     );
-    let delay = 500 + cluster.random_up_to(2 * cluster.swarm_config.max_wan_delay_us);
-    cluster.schedule_after(delay, Event::RepairFrom(pid, sources, range));
+    let repair_delay_us = 500 + cluster.random_up_to(2 * cluster.swarm_config.max_wan_delay_us);
+    cluster.schedule_after(repair_delay_us, Event::RepairFrom(pid, sources, range));
 }
 
 /// Fetches the damaged range from the first node in `sources`, or from the next on failure. A source serves only
@@ -254,25 +257,30 @@ pub(super) fn repair_from(
     let process =
         cluster.running_process(source).filter(|_| is_connected).and_then(|source| cluster.process(source));
     let verified_frames = process.and_then(|process| {
-        let applied = process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.marks().applied);
+        let applied_seq =
+            process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.log_positions().applied);
         let chain_hash = process.reader.chain_hash_at(shard, first_seq.prev());
         let chain_hash_matches =
             matches!(chain_hash, Ok(Some(chain_hash)) if chain_hash == previous_chain_hash);
-        if applied < last_seq || !chain_hash_matches { None } else { fetch_verified(process, &range) }
+        if applied_seq < last_seq || !chain_hash_matches {
+            None
+        } else {
+            fetch_verified_frames(process, &range)
+        }
     });
     let Some(verified_frames) = verified_frames else {
-        cluster.coverage.hit("repair: the source cannot help");
+        cluster.coverage.record_hit("repair: the source cannot help");
         let message = format_args!("{source} cannot help with {first_seq} to {last_seq} of {shard}");
         cluster.trace.write_line(cluster.now_us, message);
         return request_repair(cluster, pid, sources, range);
     };
     let Some(process) = cluster.process(pid) else { return };
-    process.write_queue.repair(shard, verified_frames);
-    cluster.coverage.hit("repair: frames are stored again");
+    process.write_queue.queue_repair(shard, verified_frames);
+    cluster.coverage.record_hit("repair: frames are stored again");
     cluster.wake_writer(pid);
 }
 
-fn fetch_verified(source: &crate::node::Process, range: &DamagedRange) -> Option<VerifiedFrames> {
+fn fetch_verified_frames(source: &crate::node::Process, range: &DamagedRange) -> Option<VerifiedFrames> {
     let mut verifier = RepairVerifier::new(range.clone());
     let mut next_seq = range.first_seq;
     loop {
@@ -313,8 +321,8 @@ fn payload_ranges(node: &Node, round: &RoundLocation, shards: &BTreeSet<ShardId>
     let body = bytes.get(body_start..body_start + round.header.body_len as usize).unwrap_or_default();
     let (mut byte_offset, mut ranges) = (0, Vec::new());
     while let Some(kind) = body.get(byte_offset) {
-        if *kind >= RECORD_KIND_MIN {
-            byte_offset += RECORD_BYTES;
+        if *kind >= MIN_RECORD_KIND_BYTE {
+            byte_offset += FIXED_RECORD_BYTES;
             continue;
         }
         let Ok(header) = FrameHeader::decode(&body[byte_offset..]) else { break };

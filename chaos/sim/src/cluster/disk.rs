@@ -7,29 +7,32 @@ use rand::RngExt as _;
 
 use super::{Event, ProcessId, SimCluster, retention};
 use crate::check::{Invariant, doubt, stored};
-use crate::write_queue::Completion;
+use crate::write_queue::WriteCompletion;
 
 impl SimCluster {
     /// Schedules a write round (one write and fsync) if writes are queued and no round is in progress.
     pub(super) fn wake_writer(&mut self, pid: ProcessId) {
         let Some(process) = self.process(pid) else { return };
-        if process.write_queue.is_idle() || process.write_queue.is_writing() || process.round_scheduled {
+        if process.write_queue.is_idle()
+            || process.write_queue.is_writing()
+            || process.is_write_round_scheduled
+        {
             return;
         }
-        process.round_scheduled = true;
-        let delay = self.random_up_to(self.swarm_config.max_sync_delay_us / 4);
-        self.schedule_after(delay, Event::StartWriteRound(pid));
+        process.is_write_round_scheduled = true;
+        let delay_us = self.random_up_to(self.swarm_config.max_sync_delay_us / 4);
+        self.schedule_after(delay_us, Event::StartWriteRound(pid));
     }
 
     pub(super) fn start_round(&mut self, pid: ProcessId) {
         let max_round_bytes = self.swarm_config.max_round_bytes;
         let Some(process) = self.process(pid) else { return };
-        process.round_scheduled = false;
+        process.is_write_round_scheduled = false;
         if !process.write_queue.is_writing() && process.write_queue.start_round(max_round_bytes) {
             let is_slow_sync = self.percent_chance(3);
-            let delay =
+            let sync_delay_us =
                 self.random_up_to(self.swarm_config.max_sync_delay_us * if is_slow_sync { 8 } else { 1 });
-            self.schedule_after(delay, Event::FinishWriteRound(pid));
+            self.schedule_after(sync_delay_us, Event::FinishWriteRound(pid));
         }
     }
 
@@ -47,16 +50,17 @@ impl SimCluster {
         };
         let locations = match write_result {
             Ok(locations) => locations,
-            // The injected crash may hit during the cleanup after a full disk.
+            // An injected crash can occur while the writer cleans up after a write that failed because the disk was
+            // full.
             Err(_) if node.disk.crashed() => return self.crash(pid.node, true),
             Err(WriteError::Fatal(_)) => {
                 // Only an injected fault causes a fatal error. As in production, a failed fsync stops the process.
-                self.coverage.hit("fault: the disk fails");
+                self.coverage.record_hit("fault: the disk fails");
                 return self.crash(pid.node, true);
             }
             Err(WriteError::NoSpace) if node.disk_full => {
                 // The writer retries until there is space.
-                self.coverage.hit("disk: a round waits for room");
+                self.coverage.record_hit("disk: a round waits for room");
                 return self.schedule_after(100_000, Event::FinishWriteRound(pid));
             }
             Err(error) => {
@@ -66,22 +70,26 @@ impl SimCluster {
                 );
             }
         };
-        self.coverage.hit("disk: round");
-        let mut doubt_result = Ok(());
+        self.coverage.record_hit("disk: round");
+        let mut doubt_check_result = Ok(());
         for entry in &round_entries {
             let log = node.stored_logs.entry(entry.shard()).or_default();
             if let Entry::Doubt { shard, from: None } = entry
                 && shard.origin == node.origin
             {
-                self.coverage.hit("disk: a doubt is over");
-                doubt_result =
-                    doubt_result.and(doubt::check_resolved(pid.node, *shard, log, &self.checkers.reference));
+                self.coverage.record_hit("disk: a doubt is over");
+                doubt_check_result = doubt_check_result.and(doubt::check_doubt_resolved(
+                    pid.node,
+                    *shard,
+                    log,
+                    &self.checkers.reference_log,
+                ));
             }
-            log.apply(entry, &self.checkers.reference);
+            log.apply(entry, &self.checkers.reference_log);
         }
         let skipped_frames = process.write_queue.skipped_frames;
         let completions = process.write_queue.finish_round(locations);
-        let mut idle_result = Ok(());
+        let mut idle_check_result = Ok(());
         for entry in &round_entries {
             let shard = entry.shard();
             if let Some(host) = process.hosts.get(&shard)
@@ -89,7 +97,8 @@ impl SimCluster {
                 && process.write_queue.is_idle_for(shard)
                 && let Some(log) = node.stored_logs.get(&shard)
             {
-                idle_result = idle_result.and(stored::check_idle(pid.node, shard, log, &host.log));
+                idle_check_result =
+                    idle_check_result.and(stored::check_idle(pid.node, shard, log, &host.log));
             }
         }
         self.coverage.add("disk: frame skipped that was truncated in the queue", skipped_frames);
@@ -98,41 +107,41 @@ impl SimCluster {
         }
         self.trace
             .write_line(self.now_us, format_args!("{} synced a round of {}", pid.node, round_entries.len()));
-        self.record_result(Invariant::RecoveryMatchesDisk, idle_result);
-        self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
+        self.record_result(Invariant::RecoveryMatchesDisk, idle_check_result);
+        self.record_result(Invariant::DoubtUntilRepaired, doubt_check_result);
         for (shard, completion) in completions {
-            let delay = self.rng.random_range(0..200);
-            let earliest_delivery = self.now_us + delay;
+            let delay_us = self.rng.random_range(0..200);
+            let earliest_delivery_us = self.now_us + delay_us;
             let Some(process) = self.process(pid) else { return };
-            let time = process.last_sync_notified_us.max(earliest_delivery);
-            process.last_sync_notified_us = time;
-            self.schedule_at(time, Event::WriteSynced(pid, shard, completion));
+            let notify_at_us = process.last_sync_notification_us.max(earliest_delivery_us);
+            process.last_sync_notification_us = notify_at_us;
+            self.schedule_at(notify_at_us, Event::WriteSynced(pid, shard, completion));
         }
         self.wake_writer(pid);
     }
 
     /// Tells a shard's replica that its submitted write has been synced, as the production shard task does.
-    pub(super) fn on_synced(&mut self, pid: ProcessId, shard: ShardId, completion: Completion) {
-        if let Completion::Settled(locations) = completion {
+    pub(super) fn on_synced(&mut self, pid: ProcessId, shard: ShardId, completion: WriteCompletion) {
+        if let WriteCompletion::Settled(locations) = completion {
             return retention::on_frames_rewritten(self, pid, shard, &locations);
         }
         let Some(process) = self.process(pid) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         let input = match completion {
-            Completion::Promise(epoch) => Some(Input::Promised { epoch }),
-            Completion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
-            Completion::Truncation(LogPoint { seq, chain_hash, .. }) => {
+            WriteCompletion::Promise(epoch) => Some(Input::Promised { epoch }),
+            WriteCompletion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
+            WriteCompletion::Truncation(LogPoint { seq, chain_hash, .. }) => {
                 Some(Input::Flushed { seq, chain_hash })
             }
-            Completion::Discarded | Completion::Settled(_) => None,
-            Completion::Repaired(verified_frames, locations) => {
+            WriteCompletion::Discarded | WriteCompletion::Settled(_) => None,
+            WriteCompletion::Repaired(verified_frames, locations) => {
                 let repair_result = process.reader.record_repaired(&verified_frames, locations);
                 if let Err(error) = repair_result {
                     self.record_result(Invariant::CoreAssertions, Err(error.to_string()));
                 }
                 return;
             }
-            Completion::Frames(locations) => {
+            WriteCompletion::Frames(locations) => {
                 let first_seq = host.unapplied_frames.front().map(|frame| frame.effects.header.seq);
                 let mut last_flushed = None;
                 for (point, location) in locations {
@@ -162,11 +171,11 @@ impl SimCluster {
         if write_idle_round && process.write_queue.is_idle() && process.volume.write_idle_round().is_err() {
             return self.crash(pid.node, true);
         }
-        self.coverage.hit("disk: index flushed");
+        self.coverage.record_hit("disk: index flushed");
         self.preallocate(pid);
-        let delay = self.swarm_config.index_flush_interval_us / 2
+        let flush_delay_us = self.swarm_config.index_flush_interval_us / 2
             + self.random_up_to(self.swarm_config.index_flush_interval_us);
-        self.schedule_after(delay, Event::FlushIndex(pid));
+        self.schedule_after(flush_delay_us, Event::FlushIndex(pid));
     }
 
     /// Saves the volume's replay point in the index and flushes the index. Returns whether that succeeded.
@@ -187,13 +196,15 @@ impl SimCluster {
         let crashed = self.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed());
         match fill_result {
             Ok(()) => {}
-            Err(WriteError::NoSpace) if !crashed => self.coverage.hit("disk: no room for a file ahead"),
+            Err(WriteError::NoSpace) if !crashed => {
+                self.coverage.record_hit("disk: no room for a file ahead")
+            }
             Err(_) => self.crash(pid.node, true),
         }
     }
 
     /// Ends a disk-full fault.
-    pub(super) fn free_disk_space(&mut self, id: NodeId) {
+    pub(super) fn end_disk_full_fault(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.disk_full = false;
         node.disk.set_capacity(u64::MAX);

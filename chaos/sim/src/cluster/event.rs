@@ -8,7 +8,7 @@ use meridian_mirror::{FeedEffect, FeedInput, LinkEffect, RejectReason};
 use meridian_shard::{Ack, DamagedRange, Message, Publish, PublishRejection, RequestId};
 use meridian_types::{Boot, LeaderEpoch, NodeId, Seq, ShardId};
 
-use crate::write_queue::Completion;
+use crate::write_queue::WriteCompletion;
 
 /// Identifies one run of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub enum SourceMessage {
 pub enum Event {
     StartWriteRound(ProcessId),
     FinishWriteRound(ProcessId),
-    WriteSynced(ProcessId, ShardId, Completion),
+    WriteSynced(ProcessId, ShardId, WriteCompletion),
     FlushIndex(ProcessId),
     RunRetention(ProcessId),
     SettleFiles(ProcessId),

@@ -47,29 +47,29 @@ impl FaultKind {
         [
             (Self::Crash, weights.crash),
             (Self::CrashLeader, weights.crash_leader),
-            (Self::CrashMany, weights.crash_many),
+            (Self::CrashMany, weights.crash_many_nodes),
             (Self::Power, weights.power_loss),
             (Self::PowerAll, weights.power_loss_all),
-            (Self::Eio, weights.fsync_error),
+            (Self::Eio, weights.fsync_error_weight),
             (Self::CutOneWay, weights.cut_one_way),
             (Self::Isolate, weights.isolate_node),
-            (Self::Split, weights.network_split),
+            (Self::Split, weights.network_split_weight),
             (Self::Reset, weights.connection_reset),
             (Self::Clock, weights.clock_jump),
             (Self::Depose, weights.depose_placement_leader),
             (Self::SlowDisk, weights.slow_disk),
             (Self::Freeze, weights.freeze_process),
-            (Self::Wan, weights.wan_cut),
+            (Self::Wan, weights.cut_wan_link),
             (Self::Drain, weights.drain_node),
             (Self::Moving, weights.move_replica),
-            (Self::Join, weights.join_node),
-            (Self::Remove, weights.remove_node),
+            (Self::Join, weights.join_node_weight),
+            (Self::Remove, weights.remove_node_weight),
             (Self::Replicate, weights.set_replication),
             (Self::DiskFull, weights.disk_full),
             (Self::RegionLost, weights.region_lost),
             (Self::WanLong, weights.long_wan_cut),
             (Self::Flip, weights.bit_flip),
-            (Self::LoseDisks, weights.lose_disks),
+            (Self::LoseDisks, weights.disk_loss),
         ]
     }
 }
@@ -79,12 +79,12 @@ impl SimCluster {
         if self.faults_stopped {
             return;
         }
-        let delay = 1 + self.random_up_to(2 * self.swarm_config.fault_interval_us);
-        self.schedule_after(delay, Event::InjectFault);
-        let kinds = FaultKind::with_weights(&self.swarm_config.fault_weights);
-        let total_weight: u32 = kinds.iter().map(|(_, weight)| weight).sum();
+        let delay_us = 1 + self.random_up_to(2 * self.swarm_config.fault_interval_us);
+        self.schedule_after(delay_us, Event::InjectFault);
+        let weighted_fault_kinds = FaultKind::with_weights(&self.swarm_config.fault_weights);
+        let total_weight: u32 = weighted_fault_kinds.iter().map(|(_, weight)| weight).sum();
         let mut remaining_weight = self.rng.random_range(0..total_weight);
-        for (kind, weight) in kinds {
+        for (kind, weight) in weighted_fault_kinds {
             if remaining_weight < weight {
                 self.trace.write_line(self.now_us, format_args!("fault: {kind:?}"));
                 let injected = self.inject(kind);
@@ -108,11 +108,11 @@ impl SimCluster {
             FaultKind::CrashLeader => {
                 let power_loss = self.percent_chance(50);
                 let Some(leader) = self.random_leader_in(region) else { return false };
-                self.coverage.hit("fault: a leader crashes");
+                self.coverage.record_hit("fault: a leader crashes");
                 self.crash(leader, power_loss);
             }
             FaultKind::CrashMany => {
-                self.coverage.hit("fault: several crash");
+                self.coverage.record_hit("fault: several crash");
                 for id in region_nodes {
                     if id == target || self.percent_chance(60) {
                         let power_loss = self.percent_chance(50);
@@ -122,24 +122,24 @@ impl SimCluster {
             }
             FaultKind::Power => self.crash(target, true),
             FaultKind::PowerAll => {
-                self.coverage.hit("fault: power lost everywhere");
+                self.coverage.record_hit("fault: power lost everywhere");
                 for id in region_nodes {
                     self.crash(id, true);
                 }
             }
             FaultKind::RegionLost => {
-                self.coverage.hit("fault: region lost, and back");
+                self.coverage.record_hit("fault: region lost, and back");
                 let duration_us = 2_000_000 + self.random_up_to(6_000_000);
                 for id in region_nodes {
-                    let downtime = duration_us + self.random_up_to(500_000);
-                    self.crash_for(id, true, downtime);
+                    let downtime_us = duration_us + self.random_up_to(500_000);
+                    self.crash_for(id, true, downtime_us);
                 }
             }
             FaultKind::Eio => {
                 let syncs_before_failure = self.random_up_to(2);
                 if let Some(node) = self.nodes.get(&target) {
                     node.disk.fail_sync(syncs_before_failure);
-                    self.coverage.hit("fault: an fsync fails");
+                    self.coverage.record_hit("fault: an fsync fails");
                 }
             }
             FaultKind::DiskFull => self.fill_disk(target),
@@ -151,24 +151,26 @@ impl SimCluster {
             | FaultKind::Wan
             | FaultKind::WanLong
             | FaultKind::Reset => {
-                return self.inject_cut(kind, region, target, &region_nodes, &running_nodes);
+                return self.inject_network_cut(kind, region, target, &region_nodes, &running_nodes);
             }
             FaultKind::Clock => {
-                self.coverage.hit("fault: clock jumps");
+                self.coverage.record_hit("fault: clock jumps");
                 let clock_skew_ms = self.rng.random_range(-600_000..=600_000);
                 if let Some(node) = self.nodes.get_mut(&target) {
                     node.clock_skew_ms = clock_skew_ms;
                 }
             }
-            FaultKind::Depose => return self.depose(self.current_groups[region]),
+            FaultKind::Depose => {
+                return self.depose_placement_leader(self.current_placement_group_indexes[region]);
+            }
             FaultKind::SlowDisk => {
-                self.coverage.hit("fault: slow disk");
+                self.coverage.record_hit("fault: slow disk");
                 // Pause the process, as if it were blocked on its disk.
                 let resume_at_us = self.now_us + self.random_up_to(400_000);
                 self.freeze(target, resume_at_us);
             }
             FaultKind::Freeze => {
-                self.coverage.hit("fault: process stopped");
+                self.coverage.record_hit("fault: process stopped");
                 let leader = self.random_leader_in(region).unwrap_or(target);
                 let resume_at_us = self.now_us + 500_000 + self.random_up_to(3_000_000);
                 self.freeze(leader, resume_at_us);
@@ -184,71 +186,74 @@ impl SimCluster {
         true
     }
 
-    fn inject_cut(
+    fn inject_network_cut(
         &mut self,
         kind: FaultKind,
         region: usize,
-        target: NodeId,
+        target_node: NodeId,
         region_nodes: &[NodeId],
         running_nodes: &[NodeId],
     ) -> bool {
         let mut directions = Vec::new();
-        let mut cut = |a: NodeId, b: NodeId, both_directions: bool| {
+        let mut cut_connection = |a: NodeId, b: NodeId, cuts_both_directions: bool| {
             directions.push((a, b));
-            if both_directions {
+            if cuts_both_directions {
                 directions.push((b, a));
             }
         };
         let (coverage_label, max_duration_us) = match kind {
             FaultKind::CutOneWay => {
-                if let Some(peer) = self.pick_random(region_nodes).filter(|peer| *peer != target) {
-                    cut(target, peer, false);
+                if let Some(peer) = self.pick_random(region_nodes).filter(|peer| *peer != target_node) {
+                    cut_connection(target_node, peer, false);
                 }
                 ("fault: cut in one direction", 2_500_000)
             }
             FaultKind::Isolate => {
-                let target = if self.percent_chance(50) {
-                    self.random_leader_in(region).unwrap_or(target)
+                let target_node = if self.percent_chance(50) {
+                    self.random_leader_in(region).unwrap_or(target_node)
                 } else {
-                    target
+                    target_node
                 };
-                region_nodes.iter().filter(|peer| **peer != target).for_each(|peer| cut(target, *peer, true));
+                region_nodes
+                    .iter()
+                    .filter(|peer| **peer != target_node)
+                    .for_each(|peer| cut_connection(target_node, *peer, true));
                 ("fault: isolated", 3_000_000)
             }
             FaultKind::Split => {
                 // Split into two halves, or cut pairs independently so that some nodes reach both sides.
-                let split_in_halves = self.percent_chance(50);
+                let is_two_way_split = self.percent_chance(50);
                 let first_half: Vec<NodeId> =
                     region_nodes.iter().copied().filter(|_| self.percent_chance(50)).collect();
                 for a in region_nodes {
                     for b in region_nodes {
-                        let is_cut = if split_in_halves {
+                        let is_cut = if is_two_way_split {
                             first_half.contains(a) != first_half.contains(b)
                         } else {
                             self.percent_chance(50)
                         };
                         if a < b && is_cut {
-                            cut(*a, *b, true);
+                            cut_connection(*a, *b, true);
                         }
                     }
                 }
                 ("fault: split", 3_000_000)
             }
             FaultKind::Reset => {
-                let Some(peer) = self.pick_random(running_nodes).filter(|peer| *peer != target) else {
+                let Some(peer) = self.pick_random(running_nodes).filter(|peer| *peer != target_node) else {
                     return false;
                 };
-                self.coverage.hit("fault: connection reset");
-                self.reset_connection(target, peer);
+                self.coverage.record_hit("fault: connection reset");
+                self.reset_connection(target_node, peer);
                 return true;
             }
             _ => {
-                let is_long_cut = matches!(kind, FaultKind::WanLong);
-                let both_directions = is_long_cut || self.percent_chance(50);
+                let is_long_wan_outage = matches!(kind, FaultKind::WanLong);
+                let cuts_both_directions = is_long_wan_outage || self.percent_chance(50);
                 for peer in running_nodes.iter().filter(|peer| Self::region_of(**peer) != region) {
-                    region_nodes.iter().for_each(|id| cut(*peer, *id, both_directions));
+                    region_nodes.iter().for_each(|id| cut_connection(*peer, *id, cuts_both_directions));
                 }
-                if is_long_cut {
+                if is_long_wan_outage {
                     ("fault: WAN cut for long", 30_000_000)
                 } else {
                     ("fault: WAN cut", 5_000_000)
@@ -258,13 +263,13 @@ impl SimCluster {
         if directions.is_empty() {
             return false;
         }
-        self.coverage.hit(coverage_label);
+        self.coverage.record_hit(coverage_label);
         self.cut_network(directions, max_duration_us);
         true
     }
 
     fn run_operator_action(&mut self, kind: FaultKind, region: usize, target: NodeId) -> bool {
-        let group = self.current_groups[region];
+        let group = self.current_placement_group_indexes[region];
         if self.lost_regions.contains_key(&region)
             || self.past_incarnations.regions_with_unreachable_nodes.contains(&region)
         {
@@ -274,24 +279,28 @@ impl SimCluster {
         }
         match kind {
             FaultKind::Drain => {
-                self.coverage.hit("operator: drain");
+                self.coverage.record_hit("operator: drain");
                 self.propose(group, None, vec![PlacementChange::Drain { node: target }]);
                 let duration_us = 1_000_000 + self.random_up_to(4_000_000);
                 if self.percent_chance(80) {
-                    self.coverage.hit("operator: undrain");
+                    self.coverage.record_hit("operator: undrain");
                     self.undrain_later(group, target, duration_us);
                 }
                 true
             }
-            // Keep the replication factor while a disk is damaged, because shrinking to the damaged replica would
-            // leave no source for repair (a documented limit).
+            // Do not change the replication factor while a disk in the region is damaged. Lowering the factor could
+            // leave only the damaged replica, with no source for repair (a documented limit).
             FaultKind::Replicate if self.damaged_nodes.keys().any(|id| Self::region_of(*id) == region) => {
                 false
             }
             FaultKind::Replicate => {
-                self.coverage.hit("operator: set replication");
-                let replicas = self.rng.random_range(1..=5);
-                self.propose(group, None, vec![PlacementChange::SetReplication { replicas }]);
+                self.coverage.record_hit("operator: set replication");
+                let replication_factor = self.rng.random_range(1..=5);
+                self.propose(
+                    group,
+                    None,
+                    vec![PlacementChange::SetReplication { replicas: replication_factor }],
+                );
                 true
             }
             FaultKind::Moving => self.move_random_replica(region),
@@ -307,8 +316,8 @@ impl SimCluster {
                     .map(|node| node.id)
                     .collect();
                 let Some(node) = self.pick_random(&drained_nodes) else { return false };
-                // Apply the production removal check. Its exception for lost nodes does not apply, because this node
-                // comes back.
+                // Check the removal as production does. Production exempts nodes that are lost for good, but that
+                // exemption does not apply, because this simulated node will return.
                 if check_removal(
                     &self.placement_groups[group].past_shard_holders,
                     &self.placement_groups[group].state,
@@ -318,7 +327,7 @@ impl SimCluster {
                 {
                     return false;
                 }
-                self.coverage.hit("operator: remove");
+                self.coverage.record_hit("operator: remove");
                 self.propose(group, None, vec![PlacementChange::RemoveNode { node }]);
                 true
             }
@@ -331,7 +340,7 @@ impl SimCluster {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.disk.set_capacity(node.disk.used_bytes());
             node.disk_full = true;
-            self.coverage.hit("fault: disk full");
+            self.coverage.record_hit("fault: disk full");
             self.schedule_after(duration_us, Event::DiskFreed(id));
         }
     }
@@ -343,12 +352,12 @@ impl SimCluster {
     }
 
     fn move_random_replica(&mut self, region: usize) -> bool {
-        let group = self.current_groups[region];
+        let group = self.current_placement_group_indexes[region];
         let Some(newest_node) = self
             .nodes
             .values()
             .filter(|node| node.placement_group == group)
-            .max_by_key(|node| node.placement_applied)
+            .max_by_key(|node| node.applied_placement_commands)
         else {
             return false;
         };
@@ -357,14 +366,14 @@ impl SimCluster {
         let node_ids: Vec<NodeId> = newest_node.placement.nodes().map(|(id, _)| id).collect();
         let Some((shard, members)) = self.pick_random(&rows) else { return false };
         if shard.origin.is_past(self.placement_groups[group].origin) {
-            // Production rejects moving a past incarnation's shard.
+            // Skip the move, because a real cluster refuses to move a shard of a past incarnation.
             return false;
         }
         let non_members: Vec<NodeId> = node_ids.into_iter().filter(|id| !members.contains(id)).collect();
         let (Some(from), Some(to)) = (self.pick_random(&members), self.pick_random(&non_members)) else {
             return false;
         };
-        self.coverage.hit("operator: move");
+        self.coverage.record_hit("operator: move");
         self.propose(group, None, vec![PlacementChange::Move { shard, from, to }]);
         true
     }
@@ -374,7 +383,7 @@ impl SimCluster {
         if node_count >= self.swarm_config.nodes_per_region[region] + 3 {
             return false;
         }
-        let placement_group = self.current_groups[region];
+        let placement_group = self.current_placement_group_indexes[region];
         let id = restore::next_node_id(self, region, &[]);
         self.commit_catalog_change(meridian_metadata::catalog::Change::RegisterNode(node_row(id, region)));
         let catalog = (self.catalog.state.clone(), self.catalog.log.len());
@@ -383,7 +392,7 @@ impl SimCluster {
             id,
             Node { placement_group, origin: self.placement_groups[placement_group].origin, ..node },
         );
-        self.coverage.hit("operator: join");
+        self.coverage.record_hit("operator: join");
         self.start_node(id);
         self.propose(placement_group, None, vec![PlacementChange::JoinNode(join_request(id))]);
         true
@@ -424,27 +433,31 @@ impl SimCluster {
     }
 
     /// Heals network cuts and resets the affected connections, which would have timed out.
-    pub(super) fn heal_cuts(&mut self, directions: &[(NodeId, NodeId)]) {
-        let mut pairs = Vec::new();
+    pub(super) fn heal_network_cuts(&mut self, directions: &[(NodeId, NodeId)]) {
+        let mut healed_node_pairs = Vec::new();
         for (from, to) in directions {
             self.network.heal(*from, *to);
-            pairs.push(crate::network::ordered_pair(*from, *to));
+            healed_node_pairs.push(crate::network::ordered_pair(*from, *to));
         }
-        pairs.sort_unstable();
-        pairs.dedup();
-        for (a, b) in pairs {
+        healed_node_pairs.sort_unstable();
+        healed_node_pairs.dedup();
+        for (a, b) in healed_node_pairs {
             self.reset_connection(a, b);
         }
     }
 
     /// May pause, isolate or crash a node at the worst moment: just after it promised a leader epoch or became leader.
     pub(super) fn inject_targeted_fault(&mut self, id: NodeId) {
-        let percent = self.swarm_config.targeted_fault_percent;
-        if !self.faults_stopped && percent > 0 && self.percent_chance(percent) && self.now_us > 1_500_000 {
-            self.coverage.hit("fault: ambush");
-            let delay = self
+        let fault_percent = self.swarm_config.election_fault_percent;
+        if !self.faults_stopped
+            && fault_percent > 0
+            && self.percent_chance(fault_percent)
+            && self.now_us > 1_500_000
+        {
+            self.coverage.record_hit("fault: ambush");
+            let fault_delay_us = self
                 .random_up_to(2 * self.swarm_config.max_lan_delay_us + self.swarm_config.max_sync_delay_us);
-            let fault_at_us = self.now_us + delay;
+            let fault_at_us = self.now_us + fault_delay_us;
             match self.rng.random_range(0..3) {
                 0 => self.freeze(id, fault_at_us + 300_000),
                 1 => {
@@ -455,13 +468,14 @@ impl SimCluster {
                         .filter(|node| node.region == region && node.id != id && node.is_up())
                         .map(|node| node.id)
                         .collect();
-                    let directions = peers.iter().flat_map(|peer| [(id, *peer), (*peer, id)]).collect();
-                    self.cut_network(directions, 1_500_000);
+                    let node_pairs_to_cut =
+                        peers.iter().flat_map(|peer| [(id, *peer), (*peer, id)]).collect();
+                    self.cut_network(node_pairs_to_cut, 1_500_000);
                 }
                 // Crash the disk during one of its next operations.
                 _ => {
                     if let Some(node) = self.nodes.get(&id) {
-                        node.disk.crash_at(node.disk.op_count() + 1 + delay % 6);
+                        node.disk.crash_at_operation(node.disk.op_count() + 1 + fault_delay_us % 6);
                     }
                 }
             }

@@ -111,7 +111,7 @@ pub fn message_label(message: &Message) -> &'static str {
     }
 }
 
-pub fn damage(damage: &Damage) -> &'static str {
+pub fn damage_label(damage: &Damage) -> &'static str {
     match &damage.kind {
         DamageKind::FileHeader => "damage: a file's header",
         DamageKind::Rounds { .. } => "damage: rounds of which nothing is known",

@@ -1,4 +1,4 @@
-//! Simulates the mirror's end of links: the I/O that production performs around the link core.
+//! Simulates the receiving (mirror) side of each link, by executing the link core's effects with simulated I/O.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use meridian_mirror::{
     RejectReason, mirror_state,
 };
 use meridian_shard::checkpoint_queue::FrameSource;
-use meridian_shard::{Input, Progress, ShardKind};
+use meridian_shard::{Input, ReplicaProgress, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Origin, ShardId};
@@ -17,8 +17,8 @@ use super::{Event, ProcessId, SimCluster, SourceMessage, labels, skipping};
 use crate::check::Invariant;
 use crate::node::SourceSession;
 
-/// Bytes that a source reads and sends at a time. This limit and `MAX_FRAME_BYTES` are small, so that a link with
-/// little flow-control credit still reads two shards at once.
+/// Bytes that the sending side of a link reads and sends at a time. This limit and `MAX_FRAME_BYTES` are kept small, so
+/// that even a link with little flow-control credit reads two shards at once.
 const FEED_CHUNK_BYTES: u64 = 4_000;
 const MAX_FRAME_BYTES: u64 = 8_000;
 
@@ -34,11 +34,11 @@ pub struct LinkConnection {
 
 impl SimCluster {
     pub(super) fn link_config(credit_bytes: u64, origin: Origin) -> LinkConfig {
-        let hosting_incarnation = u32::from(origin.incarnation.0);
-        LinkConfig { credit_bytes, stall_timeout_ms: 2_000, retry_delay_ms: 200, hosting_incarnation }
+        let local_incarnation = u32::from(origin.incarnation.0);
+        LinkConfig { credit_bytes, stall_timeout_ms: 2_000, retry_delay_ms: 200, local_incarnation }
     }
 
-    pub(super) fn link_tick(&mut self, pid: ProcessId) {
+    pub(super) fn tick_links(&mut self, pid: ProcessId) {
         let Some(process) = self.process(pid) else { return };
         let regions: Vec<usize> = process.links.keys().copied().collect();
         for region in regions {
@@ -47,7 +47,7 @@ impl SimCluster {
         self.schedule_after(100_000, Event::LinkTick(pid));
     }
 
-    pub(super) fn link_connect(&mut self, pid: ProcessId, region: usize) {
+    pub(super) fn connect_link(&mut self, pid: ProcessId, region: usize) {
         let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
@@ -56,13 +56,13 @@ impl SimCluster {
         }
         let Some(source) = node_ids.get(link.connect_attempts as usize % node_ids.len().max(1)).copied()
         else {
-            // The region has no nodes left, but new ones may be added.
+            // Try to connect again later. The region has no nodes left, but new nodes may be added.
             return self.schedule_after(200_000, Event::LinkConnect(pid, region));
         };
         link.connect_attempts = link.connect_attempts.wrapping_add(1);
         if !self.connect(pid, region, ConnectionId::Main, source) {
-            let delay = 50_000 + self.random_up_to(400_000);
-            self.schedule_after(delay, Event::LinkConnect(pid, region));
+            let retry_delay_us = 50_000 + self.random_up_to(400_000);
+            self.schedule_after(retry_delay_us, Event::LinkConnect(pid, region));
         }
     }
 
@@ -80,7 +80,7 @@ impl SimCluster {
         }
         link.pending_connections.remove(&node);
         if self.connect(pid, region, ConnectionId::Extra(node), node) {
-            self.coverage.hit("link: one more connection");
+            self.coverage.record_hit("link: one more connection");
         } else {
             self.step_link(pid, region, ConnectionsInput::Lost(ConnectionId::Extra(node)));
         }
@@ -109,10 +109,10 @@ impl SimCluster {
             connection,
             LinkConnection { mirror: pid, source: source_pid, id, last_arrivals_us: [0, 0] },
         );
-        self.coverage.hit("link: connected");
-        let delay = 500 + self.random_up_to(self.swarm_config.max_wan_delay_us);
-        self.schedule_after(delay, Event::LinkConnected(connection));
-        self.schedule_after(delay, Event::SessionTick(connection, 1));
+        self.coverage.record_hit("link: connected");
+        let connect_delay_us = 500 + self.random_up_to(self.swarm_config.max_wan_delay_us);
+        self.schedule_after(connect_delay_us, Event::LinkConnected(connection));
+        self.schedule_after(connect_delay_us, Event::SessionTick(connection, 1));
         true
     }
 
@@ -132,7 +132,7 @@ impl SimCluster {
         let mut effects = Vec::new();
         let coverage_label = labels::connections_input_label(&input);
         link.state_machine.step(input, now, &mut effects);
-        self.coverage.hit(coverage_label);
+        self.coverage.record_hit(coverage_label);
         let mut connection_to_close = None;
         for effect in effects {
             let (id, effect) = match effect {
@@ -142,8 +142,9 @@ impl SimCluster {
                     if let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) {
                         link.pending_connections.insert(node, attempt);
                     }
-                    let delay = self.random_up_to(max_delay.as_micros() as u64) + self.random_up_to(50_000);
-                    self.schedule_after(delay, Event::LinkOpened(pid, region, node, attempt));
+                    let delay_us =
+                        self.random_up_to(max_delay.as_micros() as u64) + self.random_up_to(50_000);
+                    self.schedule_after(delay_us, Event::LinkOpened(pid, region, node, attempt));
                     continue;
                 }
                 ConnectionsEffect::Close(node) => {
@@ -155,18 +156,23 @@ impl SimCluster {
             let connection = link.and_then(|link| link.open_connections.get(&id)).copied();
             match effect {
                 LinkEffect::Append(shard, epoch, frames) => {
-                    self.coverage.hit("link: Append");
+                    self.coverage.record_hit("link: Append");
                     let (first, last) = (frames.first(), frames.last());
                     let seq_range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
                     self.trace.write_line(
                         self.now_us,
                         format_args!("the link of {} appends {seq_range:?} of {shard}", pid.node),
                     );
-                    let skipped_frames = usize::from(mutant::is(Mutant::ResumeTooFar));
-                    let frames: Vec<Frame> = frames.into_iter().skip(skipped_frames).collect();
-                    let Some(frames) =
-                        skipping::buffer_if_skipping(self, pid, shard, epoch, FrameSource::Link, frames)
-                    else {
+                    let skipped_frame_count = usize::from(mutant::is(Mutant::ResumeTooFar));
+                    let frames: Vec<Frame> = frames.into_iter().skip(skipped_frame_count).collect();
+                    let Some(frames) = skipping::buffer_if_awaiting_checkpoint(
+                        self,
+                        pid,
+                        shard,
+                        epoch,
+                        FrameSource::Link,
+                        frames,
+                    ) else {
                         continue;
                     };
                     for frame in frames {
@@ -174,11 +180,11 @@ impl SimCluster {
                     }
                 }
                 LinkEffect::Reconnect => {
-                    self.coverage.hit("link: Reconnect");
+                    self.coverage.record_hit("link: Reconnect");
                     connection_to_close = connection;
                 }
                 request => {
-                    self.coverage.hit(labels::link_request_label(&request));
+                    self.coverage.record_hit(labels::link_request_label(&request));
                     if let LinkEffect::Fetch { shard, from_seq, .. } = &request {
                         self.trace.write_line(
                             self.now_us,
@@ -219,22 +225,22 @@ impl SimCluster {
         direction: usize,
         message: Result<SourceMessage, LinkEffect>,
     ) {
-        let delay = 100 + self.random_up_to(self.swarm_config.max_wan_delay_us);
-        let time = self.now_us + delay;
+        let delay_us = 100 + self.random_up_to(self.swarm_config.max_wan_delay_us);
+        let arrival_us = self.now_us + delay_us;
         let Some(conn) = self.connections.get_mut(&connection) else { return };
         let (from, to) = if direction == 0 { (conn.mirror, conn.source) } else { (conn.source, conn.mirror) };
         if !self.network.is_open(from.node, to.node) {
-            // Drop the message silently, so that the link's stall timeout has to detect the cut.
-            self.coverage.hit("link: swallowed");
+            // Drop the message silently, so that only the link's stall timeout can detect the broken connection.
+            self.coverage.record_hit("link: swallowed");
             return;
         }
-        conn.last_arrivals_us[direction] = conn.last_arrivals_us[direction].max(time);
-        let time = conn.last_arrivals_us[direction];
+        conn.last_arrivals_us[direction] = conn.last_arrivals_us[direction].max(arrival_us);
+        let arrival_us = conn.last_arrivals_us[direction];
         let event = match message {
             Ok(reply) => Event::LinkReply(connection, Box::new(reply)),
             Err(request) => Event::LinkRequest(connection, Box::new(request)),
         };
-        self.schedule_at(time, event);
+        self.schedule_at(arrival_us, event);
     }
 
     pub(super) fn on_link_reply(&mut self, connection: u64, reply: SourceMessage) {
@@ -287,8 +293,8 @@ impl SimCluster {
             link.open_connections.remove(&conn.id);
             self.step_link(conn.mirror, region, ConnectionsInput::Lost(conn.id));
             if conn.id == ConnectionId::Main {
-                let delay = 20_000 + self.random_up_to(300_000);
-                self.schedule_after(delay, Event::LinkConnect(conn.mirror, region));
+                let reconnect_delay_us = 20_000 + self.random_up_to(300_000);
+                self.schedule_after(reconnect_delay_us, Event::LinkConnect(conn.mirror, region));
             }
         }
     }
@@ -314,30 +320,30 @@ impl SimCluster {
     }
 
     /// Schedules a report of a mirror's progress to the link that feeds it.
-    pub(super) fn schedule_report(&mut self, pid: ProcessId, shard: ShardId) {
+    pub(super) fn schedule_mirror_report(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-        if host.kind == ShardKind::Mirror && !host.report_scheduled {
-            host.report_scheduled = true;
-            let delay = self.random_up_to(3_000);
-            self.schedule_after(delay, Event::ReportMirror(pid, shard));
+        if host.kind == ShardKind::Mirror && !host.is_progress_report_scheduled {
+            host.is_progress_report_scheduled = true;
+            let report_delay_us = self.random_up_to(3_000);
+            self.schedule_after(report_delay_us, Event::ReportMirror(pid, shard));
         }
     }
 
-    pub(super) fn report_mirror(&mut self, pid: ProcessId, shard: ShardId) {
+    pub(super) fn report_mirror_progress(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(node) = self.nodes.get(&pid.node) else { return };
         // Find the links that carry this shard, as a production node does.
         let remote_regions = (0..self.swarm_config.region_count).filter(|region| *region != node.region);
         let link_for_shard = |region: usize| {
-            let mirrored = node.catalog.mirrored_shards(region_id(region));
-            mirrored
+            let mirrored_shards = node.catalog.mirrored_shards(region_id(region));
+            mirrored_shards
                 .into_iter()
-                .find(|(mirrored, _)| *mirrored == shard)
+                .find(|(mirrored_shards, _)| *mirrored_shards == shard)
                 .map(|(_, is_past)| (region, is_past))
         };
         let links: Vec<(usize, bool)> = remote_regions.filter_map(link_for_shard).collect();
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-        host.report_scheduled = false;
-        let progress = Progress::new(
+        host.is_progress_report_scheduled = false;
+        let progress = ReplicaProgress::new(
             &host.replica,
             host.applied_hlc,
             host.totals,
@@ -346,7 +352,7 @@ impl SimCluster {
         );
         for (region, is_past) in links {
             if is_past {
-                self.coverage.hit("link: carries a past incarnation's shard");
+                self.coverage.record_hit("link: carries a past incarnation's shard");
             }
             let state = mirror_state(shard, &progress, is_past);
             self.trace.write_line(

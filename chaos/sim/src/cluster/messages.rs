@@ -16,19 +16,21 @@ impl SimCluster {
         let Some(pid) = self.running_process(to) else { return };
         if self.node_origin(from) != self.node_origin(to) {
             // The production peer handshake rejects a process of another incarnation.
-            return self.coverage.hit("network: another incarnation's process is refused");
+            return self.coverage.record_hit("network: another incarnation's process is refused");
         }
         if !self.network.is_open(from, to)
             || self.network.disconnected_pairs.contains(&ordered_pair(from, to))
         {
-            self.coverage.hit("network: lost");
+            self.coverage.record_hit("network: lost");
             return;
         }
-        let delay = if from == to { 50 } else { 50 + self.random_up_to(self.swarm_config.max_lan_delay_us) };
-        let reorder = self.swarm_config.reorder_messages && from != to;
-        let is_replication =
+        let delay_us =
+            if from == to { 50 } else { 50 + self.random_up_to(self.swarm_config.max_lan_delay_us) };
+        let may_reorder = self.swarm_config.reorder_messages && from != to;
+        let is_replication_packet =
             matches!(packet, Packet::Replica(_, Message::Frames { .. } | Message::Committed { .. }));
-        let arrival_us = self.network.arrival_time(from, to, self.now_us + delay, reorder, is_replication);
+        let arrival_us =
+            self.network.arrival_time(from, to, self.now_us + delay_us, may_reorder, is_replication_packet);
         let connection = self.network.connection_id(from, to);
         // A duplicate flush report may arrive several epochs later, and must then be ignored.
         let is_flush_report = matches!(packet, Packet::Replica(_, Message::Flushed { .. }));
@@ -36,19 +38,20 @@ impl SimCluster {
             && from != to
             && self.percent_chance(if is_flush_report { 6 } else { 2 })
         {
-            self.coverage.hit("network: doubled");
-            let max_delay = if is_flush_report { 6_000_000 } else { 2 * self.swarm_config.max_lan_delay_us };
-            let duplicate_time = arrival_us + self.random_up_to(max_delay);
+            self.coverage.record_hit("network: doubled");
+            let max_delay_us =
+                if is_flush_report { 6_000_000 } else { 2 * self.swarm_config.max_lan_delay_us };
+            let duplicate_arrival_us = arrival_us + self.random_up_to(max_delay_us);
             let packet = Box::new(packet.clone());
-            self.schedule_at(duplicate_time, Event::Packet { from, to: pid, connection, packet });
+            self.schedule_at(duplicate_arrival_us, Event::Packet { from, to: pid, connection, packet });
         }
         self.schedule_at(arrival_us, Event::Packet { from, to: pid, connection, packet: Box::new(packet) });
     }
 
     pub(super) fn on_packet(&mut self, from: NodeId, to: ProcessId, connection: u64, packet: Packet) {
-        let is_current =
+        let is_connection_current =
             self.network.connection_id(from, to.node) == connection && self.network.is_open(from, to.node);
-        if !is_current || self.process(to).is_none() {
+        if !is_connection_current || self.process(to).is_none() {
             return;
         }
         let local_node = to.node;
@@ -65,9 +68,9 @@ impl SimCluster {
                 for (shard, epoch) in epochs {
                     let origin = self.node_origin(local_node);
                     let Some(process) = self.process(to) else { return };
-                    let host = process.ensure_host(local_node, shard, origin);
-                    host.pending_fences.push((epoch, from));
-                    if host.replica.awaits_latest_epoch() {
+                    let shard_host = process.ensure_host(local_node, shard, origin);
+                    shard_host.pending_fences.push((epoch, from));
+                    if shard_host.replica.awaits_latest_epoch() {
                         damage::query_placement(self, to, shard);
                     }
                     if !self.mutant_ignores_fence(to, shard, epoch) {
@@ -93,11 +96,11 @@ impl SimCluster {
         }
     }
 
-    /// Implements [`Mutant::FencedCounts`] and [`Mutant::FencedReports`]: writes the promise without telling the
-    /// replica.
+    /// Injects the deliberate bugs [`Mutant::FencedCounts`] and [`Mutant::FencedReports`]: writes the promise of
+    /// `epoch` to disk without passing the fence request to the replica. Returns whether a bug was injected.
     fn mutant_ignores_fence(&mut self, pid: ProcessId, shard: ShardId, epoch: LeaderEpoch) -> bool {
         let Some(process) = self.process(pid) else { return false };
-        let boot = process.boot;
+        let boot = process.boot_number;
         let Some(replica) = process.hosts.get(&shard).map(|host| &host.replica) else { return false };
         let ignores_fence = (replica.leader_epoch().is_some() && mutant::is(Mutant::FencedCounts))
             || (replica.followed_leader().is_some() && mutant::is(Mutant::FencedReports));
@@ -125,10 +128,11 @@ impl SimCluster {
         let origin = self.node_origin(to.node);
         let Some(process) = self.process(to) else { return };
         let host = process.ensure_host(to.node, shard, origin);
-        let (lookup, is_mirror) = (host.replica.required_lookup(&message), host.kind == ShardKind::Mirror);
+        let (lookup, is_mirror) =
+            (host.replica.required_index_lookup(&message), host.kind == ShardKind::Mirror);
         let applied_point = lookup.and_then(|(seq, epoch)| match &message {
-            // A deleted frame cannot be compared, so accept the probed position only from a trusted peer or on a
-            // mirror, as the shard task does.
+            // The frame at the probed position was deleted, so it cannot be compared. As the shard task does, accept
+            // the position only if the sender knows that the logs match, or if this replica is a mirror.
             Message::Probe { point, is_known_to_match, .. }
                 if process.reader.is_dropped(shard, seq).unwrap_or(false) =>
             {
@@ -137,11 +141,12 @@ impl SimCluster {
             _ => process.newest_point(shard, seq, epoch),
         });
         if lookup.is_some() {
-            self.coverage.hit("replica: looked up below the applied mark");
+            self.coverage.record_hit("replica: looked up below the applied mark");
         }
         if lookup.is_some() && applied_point.is_none() {
-            // As in the shard task: the frame is unreadable, so retry after a possible repair.
-            self.coverage.hit("replica: what it looked up is damaged");
+            // The lookup read a corrupt frame. As the shard task does, retry the message later, when the frame may
+            // have been repaired.
+            self.coverage.record_hit("replica: what it looked up is damaged");
             let message = Box::new(message);
             return self.schedule_after(1_000_000, Event::ReplicaMessage { from, to, shard, message });
         }
@@ -150,7 +155,8 @@ impl SimCluster {
         let message = match message {
             Message::Frames { epoch, frames, committed } => {
                 let sender = FrameSource::Leader(from, committed);
-                let Some(frames) = skipping::buffer_if_skipping(self, to, shard, epoch, sender, frames)
+                let Some(frames) =
+                    skipping::buffer_if_awaiting_checkpoint(self, to, shard, epoch, sender, frames)
                 else {
                     return;
                 };
@@ -163,23 +169,23 @@ impl SimCluster {
 
     /// Closes the connection between two nodes. They reconnect unless the network between them is cut.
     pub(super) fn reset_connection(&mut self, a: NodeId, b: NodeId) {
-        let connection = self.network.reset(a, b);
+        let connection = self.network.reset_connection(a, b);
         self.close_links_between(a, b);
-        let delay = 1_000 + self.random_up_to(3 * self.swarm_config.max_lan_delay_us);
+        let delay_us = 1_000 + self.random_up_to(3 * self.swarm_config.max_lan_delay_us);
         self.network.disconnected_pairs.insert(ordered_pair(a, b));
         for (node, peer) in [(a, b), (b, a)] {
             if Self::region_of(a) == Self::region_of(b) {
                 self.step_drivers_on(node, &DriverInput::Suspect { node: peer });
                 if let Some(node) = self.running_process(node) {
-                    self.schedule_after(delay, Event::Connected { node, peer, connection });
+                    self.schedule_after(delay_us, Event::Connected { node, peer, connection });
                 }
             }
         }
     }
 
     pub(super) fn on_connected(&mut self, pid: ProcessId, peer: NodeId, connection: u64) {
-        let is_current = self.network.connection_id(pid.node, peer) == connection;
-        if !is_current || self.process(pid).is_none() {
+        let is_current_connection = self.network.connection_id(pid.node, peer) == connection;
+        if !is_current_connection || self.process(pid).is_none() {
             return;
         }
         if !self.network.is_connected(pid.node, peer) {
@@ -205,14 +211,14 @@ impl SimCluster {
         let Some(process) = self.process(pid) else { return };
         let quarantine = process.reader.quarantine().clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let (appended_seq, committed) = (host.replica.log_end().seq, host.replica.marks().committed);
+        let (appended_seq, committed) = (host.replica.log_end().seq, host.replica.log_positions().committed);
         let Some(feed) = host.follower_feeds.get_mut(&to) else { return };
         feed.send_scheduled = false;
         if feed.connection_id != connection {
             host.follower_feeds.remove(&to);
             return;
         }
-        let (epoch, next_seq, sent_committed) = (feed.epoch, feed.next_seq, feed.sent_committed);
+        let (epoch, next_seq, sent_committed) = (feed.epoch, feed.next_seq, feed.last_sent_committed_seq);
         if next_seq <= appended_seq {
             let mut frames = process.log_from(shard, next_seq, max_frames);
             let first_damaged_seq = quarantine.first_damaged_from(shard, next_seq);
@@ -220,50 +226,51 @@ impl SimCluster {
                 first_damaged_seq.is_none_or(|first_damaged_seq| frame.header.seq < first_damaged_seq)
             });
             if frames.is_empty() {
-                // As in production: retry later, when the frame may have been repaired.
+                // Retry sending later, as a real node does, because the damaged frame may be repaired by then.
                 let host = process.hosts.get_mut(&shard);
                 if let Some(feed) = host.and_then(|host| host.follower_feeds.get_mut(&to)) {
                     feed.send_scheduled = true;
                 }
-                self.coverage.hit("replica: a follower waits for a frame that is damaged");
+                self.coverage.record_hit("replica: a follower waits for a frame that is damaged");
                 return self.schedule_after(1_000_000, Event::FeedFollower { pid, shard, to });
             }
             let next_seq = frames.last().map_or(next_seq, |last| last.header.last_seq().next());
             if let Some(feed) =
                 process.hosts.get_mut(&shard).and_then(|host| host.follower_feeds.get_mut(&to))
             {
-                (feed.next_seq, feed.sent_committed) = (next_seq, committed);
+                (feed.next_seq, feed.last_sent_committed_seq) = (next_seq, committed);
             }
             let message = Message::Frames { epoch, frames, committed };
             self.send(pid.node, to, Packet::Replica(shard, message));
             self.schedule_feed(pid, shard, to);
         } else if committed > sent_committed {
             if let Some(feed) = host.follower_feeds.get_mut(&to) {
-                feed.sent_committed = committed;
+                feed.last_sent_committed_seq = committed;
             }
             self.send(pid.node, to, Packet::Replica(shard, Message::Committed { epoch, seq: committed }));
         }
     }
 
     pub(super) fn schedule_feed(&mut self, pid: ProcessId, shard: ShardId, to: NodeId) {
-        let delay = self.random_up_to(self.swarm_config.max_lan_delay_us / 4);
+        let delay_us = self.random_up_to(self.swarm_config.max_lan_delay_us / 4);
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         if let Some(feed) = host.follower_feeds.get_mut(&to).filter(|feed| !feed.send_scheduled) {
             feed.send_scheduled = true;
-            self.schedule_after(delay, Event::FeedFollower { pid, shard, to });
+            self.schedule_after(delay_us, Event::FeedFollower { pid, shard, to });
         }
     }
 
     /// Schedules a send to every follower that lacks frames or the latest committed seq.
     pub(super) fn schedule_feeds(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
-        let (appended_seq, committed) = (host.replica.log_end().seq, host.replica.marks().committed);
-        let due = |feed: &&crate::host::FollowerFeed| {
-            !feed.send_scheduled && (feed.next_seq <= appended_seq || feed.sent_committed < committed)
+        let (appended_seq, committed) = (host.replica.log_end().seq, host.replica.log_positions().committed);
+        let is_due = |feed: &&crate::host::FollowerFeed| {
+            !feed.send_scheduled
+                && (feed.next_seq <= appended_seq || feed.last_sent_committed_seq < committed)
         };
-        let due: Vec<NodeId> =
-            host.follower_feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
-        for to in due {
+        let due_followers: Vec<NodeId> =
+            host.follower_feeds.iter().filter(|(_, feed)| is_due(feed)).map(|(to, _)| *to).collect();
+        for to in due_followers {
             self.schedule_feed(pid, shard, to);
         }
     }

@@ -50,7 +50,7 @@ use links::LinkConnection;
 use placement::PlacementGroup;
 use restore::PastIncarnations;
 
-/// Initial wall-clock time in milliseconds. Large enough for clocks to jump back.
+/// Initial wall-clock time in milliseconds. Large enough that a simulated clock can jump back without going below zero.
 const CLOCK_START_MS: u64 = 10_000_000_000;
 /// Time allowed for recovery after faults stop, in µs.
 const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
@@ -69,14 +69,14 @@ pub struct SimCluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub placement_groups: Vec<PlacementGroup>,
     /// For each region, the index of its newest placement group.
-    pub current_groups: Vec<usize>,
+    pub current_placement_group_indexes: Vec<usize>,
     pub catalog: CatalogLog,
     /// Regions that permanently lost a majority of their disks and are not yet restored, with the lost nodes.
     lost_regions: BTreeMap<usize, Vec<NodeId>>,
     /// Regions about to lose their disks, each with an optional node that keeps its disk. Clients in these regions
     /// receive no more responses.
     failing_regions: BTreeMap<usize, Option<NodeId>>,
-    /// Logs that were synced on permanently lost disks.
+    /// For each node whose disk was permanently lost, the shard logs that had been synced to that disk.
     lost_disks: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
     past_incarnations: PastIncarnations,
     pub network: Network,
@@ -85,8 +85,8 @@ pub struct SimCluster {
     replica_sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
     pub clients: Clients,
     pub checkers: Checkers,
-    /// Nodes with unrepaired disk damage. The value is `last_id` at the time of the damage, which tells later processes
-    /// from earlier ones.
+    /// Nodes with unrepaired disk damage, each with the value of `last_id` when the damage occurred. A process with a
+    /// higher ID started after the damage.
     damaged_nodes: BTreeMap<NodeId, u64>,
     pub trace: Trace,
     pub coverage: Coverage,
@@ -117,7 +117,7 @@ impl SimCluster {
             next_event_id: 0,
             nodes: BTreeMap::new(),
             placement_groups: Vec::new(),
-            current_groups: Vec::new(),
+            current_placement_group_indexes: Vec::new(),
             catalog: CatalogLog::default(),
             lost_regions: BTreeMap::new(),
             failing_regions: BTreeMap::new(),
@@ -151,7 +151,7 @@ impl SimCluster {
             cluster.start_node(id);
         }
         for region in 0..swarm_config.region_count {
-            cluster.schedule_after(0, Event::GroupTick(cluster.current_groups[region]));
+            cluster.schedule_after(0, Event::GroupTick(cluster.current_placement_group_indexes[region]));
         }
         cluster.schedule_after(1_000_000, Event::ClientOperation);
         cluster.schedule_after(1_200_000, Event::InjectFault);
@@ -160,10 +160,11 @@ impl SimCluster {
 
     /// Runs the simulation: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
-        let is_too_short = |cluster: &Self| {
+        let needs_more_activity = |cluster: &Self| {
             cluster.operation_count < MIN_OPERATIONS || cluster.fault_count < MIN_FAULT_COUNT
         };
-        while !self.has_violation() && (self.now_us < self.swarm_config.fault_phase_us || is_too_short(self))
+        while !self.has_violation()
+            && (self.now_us < self.swarm_config.fault_phase_us || needs_more_activity(self))
         {
             self.run_next_event();
         }
@@ -178,8 +179,8 @@ impl SimCluster {
                 let result = crate::check::liveness::check_recovered(&problems, RECOVERY_TIMEOUT_US);
                 return self.checkers.record_result(Invariant::Liveness, result);
             }
-            let next_check_at = self.now_us + 200_000;
-            while self.now_us < next_check_at && !self.has_violation() {
+            let next_check_at_us = self.now_us + 200_000;
+            while self.now_us < next_check_at_us && !self.has_violation() {
                 self.run_next_event();
             }
         }
@@ -237,13 +238,13 @@ impl SimCluster {
 
     /// Returns a node's wall-clock time, including its skew.
     fn wall_clock(&self, id: NodeId) -> Timestamp {
-        let skew = self.nodes.get(&id).map_or(0, |node| node.clock_skew_ms);
-        Timestamp((CLOCK_START_MS + self.now_us / 1000).saturating_add_signed(skew))
+        let skew_ms = self.nodes.get(&id).map_or(0, |node| node.clock_skew_ms);
+        Timestamp((CLOCK_START_MS + self.now_us / 1000).saturating_add_signed(skew_ms))
     }
 
     /// Returns a region's current origin, which its nodes may not know yet.
     fn origin(&self, region: usize) -> Origin {
-        self.placement_groups[self.current_groups[region]].origin
+        self.placement_groups[self.current_placement_group_indexes[region]].origin
     }
 
     /// Returns the origin under which a node's process writes.
@@ -262,8 +263,9 @@ impl SimCluster {
     }
 
     fn shards(&self) -> Vec<ShardId> {
-        // No region has the default origin, so `shards_for` returns every shard.
-        self.catalog.state.shards_for(Origin::default())
+        // `shards_for` omits only later incarnations of the given origin's region. The default origin belongs to no
+        // region, so every shard is returned.
+        self.catalog.state.servable_shards(Origin::default())
     }
 
     fn volume_config(&self) -> VolumeConfig {
@@ -313,7 +315,7 @@ impl SimCluster {
             Event::ConfirmTimeout(pid, shard, request) => {
                 sessions::on_leadership_confirmed(self, pid, shard, request, None)
             }
-            Event::GroupTick(group) => self.group_tick(group),
+            Event::GroupTick(group) => self.tick_placement_group(group),
             Event::LeadershipTick(group, leadership) => self.leadership_tick(group, leadership),
             Event::EndLeadership(group, leadership) => self.end_leadership(group, leadership),
             Event::ProposalCommitted { group, command } => self.commit_proposal(group, command),
@@ -324,17 +326,17 @@ impl SimCluster {
             Event::ApplyCatalog(id) => self.apply_catalog(id),
             Event::LoseDisks(region) => restore::lose_disks(self, region),
             Event::RestoreRegion(region) => restore::restore(self, region),
-            Event::LinkTick(pid) => self.link_tick(pid),
-            Event::LinkConnect(pid, region) => self.link_connect(pid, region),
+            Event::LinkTick(pid) => self.tick_links(pid),
+            Event::LinkConnect(pid, region) => self.connect_link(pid, region),
             Event::LinkOpened(pid, region, node, attempt) => {
                 self.open_extra_connection(pid, region, node, attempt)
             }
             Event::LinkConnected(connection) => self.on_link_connected(connection),
             Event::LinkRequest(connection, request) => sessions::on_link_request(self, connection, *request),
             Event::LinkReply(connection, reply) => self.on_link_reply(connection, *reply),
-            Event::SessionTick(connection, count) => sessions::session_tick(self, connection, count),
+            Event::SessionTick(connection, count) => sessions::on_session_tick(self, connection, count),
             Event::SessionInput(connection, input) => sessions::step_session(self, connection, *input),
-            Event::ReportMirror(pid, shard) => self.report_mirror(pid, shard),
+            Event::ReportMirror(pid, shard) => self.report_mirror_progress(pid, shard),
             Event::WriteAppliedMark(pid, shard) => self.write_applied_mark(pid, shard),
             Event::PlacementResponse { pid, shard, read_index } => {
                 damage::on_placement_response(self, pid, shard, read_index)
@@ -354,10 +356,11 @@ impl SimCluster {
             Event::PublishTimedOut { client, attempt_id: batch_id } => self.on_timeout(client, batch_id),
             Event::SendPending(client) => self.send_pending(client),
             Event::InjectFault => self.inject_random_fault(),
-            Event::DiskFreed(id) => self.free_disk_space(id),
-            Event::HealNetworkCuts(directions) => self.heal_cuts(&directions),
+            Event::DiskFreed(id) => self.end_disk_full_fault(id),
+            Event::HealNetworkCuts(directions) => self.heal_network_cuts(&directions),
         }
-        // A crash injected into a disk operation ends the process, even if the product tolerates that operation's error.
+        // End each process whose simulated disk has crashed, even if the code under test tolerated the resulting I/O
+        // error.
         let crashed_nodes = self.nodes.values().filter(|node| node.is_up() && node.disk.crashed());
         for id in crashed_nodes.map(|node| node.id).collect::<Vec<_>>() {
             self.crash(id, true);

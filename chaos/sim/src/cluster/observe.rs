@@ -8,8 +8,8 @@ use meridian_types::{NodeId, Seq, ShardId};
 
 use super::{Event, ProcessId, SimCluster, sessions};
 use crate::check::contiguity::ContiguityChecker;
-use crate::check::durable_ack::DurableAck;
-use crate::check::monotonic_hlc::MonotonicHlc;
+use crate::check::durable_ack::DurableAckChecker;
+use crate::check::monotonic_hlc::MonotonicHlcChecker;
 use crate::check::{Invariant, committed_visible, reads, same_bytes};
 use crate::host::PendingRequest;
 
@@ -20,7 +20,7 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
         (host.replica.leader_epoch(), host.replica.followed_leader().map(|(_, epoch)| epoch));
     let (shard_kind, previous_frame) = (host.kind, host.log.last().cloned());
     let is_origin_leader = leader_epoch.is_some() && shard_kind == ShardKind::Origin;
-    let boot = cluster.process(pid).map(|process| process.boot).unwrap_or_default();
+    let boot = cluster.process(pid).map(|process| process.boot_number).unwrap_or_default();
     if let Some(epoch) = leader_epoch.or(followed_epoch) {
         cluster.check_promise(pid, shard, "appends", epoch);
     }
@@ -34,14 +34,14 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
             frame,
         );
         cluster.record_result(Invariant::OneWriter, result);
-        let result = DurableAck::check_append(&cluster.checkers.reference, pid.node, frame);
+        let result = DurableAckChecker::check_append(&cluster.checkers.reference_log, pid.node, frame);
         cluster.record_result(Invariant::DurableAck, result);
-        let result = MonotonicHlc::check_append(previous_frame.as_ref(), frame);
+        let result = MonotonicHlcChecker::check_append(previous_frame.as_ref(), frame);
         cluster.record_result(Invariant::MonotonicHlc, result);
     }
     if shard_kind == ShardKind::Mirror {
-        let result = committed_visible::check_sent(
-            &cluster.checkers.reference,
+        let result = committed_visible::check_sent_frames_committed(
+            &cluster.checkers.reference_log,
             pid.node,
             "a copy",
             std::slice::from_ref(frame),
@@ -50,29 +50,30 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
     }
 }
 
-/// Checks that every frame which a leader counts as flushed on a node, including itself, is on that node's disk.
+/// Checks that if a leader considers a frame flushed on a node (the leader or a follower), the frame is really on that
+/// node's disk.
 pub(super) fn check_flush_counts(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let region = SimCluster::region_of(pid.node);
     let node_ids: Vec<NodeId> =
         cluster.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     let Some(epoch) = host.replica.leader_epoch() else { return };
-    if host.counted_flushes.0 != epoch {
-        host.counted_flushes = (epoch, BTreeMap::new());
+    if host.leader_counted_flushed_seqs.0 != epoch {
+        host.leader_counted_flushed_seqs = (epoch, BTreeMap::new());
     }
     let mut new_flushes = Vec::new();
     for node in node_ids {
-        let seq = host.replica.flushed_by(node).unwrap_or_default();
-        if seq > host.counted_flushes.1.get(&node).copied().unwrap_or_default()
+        let seq = host.replica.flushed_seq_of(node).unwrap_or_default();
+        if seq > host.leader_counted_flushed_seqs.1.get(&node).copied().unwrap_or_default()
             && let Some(point) = host.log_point(seq)
         {
-            host.counted_flushes.1.insert(node, seq);
+            host.leader_counted_flushed_seqs.1.insert(node, seq);
             new_flushes.push((node, (seq, point.chain_hash)));
         }
     }
     for (node, point) in new_flushes {
         let stored_log = cluster.stored_log(node, shard);
-        let result = DurableAck::check_flushed(pid.node, (shard, epoch), node, point, stored_log);
+        let result = DurableAckChecker::check_flushed(pid.node, (shard, epoch), node, point, stored_log);
         cluster.record_result(Invariant::DurableAck, result);
     }
 }
@@ -81,48 +82,54 @@ pub(super) fn check_flush_counts(cluster: &mut SimCluster, pid: ProcessId, shard
 pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     // Check only frames already in `host.log`, because some of the replica's append effects may not have run yet.
-    let committed = host.replica.marks().committed.min(Seq(host.log.len() as u64));
-    if committed <= host.checked_committed {
+    let committed_seq = host.replica.log_positions().committed.min(Seq(host.log.len() as u64));
+    if committed_seq <= host.checked_through_seq {
         return;
     }
-    let last_checked = std::mem::replace(&mut host.checked_committed, committed);
+    let last_checked_seq = std::mem::replace(&mut host.checked_through_seq, committed_seq);
     let epoch = host.replica.leader_epoch();
     let is_leader = epoch.is_some();
     let shard_kind = host.kind;
-    let index_of = |seq: Seq| usize::try_from(seq.0 - 1).unwrap_or(usize::MAX);
-    let last_frame = host.log.get(index_of(committed)).cloned();
+    let seq_to_index = |seq: Seq| usize::try_from(seq.0 - 1).unwrap_or(usize::MAX);
+    let last_frame = host.log.get(seq_to_index(committed_seq)).cloned();
     let replica_set = host.replica_set.clone();
     // Frames that a mirror skipped need no local majority, because they were committed at the source.
-    let needs_majority = committed > host.last_skipped_seq;
+    let needs_majority = committed_seq > host.last_skipped_seq;
     if is_leader
         && needs_majority
         && let (Some(replica_set), Some(last_frame)) = (&replica_set, &last_frame)
     {
-        let point = (committed, last_frame.header.chain_hash);
-        let stored_log = |id| cluster.stored_log(id, shard);
-        let result = DurableAck::check_majority("committed", shard, point, replica_set, stored_log);
+        let committed_point = (committed_seq, last_frame.header.chain_hash);
+        let stored_log_of = |id| cluster.stored_log(id, shard);
+        let result = DurableAckChecker::check_majority(
+            "committed",
+            shard,
+            committed_point,
+            replica_set,
+            stored_log_of,
+        );
         cluster.record_result(Invariant::DurableAck, result);
     }
     if let (Some(epoch), ShardKind::Origin, Some(last_frame)) = (epoch, shard_kind, &last_frame) {
-        let result = DurableAck::check_commit_epoch(pid.node, epoch, last_frame);
+        let result = DurableAckChecker::check_commit_epoch(pid.node, epoch, last_frame);
         cluster.record_result(Invariant::DurableAck, result);
     }
-    let reference_end = cluster.checkers.reference.last_seq(shard);
-    if is_leader && shard_kind == ShardKind::Origin && committed > reference_end {
+    let reference_end = cluster.checkers.reference_log.last_seq(shard);
+    if is_leader && shard_kind == ShardKind::Origin && committed_seq > reference_end {
         let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let new_frames: Vec<Frame> = host
             .log
-            .get(index_of(reference_end.next())..=index_of(committed))
+            .get(seq_to_index(reference_end.next())..=seq_to_index(committed_seq))
             .map(<[Frame]>::to_vec)
             .unwrap_or_default();
         cluster.trace.write_line(
             cluster.now_us,
-            format_args!("{} commits {shard} from {last_checked} up to {committed}", pid.node),
+            format_args!("{} commits {shard} from {last_checked_seq} up to {committed_seq}", pid.node),
         );
         for frame in new_frames {
             let result = cluster.checkers.contiguity.check_commit(&frame);
             cluster.record_result(Invariant::NoGapOrDuplicate, result);
-            let result = cluster.checkers.hlc.check_commit(&frame);
+            let result = cluster.checkers.hlc_checker.check_commit(&frame);
             cluster.record_result(Invariant::MonotonicHlc, result);
             if cluster
                 .past_incarnations
@@ -140,17 +147,17 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
             if cluster.retention.is_some() {
                 cluster.checkers.retention.record_commit(&frame);
             }
-            cluster.checkers.rows.record_commit(&frame);
-            cluster.checkers.reference.push(shard, frame, epoch.unwrap_or_default());
+            cluster.checkers.row_checker.record_commit(&frame);
+            cluster.checkers.reference_log.push(shard, frame, epoch.unwrap_or_default());
         }
     }
     let invariant =
         if shard_kind == ShardKind::Mirror { Invariant::OnlyCommittedVisible } else { Invariant::SameBytes };
     let result = same_bytes::check_commit(
-        &cluster.checkers.reference,
+        &cluster.checkers.reference_log,
         pid.node,
         shard,
-        committed,
+        committed_seq,
         last_frame.as_ref(),
     );
     cluster.record_result(invariant, result);
@@ -169,20 +176,25 @@ pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, r
     if let Some(epoch) = leader_epoch {
         cluster.check_promise(pid, shard, "acknowledges", epoch);
     }
-    let is_past = ack.lane.origin != shard.origin;
-    if is_past {
-        cluster.coverage.hit("effect: Ack of what a past incarnation wrote");
+    let is_past_incarnation = ack.lane.origin != shard.origin;
+    if is_past_incarnation {
+        cluster.coverage.record_hit("effect: Ack of what a past incarnation wrote");
     }
-    if let (Some(replica_set), Some(chain_hash), false) = (&replica_set, chain_hash, is_past) {
-        let stored_log = |id| cluster.stored_log(id, shard);
-        let result =
-            DurableAck::check_majority("acknowledged", shard, (ack.seq, chain_hash), replica_set, stored_log);
+    if let (Some(replica_set), Some(chain_hash), false) = (&replica_set, chain_hash, is_past_incarnation) {
+        let stored_log_of = |id| cluster.stored_log(id, shard);
+        let result = DurableAckChecker::check_majority(
+            "acknowledged",
+            shard,
+            (ack.seq, chain_hash),
+            replica_set,
+            stored_log_of,
+        );
         cluster.record_result(Invariant::DurableAck, result);
     }
     let Some(PendingRequest::Publish { client, batch_id: batch, publish }) = pending else { return };
     let origin_shard = ShardId { origin: ack.lane.origin, ..shard };
     let result = cluster.checkers.durable_ack.check_ack(
-        &cluster.checkers.reference,
+        &cluster.checkers.reference_log,
         origin_shard,
         &ack,
         &publish.batch,
@@ -198,7 +210,7 @@ pub(super) fn on_reject(
     request: RequestId,
     rejection: PublishRejection,
 ) {
-    cluster.coverage.hit(match &rejection {
+    cluster.coverage.record_hit(match &rejection {
         PublishRejection::NotLeader => "reject: NotLeader",
         PublishRejection::ProducerFenced { .. } => "reject: ProducerFenced",
         PublishRejection::ProducerExpired => "reject: ProducerExpired",
@@ -225,14 +237,14 @@ pub(super) fn on_readable(
     pid: ProcessId,
     shard: ShardId,
     request: RequestId,
-    committed: Seq,
+    committed_seq: Seq,
 ) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if let Some(PendingRequest::Confirm { .. }) = host.pending_requests.get(&request) {
-        return sessions::on_leadership_confirmed(cluster, pid, shard, request, Some(committed));
+        return sessions::on_leadership_confirmed(cluster, pid, shard, request, Some(committed_seq));
     }
     if let Some(PendingRequest::Read { acked_seq }) = host.pending_requests.remove(&request) {
-        let result = reads::check_read(pid.node, shard, committed, acked_seq);
+        let result = reads::check_read_covers_acks(pid.node, shard, committed_seq, acked_seq);
         cluster.record_result(Invariant::LinearizableReads, result);
     }
 }
@@ -245,9 +257,9 @@ fn respond_to_client(
 ) {
     let is_failing = cluster.failing_regions.contains_key(&cluster.clients.region_of(client));
     if is_failing || cluster.percent_chance(if cluster.faults_stopped { 0 } else { 4 }) {
-        cluster.coverage.hit("network: answer lost");
+        cluster.coverage.record_hit("network: answer lost");
         return;
     }
-    let delay = 100 + cluster.random_up_to(cluster.swarm_config.max_lan_delay_us);
-    cluster.schedule_after(delay, Event::PublishResponse { client, batch_id, response });
+    let response_delay_us = 100 + cluster.random_up_to(cluster.swarm_config.max_lan_delay_us);
+    cluster.schedule_after(response_delay_us, Event::PublishResponse { client, batch_id, response });
 }

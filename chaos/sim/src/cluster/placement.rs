@@ -37,7 +37,7 @@ pub struct PlacementGroup {
     /// State after applying all of `log`.
     pub state: Placement,
     /// Number of commands that at least one node has applied.
-    max_applied: usize,
+    applied_command_count: usize,
     /// The current Raft leader and the key of its entry in `leaderships`.
     pub leader: Option<(NodeId, u64)>,
     leaderless_until_us: u64,
@@ -62,7 +62,7 @@ impl SimCluster {
             let node = Node::new(id, region, self.seed, (self.catalog.state.clone(), self.catalog.log.len()));
             self.nodes.insert(id, Node { placement_group, origin, ..node });
         }
-        self.current_groups.push(placement_group);
+        self.current_placement_group_indexes.push(placement_group);
     }
 
     /// Bootstraps the placement group of an incarnation and returns its index.
@@ -90,7 +90,7 @@ impl SimCluster {
             past_shard_holders,
             log,
             state,
-            max_applied: 0,
+            applied_command_count: 0,
             leader: None,
             leaderless_until_us: 0,
             leaderships: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl SimCluster {
     }
 
     /// Returns the index of a node's placement group.
-    pub(super) fn group_of(&self, id: NodeId) -> usize {
+    pub(super) fn placement_group_of(&self, id: NodeId) -> usize {
         self.nodes.get(&id).map_or(0, |node| node.placement_group)
     }
 
@@ -116,8 +116,9 @@ impl SimCluster {
         is_running(&id) && 2 * reachable_voters > voters.len()
     }
 
-    pub(super) fn group_tick(&mut self, group: usize) {
-        let is_superseded = self.current_groups[self.placement_groups[group].region] != group;
+    pub(super) fn tick_placement_group(&mut self, group: usize) {
+        let is_superseded =
+            self.current_placement_group_indexes[self.placement_groups[group].region] != group;
         if is_superseded && self.nodes.values().all(|node| node.placement_group != group) {
             return;
         }
@@ -125,7 +126,7 @@ impl SimCluster {
         match self.placement_groups[group].leader {
             Some((id, _)) if self.reaches_majority(group, id) => self.reconcile_voters(group, id),
             Some(_) => {
-                self.depose(group);
+                self.depose_placement_leader(group);
             }
             None if self.placement_groups[group].leaderless_until_us > self.now_us => {}
             None => {
@@ -133,25 +134,25 @@ impl SimCluster {
                 let candidates: Vec<NodeId> =
                     voters.into_iter().filter(|id| self.reaches_majority(group, *id)).collect();
                 let Some(node) = self.pick_random(&candidates) else { return };
-                let leadership = self.next_id();
+                let leadership_id = self.next_id();
                 let mut driver = PlacementDriver::new(self.driver_config(group), self.monotonic_time());
                 let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
                 for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values())
                 {
                     driver.seed_heartbeat(heartbeat.clone(), *received_at);
                 }
-                self.placement_groups[group].leader = Some((node, leadership));
+                self.placement_groups[group].leader = Some((node, leadership_id));
                 self.placement_groups[group]
                     .leaderships
-                    .insert(leadership, Leadership { node, driver, is_deposed: false });
-                self.coverage.hit("placement: group leader");
+                    .insert(leadership_id, Leadership { node, driver, is_deposed: false });
+                self.coverage.record_hit("placement: group leader");
                 self.trace.write_line(
                     self.now_us,
                     format_args!("{node} leads placement of {}", self.placement_groups[group].origin),
                 );
                 let shards = self.hosted_shards(node);
-                self.step_driver(group, leadership, Input::DesiredShards(shards));
-                self.schedule_after(0, Event::LeadershipTick(group, leadership));
+                self.step_driver(group, leadership_id, Input::DesiredShards(shards));
+                self.schedule_after(0, Event::LeadershipTick(group, leadership_id));
             }
         }
     }
@@ -172,7 +173,7 @@ impl SimCluster {
                     && node.frozen_until_us <= self.now_us
                     && self.network.is_connected(leader, id) =>
             {
-                if node.placement_applied > 0 {
+                if node.applied_placement_commands > 0 {
                     MemberState::CaughtUp
                 } else {
                     MemberState::Lagging
@@ -188,7 +189,7 @@ impl SimCluster {
         else {
             return;
         };
-        self.coverage.hit("placement: others vote");
+        self.coverage.record_hit("placement: others vote");
         self.trace.write_line(
             self.now_us,
             format_args!("{voters:?} vote in {}", self.placement_groups[group].origin),
@@ -196,7 +197,7 @@ impl SimCluster {
         let leader_is_voter = voters.contains(&leader);
         self.placement_groups[group].voters = voters.into_iter().collect();
         if !leader_is_voter {
-            self.depose(group);
+            self.depose_placement_leader(group);
         }
     }
 
@@ -210,17 +211,17 @@ impl SimCluster {
     }
 
     /// Deposes the leader, whose driver keeps running for a while. Returns false if there is no leader.
-    pub(super) fn depose(&mut self, group: usize) -> bool {
+    pub(super) fn depose_placement_leader(&mut self, group: usize) -> bool {
         let leaderless_until_us = self.now_us + 100_000 + self.random_up_to(500_000);
-        let linger_time = self.random_up_to(1_500_000);
+        let old_leader_linger_us = self.random_up_to(1_500_000);
         let placement_group = &mut self.placement_groups[group];
         placement_group.leaderless_until_us = leaderless_until_us;
         let Some((_, leadership)) = placement_group.leader.take() else { return false };
         if let Some(leadership) = placement_group.leaderships.get_mut(&leadership) {
             leadership.is_deposed = true;
         }
-        self.coverage.hit("placement: deposed");
-        self.schedule_after(linger_time, Event::EndLeadership(group, leadership));
+        self.coverage.record_hit("placement: deposed");
+        self.schedule_after(old_leader_linger_us, Event::EndLeadership(group, leadership));
         true
     }
 
@@ -229,9 +230,9 @@ impl SimCluster {
     }
 
     pub(super) fn end_leaderships_of(&mut self, id: NodeId) {
-        let group = self.group_of(id);
+        let group = self.placement_group_of(id);
         if self.placement_groups[group].leader.is_some_and(|(leader, _)| leader == id) {
-            self.depose(group);
+            self.depose_placement_leader(group);
         }
         self.placement_groups[group].leaderships.retain(|_, leadership| leadership.node != id);
     }
@@ -250,7 +251,7 @@ impl SimCluster {
 
     /// Passes an input to every placement driver on a node, including deposed ones.
     pub(super) fn step_drivers_on(&mut self, id: NodeId, input: &Input) {
-        let group = self.group_of(id);
+        let group = self.placement_group_of(id);
         let leaderships: Vec<u64> = self.placement_groups[group]
             .leaderships
             .iter()
@@ -270,25 +271,25 @@ impl SimCluster {
         let Some(node) = self.nodes.get(&leadership.node).filter(|node| node.is_up()) else { return };
         let mut effects = Vec::new();
         let (coverage_label, is_deposed) = (labels::driver_input_label(&input), leadership.is_deposed);
-        self.coverage.hit(if is_deposed { labels::DEPOSED_DRIVER_INPUT } else { coverage_label });
+        self.coverage.record_hit(if is_deposed { labels::DEPOSED_DRIVER_INPUT } else { coverage_label });
         leadership.driver.step(&node.placement, input, now, &mut effects);
         let (local_node, deposed) = (leadership.node, leadership.is_deposed);
         for effect in effects {
             match effect {
                 Effect::Propose(changes) => {
                     for change in &changes {
-                        self.coverage.hit(labels::placement_change_label(change));
+                        self.coverage.record_hit(labels::placement_change_label(change));
                     }
-                    self.coverage.hit("driver: Propose");
+                    self.coverage.record_hit("driver: Propose");
                     self.trace.write_line(self.now_us, format_args!("{local_node} proposes {changes:?}"));
                     self.propose(group, Some((leadership_id, local_node, deposed)), changes);
                 }
                 Effect::Fence { node, epochs } => {
-                    self.coverage.hit("driver: Fence");
+                    self.coverage.record_hit("driver: Fence");
                     self.send(local_node, node, Packet::Fence(epochs));
                 }
                 Effect::Announce { node, elections } => {
-                    self.coverage.hit("driver: Tell");
+                    self.coverage.record_hit("driver: Tell");
                     self.send(local_node, node, Packet::Elections(elections));
                 }
             }
@@ -312,16 +313,16 @@ impl SimCluster {
         } else {
             (40, 1_500_000)
         };
-        let delay = 500 + self.random_up_to(max_delay);
+        let proposal_delay_us = 500 + self.random_up_to(max_delay);
         if self.percent_chance(commit_percent) {
             if !has_quorum {
-                self.coverage.hit("placement: ordered after its proposer was deposed");
+                self.coverage.record_hit("placement: ordered after its proposer was deposed");
             }
-            self.schedule_after(delay, Event::ProposalCommitted { group, command });
+            self.schedule_after(proposal_delay_us, Event::ProposalCommitted { group, command });
         } else {
-            self.coverage.hit("placement: proposal lost");
+            self.coverage.record_hit("placement: proposal lost");
             if let Some((leadership, ..)) = proposer {
-                self.schedule_after(delay, Event::ProposalLost { group, leadership });
+                self.schedule_after(proposal_delay_us, Event::ProposalLost { group, leadership });
             }
         }
     }
@@ -333,29 +334,29 @@ impl SimCluster {
         let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.placement_group == group).map(|node| node.id).collect();
         for id in node_ids {
-            let delay = if Some(id) == leader {
+            let delay_us = if Some(id) == leader {
                 self.random_up_to(2_000)
             } else {
                 self.random_up_to(self.swarm_config.max_placement_lag_us)
             };
-            self.schedule_after(delay, Event::ApplyPlacement(id));
+            self.schedule_after(delay_us, Event::ApplyPlacement(id));
         }
     }
 
     pub(super) fn apply_placement(&mut self, id: NodeId) {
-        let group = self.group_of(id);
+        let group = self.placement_group_of(id);
         let leader = self.placement_groups[group].leader.map(|(node, _)| node);
         let is_reachable = leader.is_some_and(|leader| self.network.is_open(leader, id));
         let log = &self.placement_groups[group].log;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
-        if node.placement_applied >= log.len() {
+        if node.applied_placement_commands >= log.len() {
             return;
         }
-        if !is_reachable && node.placement_applied > 0 {
+        if !is_reachable && node.applied_placement_commands > 0 {
             return self.schedule_after(100_000, Event::ApplyPlacement(id));
         }
         let old_placement = node.placement.clone();
-        let (from, end) = (node.placement_applied, log.len());
+        let (from, end) = (node.applied_placement_commands, log.len());
         let mut replies = Vec::new();
         for command in &log[from..] {
             let reply = meridian_metadata::StateMachine::apply(&mut node.placement, command);
@@ -366,13 +367,13 @@ impl SimCluster {
                 }
             }
         }
-        node.placement_applied = end;
-        // Count rejections only on the first node that applies the command.
+        node.applied_placement_commands = end;
+        // Count each rejection once, on the first node that applies the command.
         for (index, reply) in (from..).zip(replies) {
-            if index >= self.placement_groups[group].max_applied {
-                self.placement_groups[group].max_applied = index + 1;
+            if index >= self.placement_groups[group].applied_command_count {
+                self.placement_groups[group].applied_command_count = index + 1;
                 for rejection in reply.into_iter().filter_map(Result::err) {
-                    self.coverage.hit(format!("placement: refused, {:?}", rejection.code));
+                    self.coverage.record_hit(format!("placement: refused, {:?}", rejection.code));
                 }
             }
         }
@@ -417,9 +418,12 @@ impl SimCluster {
             let Some(epoch) = host.replica.leader_epoch() else { continue };
             let learner = placement.shard(*shard).and_then(|row| row.learner);
             let is_caught_up = |node: NodeId| {
-                host.replica.flushed_by(node).is_some_and(|seq| Seq(seq.0 + 4) >= host.replica.log_end().seq)
+                host.replica
+                    .flushed_seq_of(node)
+                    .is_some_and(|seq| Seq(seq.0 + 4) >= host.replica.log_end().seq)
             };
-            let (committed_in_epoch, durable_seq) = (host.replica.is_settled(), host.replica.durable_seq());
+            let (committed_in_epoch, durable_seq) =
+                (host.replica.is_replica_set_settled(), host.replica.durable_seq());
             let caught_up_learner = learner.filter(|node| is_caught_up(*node));
             led_shards.push(LeaderReport {
                 shard: *shard,
@@ -429,14 +433,14 @@ impl SimCluster {
                 caught_up_learner,
             });
         }
-        let disk_full = process.volume.is_full();
-        let heartbeat = Heartbeat { node: pid.node, boot: process.boot, disk_full, led_shards };
+        let is_disk_full = process.volume.is_full();
+        let heartbeat = Heartbeat { node: pid.node, boot: process.boot_number, is_disk_full, led_shards };
         // Send to every node that this process knows, including survivors that have moved to another incarnation.
-        let group = self.group_of(pid.node);
-        let is_known = |node: &&Node| node.placement_group == group || placement.node(node.id).is_some();
-        let to: Vec<NodeId> = self.nodes.values().filter(is_known).map(|node| node.id).collect();
-        for to in to {
-            self.send(pid.node, to, Packet::Heartbeat(heartbeat.clone()));
+        let group = self.placement_group_of(pid.node);
+        let is_recipient = |node: &&Node| node.placement_group == group || placement.node(node.id).is_some();
+        let recipients: Vec<NodeId> = self.nodes.values().filter(is_recipient).map(|node| node.id).collect();
+        for recipients in recipients {
+            self.send(pid.node, recipients, Packet::Heartbeat(heartbeat.clone()));
         }
         self.schedule_after(80_000, Event::Heartbeat(pid));
     }

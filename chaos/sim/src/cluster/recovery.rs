@@ -1,4 +1,4 @@
-//! The end of a history: stops all faults, waits for the cluster to converge, and verifies every disk.
+//! The final phase of a simulation run: stops all faults, waits for the cluster to converge, and verifies every disk.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +28,8 @@ pub(super) fn stop_faults(cluster: &mut SimCluster) {
     for region in lost_regions {
         restore::restore(cluster, region);
     }
-    let cuts = cluster.network.heal_all();
-    for (from, to) in cuts {
+    let healed_connections = cluster.network.heal_all();
+    for (from, to) in healed_connections {
         cluster.reset_connection(from, to);
     }
     for id in node_ids {
@@ -45,13 +45,13 @@ pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
         problems.push(format!("{} batches are not acknowledged", cluster.clients.pending_count()));
     }
     for (id, node) in &cluster.nodes {
-        if node.placement_group != cluster.current_groups[node.region] {
+        if node.placement_group != cluster.current_placement_group_indexes[node.region] {
             problems.push(format!("node {id} still writes as {}", node.origin));
         }
     }
     for region in 0..cluster.swarm_config.region_count {
         for shard in cluster.shards() {
-            if let Some(problem) = shard_problem(cluster, region, shard) {
+            if let Some(problem) = find_shard_problem(cluster, region, shard) {
                 problems.push(format!("region {region}, shard {shard}: {problem}"));
             }
         }
@@ -59,9 +59,13 @@ pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
     problems
 }
 
-fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<String> {
-    let leader = cluster.placement_groups[cluster.current_groups[region]].leader.map(|(node, _)| node);
-    let Some(leader_node) = leader.and_then(|leader| cluster.nodes.get(&leader)) else {
+fn find_shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<String> {
+    let placement_leader = cluster.placement_groups[cluster.current_placement_group_indexes[region]]
+        .leader
+        .map(|(node, _)| node);
+    let Some(leader_node) =
+        placement_leader.and_then(|placement_leader| cluster.nodes.get(&placement_leader))
+    else {
         return Some("its placement group has no leader".into());
     };
     let Some(row) = leader_node.placement.shard(shard) else { return Some("it is not placed".into()) };
@@ -70,31 +74,33 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
     };
     // Ignore a shard whose replicas are all damaged, because only another region could repair it. See the limits in
     // docs/internals/placement.md.
-    let damaged_frames = |id: &NodeId| {
+    let damaged_frames_of = |id: &NodeId| {
         let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());
         process.map_or(0, |process| process.reader.quarantine().damaged_and_repaired_counts(shard).0)
     };
-    if cluster.swarm_config.region_count == 1 && row.members.iter().all(|id| damaged_frames(id) > 0) {
+    if cluster.swarm_config.region_count == 1 && row.members.iter().all(|id| damaged_frames_of(id) > 0) {
         return None;
     }
     if row.previous_members.is_some() || row.learner.is_some() {
         return Some(format!("its set is changing: {row:?}"));
     }
-    let end = restore::shard_end(cluster, shard);
+    let end_seq = restore::shard_end(cluster, shard);
     for id in &row.members {
         let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());
         let Some(host) = process.and_then(|process| process.hosts.get(&shard)) else {
             return Some(format!("node {id} does not have it"));
         };
-        let marks = host.replica.marks();
+        let marks = host.replica.log_positions();
         if let Some(from) = host.replica.doubt_from() {
             return Some(format!("node {id} is in doubt from {from}"));
         }
-        let damaged_frames = damaged_frames(id);
+        let damaged_frames = damaged_frames_of(id);
         if damaged_frames > 0 {
-            let first_damaged =
+            let first_damaged_frame =
                 process.and_then(|process| process.reader.quarantine().first_damaged_from(shard, Seq(1)));
-            return Some(format!("{damaged_frames} frames are damaged at node {id}, from {first_damaged:?}"));
+            return Some(format!(
+                "{damaged_frames} frames are damaged at node {id}, from {first_damaged_frame:?}"
+            ));
         }
         if *id == elected.node && host.replica.leader_epoch() != Some(elected.epoch) {
             return Some(format!(
@@ -109,10 +115,11 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
         if *id != elected.node && host.replica.followed_leader() != Some((elected.node, elected.epoch)) {
             return Some(format!("node {id} does not follow"));
         }
-        // For a past incarnation, a replica may hold extra frames that no node applied.
-        let is_past = shard.origin != cluster.origin(usize::from(shard.origin.region.0) - 1);
-        if marks.applied != end || (marks.appended != end && !is_past) {
-            return Some(format!("node {id} is at {marks:?} of {end}"));
+        // In a shard of a past incarnation, a replica may hold extra frames that no node applied, so do not check its
+        // appended seq.
+        let is_past_incarnation = shard.origin != cluster.origin(usize::from(shard.origin.region.0) - 1);
+        if marks.applied != end_seq || (marks.appended != end_seq && !is_past_incarnation) {
+            return Some(format!("node {id} is at {marks:?} of {end_seq}"));
         }
     }
     None
@@ -123,33 +130,36 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
     let (mut compared_frames, mut retained) = (0, 0);
     for region in 0..cluster.swarm_config.region_count {
         for shard in cluster.shards() {
-            let current_nodes =
-                cluster.nodes.values().filter(|node| node.placement_group == cluster.current_groups[region]);
-            let newest = current_nodes.max_by_key(|node| node.placement_applied);
-            let members =
-                newest.and_then(|node| node.placement.shard(shard)).map(|newest| newest.members.clone());
+            let current_nodes = cluster
+                .nodes
+                .values()
+                .filter(|node| node.placement_group == cluster.current_placement_group_indexes[region]);
+            let most_current_node = current_nodes.max_by_key(|node| node.applied_placement_commands);
+            let members = most_current_node
+                .and_then(|node| node.placement.shard(shard))
+                .map(|most_current_node| most_current_node.members.clone());
             for id in members.unwrap_or_default() {
                 let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
                 if process.is_some_and(|process| {
                     process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0
                 }) {
-                    cluster.coverage.hit("end: damaged, and nobody to repair it");
+                    cluster.coverage.record_hit("end: damaged, and nobody to repair it");
                     continue;
                 }
                 let mut rows = Vec::new();
                 let result = read_all_frames(cluster, id, shard).and_then(|read| {
                     compared_frames += read.len() as u64;
                     rows = rows::latest_rows(&read);
-                    let models = (&cluster.checkers.reference, &cluster.checkers.retention);
+                    let models = (&cluster.checkers.reference_log, &cluster.checkers.retention);
                     same_bytes::check_full_log(models, id, shard, restore::shard_end(cluster, shard), &read)
                 });
                 cluster.record_result(Invariant::SameBytes, result);
                 let (replica_name, log) =
                     (format!("the disk of node {id}"), (shard, restore::shard_end(cluster, shard)));
-                let result = cluster.checkers.rows.check_rows(&replica_name, log, &rows, true);
+                let result = cluster.checkers.row_checker.check_rows(&replica_name, log, &rows, true);
                 cluster.record_result(Invariant::RowsMatchLog, result);
                 retained += rows.len() as u64;
-                let result = check_retained_readable(cluster, id, shard);
+                let result = check_retained_events_readable(cluster, id, shard);
                 cluster.record_result(Invariant::Retention, result);
             }
         }
@@ -163,18 +173,23 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
         .map(|(shard, retained)| (*shard, *retained))
         .collect();
     for (shard, retained) in surviving_seqs {
-        let result = incarnations::check_survived(shard, retained, restore::shard_end(cluster, shard));
+        let result =
+            incarnations::check_applied_frames_survived(shard, retained, restore::shard_end(cluster, shard));
         cluster.record_result(Invariant::SurvivorDataRetained, result);
     }
-    let logs: Vec<(ShardId, Seq, Seq)> = cluster
+    let shard_seq_ranges: Vec<(ShardId, Seq, Seq)> = cluster
         .shards()
         .into_iter()
         .map(|shard| {
-            let end = restore::shard_end(cluster, shard);
-            (shard, end, cluster.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or(end).min(end))
+            let end_seq = restore::shard_end(cluster, shard);
+            (
+                shard,
+                end_seq,
+                cluster.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or(end_seq).min(end_seq),
+            )
         })
         .collect();
-    let result = incarnations::check_no_duplicates(&cluster.checkers.reference, &logs);
+    let result = incarnations::check_no_duplicates(&cluster.checkers.reference_log, &shard_seq_ranges);
     cluster.record_result(Invariant::NoGapOrDuplicate, result);
 }
 
@@ -194,19 +209,19 @@ fn read_all_frames(
 }
 
 /// Checks that a node can read every event of `shard` that all regions retain.
-fn check_retained_readable(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<(), String> {
+fn check_retained_events_readable(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<(), String> {
     let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
     let committed_frames =
-        cluster.checkers.reference.frames_between(shard, Seq(1), restore::shard_end(cluster, shard));
+        cluster.checkers.reference_log.frames_between(shard, Seq(1), restore::shard_end(cluster, shard));
     let event_headers = committed_frames.iter().map(|frame| frame.header).filter(|header| header.events > 0);
     let lane_ends: BTreeMap<Lane, Offset> =
         event_headers.map(|header| (header.lane(), header.next_offset())).collect();
     for (lane, end) in lane_ends.into_iter().filter(|_| cluster.retention.is_some()) {
-        let mut next_offset = cluster.checkers.retention.retained_from(lane);
+        let mut next_offset = cluster.checkers.retention.retention_start_offsets(lane);
         while next_offset < end {
-            let read =
+            let lane_read =
                 process.reader.lane_frames(lane, next_offset, 1 << 20).map_err(|error| error.to_string())?;
-            let first_offset = read.frames.first().map_or(end, |frame| frame.header.base_offset);
+            let first_offset = lane_read.frames.first().map_or(end, |frame| frame.header.base_offset);
             if first_offset > next_offset {
                 return cluster.checkers.retention.check_gap(
                     &format!("node {id}"),
@@ -215,8 +230,11 @@ fn check_retained_readable(cluster: &SimCluster, id: NodeId, shard: ShardId) -> 
                     first_offset,
                 );
             }
-            next_offset =
-                read.frames.iter().map(|frame| frame.header.next_offset()).fold(next_offset, Offset::max);
+            next_offset = lane_read
+                .frames
+                .iter()
+                .map(|frame| frame.header.next_offset())
+                .fold(next_offset, Offset::max);
         }
     }
     Ok(())

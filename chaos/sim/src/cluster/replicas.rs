@@ -25,15 +25,15 @@ impl SimCluster {
         let Some(pid) = self.running_process(id) else { return };
         let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let marks_before = host.replica.marks();
-        self.coverage.hit(format!(
+        let marks_before = host.replica.log_positions();
+        self.coverage.record_hit(format!(
             "{} takes {}",
             labels::role_label(host),
             labels::replica_input_label(&input)
         ));
         let mut effects = Vec::new();
         host.replica.step(input, now, &mut effects);
-        // Truncate `host.log` to match the replica, whether or not the truncation is also written to disk.
+        // Truncate `host.log` to the frames that the replica kept, even if no effect writes the truncation to disk.
         let appended_count =
             effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
         let retained_count = host.replica.log_end().seq.0 - appended_count;
@@ -45,7 +45,7 @@ impl SimCluster {
             }
         }
         if let Some(process) = self.process(pid) {
-            process.submit(shard);
+            process.submit_pending_entries(shard);
         }
         self.schedule_applied_mark(pid, shard);
         observe::check_flush_counts(self, pid, shard);
@@ -53,23 +53,25 @@ impl SimCluster {
         let (stored_seq, Some(process)) = (self.last_synced_seq(id, shard), self.process(pid)) else {
             return;
         };
-        let marks_after = process.hosts.get(&shard).map(|host| host.replica.marks()).unwrap_or(marks_before);
+        let marks_after =
+            process.hosts.get(&shard).map(|host| host.replica.log_positions()).unwrap_or(marks_before);
         let indexed_seq = if marks_after.applied == marks_before.applied {
             marks_after.applied
         } else {
             process.index.applied_mark(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq)
         };
-        let result = marks::check_step(id, shard, marks_before, marks_after, stored_seq, indexed_seq);
+        let result =
+            marks::check_marks_after_step(id, shard, marks_before, marks_after, stored_seq, indexed_seq);
         self.record_result(Invariant::MarksInOrder, result);
         self.wake_writer(pid);
         self.schedule_feeds(pid, shard);
-        self.schedule_report(pid, shard);
+        self.schedule_mirror_report(pid, shard);
         skipping::schedule_skip(self, pid, shard);
     }
 
     fn execute_effect(&mut self, pid: ProcessId, shard: ShardId, effect: Effect) {
         let local_node = pid.node;
-        self.coverage.hit(labels::effect_label(&effect));
+        self.coverage.record_hit(labels::effect_label(&effect));
         match effect {
             Effect::Append(frame) => {
                 observe::check_append(self, pid, shard, &frame);
@@ -90,7 +92,7 @@ impl SimCluster {
                     format_args!("{local_node} promises {} of {shard}", promise.epoch),
                 );
                 if let Some(process) = self.process(pid) {
-                    process.submit(shard);
+                    process.submit_pending_entries(shard);
                     process.write_queue.write_promise(promise);
                 }
                 if mutant::is(Mutant::PromiseNotSynced) {
@@ -104,7 +106,7 @@ impl SimCluster {
                     format_args!("{local_node} is in doubt of {shard} from {from:?}"),
                 );
                 if let Some(process) = self.process(pid) {
-                    process.submit(shard);
+                    process.submit_pending_entries(shard);
                     process.write_queue.write_doubt(shard, from);
                 }
             }
@@ -118,14 +120,14 @@ impl SimCluster {
             Effect::StartFeeding { to, epoch, after } => {
                 let connection_id = self.network.connection_id(local_node, to);
                 if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
-                    let feed = FollowerFeed {
+                    let follower_feed = FollowerFeed {
                         epoch,
                         next_seq: after.next(),
-                        sent_committed: Seq::ZERO,
+                        last_sent_committed_seq: Seq::ZERO,
                         connection_id,
                         send_scheduled: false,
                     };
-                    host.follower_feeds.insert(to, feed);
+                    host.follower_feeds.insert(to, follower_feed);
                     self.schedule_feed(pid, shard, to);
                 }
             }
@@ -158,7 +160,7 @@ impl SimCluster {
     /// Schedules a write of the shard's applied seq to the volume. A write of new frames may record the seq sooner.
     fn schedule_applied_mark(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-        if host.replica.marks().applied > host.written_applied_seq && !host.mark_write_scheduled {
+        if host.replica.log_positions().applied > host.written_applied_seq && !host.mark_write_scheduled {
             host.mark_write_scheduled = true;
             self.schedule_after(APPLIED_MARK_DELAY_US, Event::WriteAppliedMark(pid, shard));
         }
@@ -169,8 +171,8 @@ impl SimCluster {
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         host.mark_write_scheduled = false;
         host.queue_applied_mark(shard);
-        process.submit(shard);
-        self.coverage.hit("disk: an applied mark written");
+        process.submit_pending_entries(shard);
+        self.coverage.record_hit("disk: an applied mark written");
         self.wake_writer(pid);
     }
 
@@ -182,9 +184,9 @@ impl SimCluster {
                 pid.node, last_retained.epoch, last_retained.seq
             ),
         );
-        self.mutant_report_truncated(pid, shard);
+        self.report_truncated_as_flushed(pid, shard);
         let Some(process) = self.process(pid) else { return };
-        process.submit(shard);
+        process.submit_pending_entries(shard);
         if let Some(host) = process.hosts.get_mut(&shard) {
             while host
                 .unapplied_frames
@@ -196,13 +198,13 @@ impl SimCluster {
     }
 
     fn is_in_doubt(&mut self, pid: ProcessId, shard: ShardId) -> bool {
-        let host = self.process(pid).and_then(|process| process.hosts.get(&shard));
-        host.is_some_and(|host| host.replica.doubt_from().is_some())
+        let replica_host = self.process(pid).and_then(|process| process.hosts.get(&shard));
+        replica_host.is_some_and(|replica_host| replica_host.replica.doubt_from().is_some())
     }
 
     /// Implements [`Mutant::BeyondMatched`]: reports frames that are about to be truncated as flushed.
-    fn mutant_report_truncated(&mut self, pid: ProcessId, shard: ShardId) {
-        let group = self.group_of(pid.node);
+    fn report_truncated_as_flushed(&mut self, pid: ProcessId, shard: ShardId) {
+        let group = self.placement_group_of(pid.node);
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let last_flushed_frame = host.unapplied_frames.iter().rev().find(|frame| frame.is_flushed);
         let seq = last_flushed_frame.map(|frame| frame.effects.header.seq);
@@ -215,8 +217,8 @@ impl SimCluster {
     }
 
     fn respond_to_fence(&mut self, pid: ProcessId, shard: ShardId, response: FenceResponse) {
-        let stored = self.nodes.get(&pid.node).and_then(|node| node.stored_logs.get(&shard));
-        let result = promises::check_fence_response(pid.node, shard, &response, stored);
+        let stored_log = self.nodes.get(&pid.node).and_then(|node| node.stored_logs.get(&shard));
+        let result = promises::check_fence_response(pid.node, shard, &response, stored_log);
         self.record_result(Invariant::PromisesHold, result);
         self.trace
             .write_line(self.now_us, format_args!("{} answers a fence of {shard}: {response:?}", pid.node));
@@ -225,7 +227,7 @@ impl SimCluster {
             FenceResponse::Rejected { epoch, promised: promised_epoch } => (epoch, promised_epoch),
         };
         let Some(process) = self.process(pid) else { return };
-        let boot = process.boot;
+        let boot = process.boot_number;
         let Some(host) = process.hosts.get_mut(&shard) else { return };
         let mut responses = Vec::new();
         for (epoch, requester) in std::mem::take(&mut host.pending_fences) {
@@ -259,7 +261,7 @@ impl SimCluster {
         let Some(process) = self.process(pid) else { return };
         let index = process.index.clone();
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let applied_seq = host.replica.marks().applied;
+        let applied_seq = host.replica.log_positions().applied;
         let frame_count =
             usize::try_from(through.0 - applied_seq.0).unwrap_or(usize::MAX).min(host.unapplied_frames.len());
         let frames: Vec<UnappliedFrame> = host.unapplied_frames.drain(..frame_count).collect();
@@ -273,7 +275,7 @@ impl SimCluster {
             let header = frame.effects.header;
             if header.kind == FrameKind::Events {
                 host.totals.events += u64::from(header.events);
-                host.totals.bytes += u64::from(header.payload_len);
+                host.totals.payload_bytes += u64::from(header.payload_len);
             }
             host.applied_hlc = header.hlc;
         }
@@ -294,7 +296,8 @@ impl SimCluster {
         sessions::notify_sessions(self, pid, shard);
     }
 
-    /// Handles an election, received from a driver or read from the node's own placement state.
+    /// Handles the result of a shard election, which the node received from a driver or read from its own placement
+    /// state.
     pub(super) fn on_elected(
         &mut self,
         local_node: NodeId,
@@ -306,13 +309,13 @@ impl SimCluster {
     ) {
         let Some(pid) = self.running_process(local_node) else { return };
         let set = ReplicaSet { version, members: members.to_vec() };
-        self.replica_sets.insert((self.group_of(local_node), shard, elected.epoch), set.clone());
+        self.replica_sets.insert((self.placement_group_of(local_node), shard, elected.epoch), set.clone());
         if !members.contains(&local_node) && learner != Some(local_node) {
             return;
         }
         let origin = self.node_origin(local_node);
         let Some(process) = self.process(pid) else { return };
-        let boot = process.boot;
+        let boot = process.boot_number;
         let host = process.ensure_host(local_node, shard, origin);
         if host.replica.awaits_latest_epoch() && elected.node != local_node {
             return damage::query_placement(self, pid, shard);
@@ -336,7 +339,7 @@ impl SimCluster {
             host.replica.leader_epoch()
         });
         if leader_epoch.is_some() && leader_epoch != previous_epoch {
-            self.coverage.hit("replica: begins to lead");
+            self.coverage.record_hit("replica: begins to lead");
             self.trace.write_line(
                 self.now_us,
                 format_args!("{local_node} leads {shard} in {:?} over {members:?}", leader_epoch),
@@ -354,7 +357,8 @@ impl SimCluster {
     ) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let mut promised_epoch = host.replica.promised_epoch();
-        // Use the highest epoch ever promised on disk, because a promise still binds after damage has erased it.
+        // Use the highest epoch that was ever promised on disk, because a replica must keep a promise even if disk
+        // damage has erased its record.
         if let Some(log) = self.nodes.get(&pid.node).and_then(|node| node.stored_logs.get(&shard)) {
             promised_epoch = promised_epoch.max(log.highest_promised_epoch());
         }

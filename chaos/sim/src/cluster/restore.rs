@@ -13,14 +13,15 @@ use crate::check::Invariant;
 use crate::host::ShardHost;
 use crate::node::{Node, Process};
 
-/// What remained of each region's data when it was restored, for the checkers.
+/// Records which data of each restored region survived the restore. The invariant checkers use this record.
 #[derive(Default)]
 pub struct PastIncarnations {
-    /// Highest seq of each shard that a surviving node has durably applied.
+    /// For each shard, the highest seq that any surviving node has durably applied.
     pub surviving_seqs: BTreeMap<ShardId, Seq>,
     /// Highest applied seq of each shard among the nodes that responded to the operator.
     pub reported_seqs: BTreeMap<ShardId, Seq>,
-    /// Chain hashes of each shard's frames when its incarnation ended. No other frame may be committed to that shard.
+    /// For each shard, the chain hashes of the frames that existed when the shard's incarnation ended. No other frame
+    /// may be committed to that shard.
     pub known_chain_hashes: BTreeMap<ShardId, BTreeSet<[u8; 16]>>,
     /// Regions that were restored while one of their nodes was unreachable, so that the node's data is unknown.
     pub regions_with_unreachable_nodes: BTreeSet<usize>,
@@ -34,17 +35,18 @@ pub(super) fn schedule_disk_loss(cluster: &mut SimCluster, region: usize) -> boo
     }
     let spared_node = if cluster.percent_chance(50) { isolate_leader(cluster, region) } else { None };
     cluster.failing_regions.insert(region, spared_node);
-    let delay = cluster.random_up_to(400_000);
-    cluster.schedule_after(delay, Event::LoseDisks(region));
+    let delay_us = cluster.random_up_to(400_000);
+    cluster.schedule_after(delay_us, Event::LoseDisks(region));
     true
 }
 
-/// Isolates a leader, so that its further appends have not reached a majority when the other disks are lost.
+/// Cuts a random leader off from the rest of its region. Frames that the leader then appends have not reached a
+/// majority when the other nodes lose their disks.
 fn isolate_leader(cluster: &mut SimCluster, region: usize) -> Option<NodeId> {
     let leader = cluster.random_leader_in(region)?;
     let peers = cluster.nodes.keys().filter(|id| SimCluster::region_of(**id) == region && **id != leader);
     let directions = peers.flat_map(|other| [(leader, *other), (*other, leader)]).collect();
-    cluster.coverage.hit("fault: a leader is cut off, and the disks of others go");
+    cluster.coverage.record_hit("fault: a leader is cut off, and the disks of others go");
     cluster.cut_network(directions, 1_500_000);
     Some(leader)
 }
@@ -52,11 +54,11 @@ fn isolate_leader(cluster: &mut SimCluster, region: usize) -> Option<NodeId> {
 fn may_lose_disks(cluster: &mut SimCluster) -> bool {
     damage::clear_repaired_nodes(cluster);
     let has_damage = !cluster.damaged_nodes.is_empty();
-    // Lose disks at most once per run, and only if another region exists, because the remaining data may be on a
-    // single node for a while.
-    let already_lost =
-        !cluster.lost_regions.is_empty() || cluster.current_groups.len() < cluster.placement_groups.len();
-    if cluster.swarm_config.region_count < 2 || already_lost || has_damage {
+    // Allow disk loss at most once per run, and only if another region exists. After a loss, the surviving data may be
+    // on a single node for a while.
+    let is_any_region_lost = !cluster.lost_regions.is_empty()
+        || cluster.current_placement_group_indexes.len() < cluster.placement_groups.len();
+    if cluster.swarm_config.region_count < 2 || is_any_region_lost || has_damage {
         return false;
     }
     true
@@ -68,14 +70,16 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     if !may_lose_disks(cluster) {
         return;
     }
-    let placement = &cluster.placement_groups[cluster.current_groups[region]].state;
+    let placement = &cluster.placement_groups[cluster.current_placement_group_indexes[region]].state;
     let mut survivors: Vec<NodeId> = placement.nodes().map(|(id, _)| id).collect();
-    // Pause survivors only if every node will get a replica, because an unreachable node's data could otherwise be
-    // left out of the new replica set.
+    // Surviving nodes may be paused only if there are few enough for each to get a replica. Otherwise the new replica
+    // set could omit a paused node, and with it that node's data.
     let may_be_unreachable = survivors.len() <= cluster.swarm_config.replication_factors[region] as usize;
     // The placement group and every replica set must lose their majority, or they would keep running.
-    let mut member_sets =
-        vec![survivors.clone(), cluster.placement_groups[cluster.current_groups[region]].voters.clone()];
+    let mut member_sets = vec![
+        survivors.clone(),
+        cluster.placement_groups[cluster.current_placement_group_indexes[region]].voters.clone(),
+    ];
     for (_, row) in placement.shards() {
         member_sets.push(row.members.clone());
         member_sets.extend(row.previous_members.clone());
@@ -84,24 +88,24 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     let has_majority = |set: &Vec<NodeId>, lost_nodes: &[NodeId]| {
         2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() > set.len()
     };
-    let mut extra_losses = cluster.rng.random_range(0..2);
+    let mut extra_nodes_to_lose = cluster.rng.random_range(0..2);
     loop {
         if member_sets.iter().all(|set| !has_majority(set, &lost_nodes)) {
-            if extra_losses == 0 {
+            if extra_nodes_to_lose == 0 {
                 break;
             }
-            extra_losses -= 1;
+            extra_nodes_to_lose -= 1;
         }
         if survivors.is_empty() {
             break;
         }
-        let mut index = cluster.rng.random_range(0..survivors.len());
-        if Some(survivors[index]) == spared_node {
-            index = (index + 1) % survivors.len();
+        let mut victim_index = cluster.rng.random_range(0..survivors.len());
+        if Some(survivors[victim_index]) == spared_node {
+            victim_index = (victim_index + 1) % survivors.len();
         }
-        lost_nodes.push(survivors.swap_remove(index));
+        lost_nodes.push(survivors.swap_remove(victim_index));
     }
-    cluster.coverage.hit("fault: the disks of a majority are lost for good");
+    cluster.coverage.record_hit("fault: the disks of a majority are lost for good");
     cluster.trace.write_line(cluster.now_us, format_args!("the disks of {lost_nodes:?} are lost for good"));
     for id in &lost_nodes {
         cluster.crash_for(*id, true, 0);
@@ -112,19 +116,19 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     for id in survivors {
         if may_be_unreachable && cluster.percent_chance(40) {
             let resume_at_us = cluster.now_us + cluster.rng.random_range(500_000..6_000_000);
-            cluster.coverage.hit("fault: a survivor stands still");
+            cluster.coverage.record_hit("fault: a survivor stands still");
             cluster.freeze(id, resume_at_us);
         }
     }
     cluster.lost_regions.insert(region, lost_nodes);
-    let delay = 200_000 + cluster.random_up_to(3_000_000);
-    cluster.schedule_after(delay, Event::RestoreRegion(region));
+    let delay_us = 200_000 + cluster.random_up_to(3_000_000);
+    cluster.schedule_after(delay_us, Event::RestoreRegion(region));
 }
 
 /// Adds replacement nodes and does what `meridian region restore` does.
 pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
-    // With more nodes than replicas, an unreachable node could be left out along with data that only it has. Wait
-    // until all survivors run.
+    // If the region has more nodes than its replication factor, the restore could leave out an unreachable node and
+    // lose the data that only that node has. In that case, wait until all surviving nodes are running.
     let survivors = cluster.nodes.values().filter(|node| node.region == region);
     let is_unreachable = |node: &Node| !node.is_up() || node.frozen_until_us > cluster.now_us;
     let node_count = survivors.clone().count() + cluster.lost_regions.get(&region).map_or(0, Vec::len);
@@ -136,7 +140,7 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
     if any_unreachable {
         cluster.past_incarnations.regions_with_unreachable_nodes.insert(region);
     }
-    let placement_group = cluster.current_groups[region];
+    let placement_group = cluster.current_placement_group_indexes[region];
     let old_origin = cluster.placement_groups[placement_group].origin;
     let voters = cluster.placement_groups[placement_group].voters.clone();
     flush_reachable_indexes(cluster);
@@ -150,19 +154,20 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
         .map(|no| ShardId { origin: old_origin, no: ShardNo(no) })
         .collect();
     let recovered_seqs: Vec<Seq> =
-        shards.iter().map(|shard| max_reachable_applied(cluster, *shard)).collect();
+        shards.iter().map(|shard| max_reachable_applied_seq(cluster, *shard)).collect();
     for (shard, reported_seq) in shards.iter().zip(&recovered_seqs) {
         cluster.past_incarnations.reported_seqs.insert(*shard, *reported_seq);
         let chain_hashes = all_chain_hashes(cluster, *shard);
         cluster.past_incarnations.known_chain_hashes.insert(*shard, chain_hashes);
-        // An unreachable node may have recorded a higher applied mark.
+        // A node that was unreachable may have recorded a higher applied seq than `reported_seq`.
         let written_marks = cluster.nodes.values().filter_map(|node| {
             let log = node.stored_logs.get(shard)?;
-            // A mirror's only replica truncates at flipped bits and fetches the rest from its origin again.
+            // After bit flips, count only the frames that are still in the log: a mirror's only replica truncates its
+            // log at the damage, and fetches the rest from the origin again.
             Some(if node.bits_flipped { log.applied_seq.min(log.last_seq()) } else { log.applied_seq })
         });
         let surviving_seq = written_marks.max().unwrap_or_default().max(*reported_seq);
-        record_survived(cluster, *shard, surviving_seq);
+        record_surviving_seq(cluster, *shard, surviving_seq);
     }
     cluster.trace.write_line(
         cluster.now_us,
@@ -179,16 +184,16 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
     else {
         return;
     };
-    cluster.coverage.hit("operator: a region is restored");
+    cluster.coverage.record_hit("operator: a region is restored");
     let placement_group =
         cluster.bootstrap_group(region, row.origin(), row.founders.clone(), row.past_shard_holders());
-    cluster.current_groups[region] = placement_group;
+    cluster.current_placement_group_indexes[region] = placement_group;
     for id in new_nodes {
         let catalog = (cluster.catalog.state.clone(), cluster.catalog.log.len());
         let node = Node::new(id, region, cluster.seed, catalog);
         cluster.nodes.insert(id, Node { placement_group, origin: row.origin(), ..node });
-        let delay = cluster.random_up_to(500_000);
-        cluster.schedule_after(delay, Event::StartNode(id));
+        let start_delay_us = cluster.random_up_to(500_000);
+        cluster.schedule_after(start_delay_us, Event::StartNode(id));
     }
     cluster.schedule_after(0, Event::GroupTick(placement_group));
 }
@@ -201,7 +206,7 @@ pub(super) fn next_node_id(cluster: &SimCluster, region: usize, new_nodes: &[Nod
     NodeId(highest_id.0.max((region as u32 + 1) * 100) + 1)
 }
 
-/// Returns the processes that respond to the operator.
+/// Returns the processes that can respond to an operator's request: those that are running and not frozen.
 fn reachable_processes(cluster: &SimCluster) -> impl Iterator<Item = &Process> {
     let reachable_nodes = cluster.nodes.values().filter(|node| node.frozen_until_us <= cluster.now_us);
     reachable_nodes.filter_map(|node| node.process.as_ref())
@@ -220,27 +225,31 @@ fn collect_surviving_data(cluster: &SimCluster, origin: Origin, region: usize) -
     let reports: Vec<_> = reachable_nodes
         .filter_map(|node| {
             let hosts = node.process.as_ref()?.hosts.iter();
-            let applied = |shard: &ShardId, host: &ShardHost| {
-                ((shard.origin, u32::from(shard.no.0)), host.replica.marks().applied)
+            let to_applied_seq_entry = |shard: &ShardId, host: &ShardHost| {
+                ((shard.origin, u32::from(shard.no.0)), host.replica.log_positions().applied)
             };
-            Some((node.id, node.region == region, hosts.map(|(shard, host)| applied(shard, host)).collect()))
+            Some((
+                node.id,
+                node.region == region,
+                hosts.map(|(shard, host)| to_applied_seq_entry(shard, host)).collect(),
+            ))
         })
         .collect();
     PastIncarnation::from_reports(origin, cluster.swarm_config.shard_count, &reports)
 }
 
 /// Returns the highest applied seq of `shard` among the reachable nodes.
-fn max_reachable_applied(cluster: &SimCluster, shard: ShardId) -> Seq {
+fn max_reachable_applied_seq(cluster: &SimCluster, shard: ShardId) -> Seq {
     let hosts = reachable_processes(cluster).filter_map(|process| process.hosts.get(&shard));
-    hosts.map(|host| host.replica.marks().applied).max().unwrap_or_default()
+    hosts.map(|host| host.replica.log_positions().applied).max().unwrap_or_default()
 }
 
 fn all_chain_hashes(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {
-    let in_memory = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
-    let in_memory = in_memory.flat_map(|host| host.log.iter());
+    let in_memory_hosts = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
+    let in_memory_hosts = in_memory_hosts.flat_map(|host| host.log.iter());
     let ids = cluster.nodes.keys().chain(cluster.lost_disks.keys());
     let stored_frames = ids.filter_map(|id| cluster.stored_log(*id, shard)).flat_map(|log| log.frames.iter());
-    in_memory.chain(stored_frames).map(|frame| frame.header.chain_hash.0).collect()
+    in_memory_hosts.chain(stored_frames).map(|frame| frame.header.chain_hash.0).collect()
 }
 
 /// Gracefully restarts a process under its region's next incarnation. Frames that it applied in the previous
@@ -250,23 +259,23 @@ pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
     let Some(process) = &node.process else { return };
     let flush_result = process.index.flush();
     let origin = node.origin;
-    let applied: Vec<(ShardId, Seq)> = process
+    let applied_seqs: Vec<(ShardId, Seq)> = process
         .hosts
         .iter()
         .filter(|(shard, _)| shard.origin == origin)
-        .map(|(shard, host)| (*shard, host.replica.marks().applied))
+        .map(|(shard, host)| (*shard, host.replica.log_positions().applied))
         .collect();
     if let Err(error) = flush_result {
         return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
     }
-    for (shard, applied) in applied {
-        record_survived(cluster, shard, applied);
+    for (shard, applied_seqs) in applied_seqs {
+        record_surviving_seq(cluster, shard, applied_seqs);
     }
     cluster.crash_for(id, false, 10_000);
 }
 
 /// Records that a surviving node has durably applied `shard` up to `applied`.
-pub(super) fn record_survived(cluster: &mut SimCluster, shard: ShardId, applied: Seq) {
+pub(super) fn record_surviving_seq(cluster: &mut SimCluster, shard: ShardId, applied: Seq) {
     let surviving_seq = cluster.past_incarnations.surviving_seqs.entry(shard).or_default();
     *surviving_seq = (*surviving_seq).max(applied);
 }
@@ -275,8 +284,8 @@ pub(super) fn record_survived(cluster: &mut SimCluster, shard: ShardId, applied:
 pub(super) fn shard_end(cluster: &SimCluster, shard: ShardId) -> Seq {
     let region = usize::from(shard.origin.region.0) - 1;
     if cluster.origin(region) == shard.origin {
-        return cluster.checkers.reference.last_seq(shard);
+        return cluster.checkers.reference_log.last_seq(shard);
     }
-    let hosts = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
-    hosts.map(|host| host.replica.marks().applied).max().unwrap_or_default()
+    let replica_hosts = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
+    replica_hosts.map(|host| host.replica.log_positions().applied).max().unwrap_or_default()
 }

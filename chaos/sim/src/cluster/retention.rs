@@ -1,7 +1,7 @@
-//! Simulates retention one step at a time: trims lanes, then settles and releases files.
+//! Simulates retention one step at a time: trims lanes, then compacts ("settles") and releases volume files.
 //!
 //! Production code decides what is retained, where a file's frames go and which files are released. The simulation
-//! chooses which files to settle.
+//! chooses which files to compact.
 
 use meridian_shard::{LaneRetention, ReadError};
 use meridian_storage::{FrameLocation, WriteError};
@@ -31,23 +31,23 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
             Err(format!("node {} trims nothing: {error}", pid.node)),
         );
     }
-    let roll_file = cluster.percent_chance(20);
+    let should_roll_file = cluster.percent_chance(20);
     let Some(process) = cluster.process(pid) else { return };
     let (active_file, _) = process.volume.reader().write_position();
-    let mut dead_space: Vec<(u64, u64)> = process
+    let mut dead_bytes_and_files: Vec<(u64, u64)> = process
         .index
         .dead_bytes_by_file()
         .into_iter()
-        .map(|(file, dead_space)| (dead_space.bytes, file))
+        .map(|(file, dead_bytes_and_files)| (dead_bytes_and_files.bytes, file))
         .collect();
-    dead_space.retain(|(_, file)| {
+    dead_bytes_and_files.retain(|(_, file)| {
         *file < active_file
-            && process.settler.settled_files.iter().all(|(settled_file, _)| settled_file != file)
+            && process.compaction_progress.settled_files.iter().all(|(settled_file, _)| settled_file != file)
     });
-    dead_space.sort_unstable();
-    process.settler.pending_files =
-        dead_space.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
-    if roll_file && matches!(process.volume.release(&[], &[]), Err(WriteError::Fatal(_))) {
+    dead_bytes_and_files.sort_unstable();
+    process.compaction_progress.pending_files =
+        dead_bytes_and_files.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
+    if should_roll_file && matches!(process.volume.release_files(&[], &[]), Err(WriteError::Fatal(_))) {
         return cluster.crash(pid.node, true);
     }
     if mutant::is(Mutant::ReleasedTooEarly) || cluster.make_index_durable(pid) {
@@ -65,7 +65,7 @@ fn trim_as_operator(cluster: &mut SimCluster) {
         cursor.set(lane.origin, lane.partition, trim_offset);
     }
     if let Some(retention) = &mut cluster.retention {
-        cluster.coverage.hit("operator: trim");
+        cluster.coverage.record_hit("operator: trim");
         retention.trim(&cursor);
     }
 }
@@ -75,7 +75,7 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
     let Some(process) = cluster.process(pid) else { return Ok(()) };
     let (index, reader) = (process.index.clone(), process.reader.clone());
     for (lane, state) in index.all_lanes()? {
-        if state.start == state.end {
+        if state.start_offset == state.end {
             continue;
         }
         cluster.checkers.retention.apply_policy(lane, policy, state.end, now);
@@ -85,9 +85,9 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
             retained_start = first_retained.map_or(retained_start, |frame| frame.next_offset());
         }
         loop {
-            let trimmed = index.trim(lane, retained_start, now)?;
-            cluster.coverage.add("dropping: event", trimmed.events);
-            if !trimmed.has_more {
+            let trim_result = index.trim(lane, retained_start, now)?;
+            cluster.coverage.add("dropping: event", trim_result.events);
+            if !trim_result.has_more {
                 break;
             }
         }
@@ -98,15 +98,15 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
 /// Queues a rewrite of the next live frames in the file being compacted.
 pub(super) fn rewrite_live_frames(cluster: &mut SimCluster, pid: ProcessId) {
     let Some(process) = cluster.process(pid) else { return };
-    match process.settler.next_entries(&process.index, &process.volume) {
+    match process.compaction_progress.next_compaction_entries(&process.index, &process.volume) {
         Ok(Some((shard, entries))) => {
-            process.write_queue.settle(shard, entries);
-            cluster.coverage.hit("dropping: frames are stored again");
+            process.write_queue.enqueue_compaction_write(shard, entries);
+            cluster.coverage.record_hit("dropping: frames are stored again");
             cluster.wake_writer(pid);
         }
         Ok(None) => {
-            let delay = cluster.random_up_to(20_000);
-            cluster.schedule_after(delay, Event::ReleaseFiles(pid));
+            let release_delay_us = cluster.random_up_to(20_000);
+            cluster.schedule_after(release_delay_us, Event::ReleaseFiles(pid));
         }
         Err(_) if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) => {
             cluster.crash(pid.node, true);
@@ -129,15 +129,15 @@ pub(super) fn on_frames_rewritten(
 ) {
     let now = cluster.wall_clock(pid.node);
     let Some(process) = cluster.process(pid) else { return };
-    let compaction_result = process.settler.finish_step(locations);
+    let compaction_result = process.compaction_progress.finish_step(locations);
     if let Some(host) = process.hosts.get_mut(&shard) {
         host.has_dropped_frames = true;
     }
     let result = compaction_result
         .map_or(Ok(()), |compaction_result| process.index.apply_compaction(shard, &compaction_result, now));
     cluster.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
-    let delay = cluster.random_up_to(5_000);
-    cluster.schedule_after(delay, Event::SettleFiles(pid));
+    let delay_us = cluster.random_up_to(5_000);
+    cluster.schedule_after(delay_us, Event::SettleFiles(pid));
 }
 
 /// Releases the volume files whose live frames have all been rewritten elsewhere.
@@ -146,28 +146,28 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
     if !releases_early && !cluster.make_index_durable(pid) {
         return;
     }
-    let inject_crash = !cluster.faults_stopped && cluster.percent_chance(10);
+    let should_crash = !cluster.faults_stopped && cluster.percent_chance(10);
     let ops_until_crash = 1 + cluster.random_up_to(12);
     let Some(node) = cluster.nodes.get_mut(&pid.node) else { return };
     let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
         return;
     };
-    let marks = match process.index.applied_marks() {
-        Ok(marks) => marks,
+    let applied_marks = match process.index.applied_marks() {
+        Ok(applied_marks) => applied_marks,
         Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
     let applied_seqs: Vec<(ShardId, Seq)> =
-        marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let settled_files = std::mem::take(&mut process.settler.settled_files);
+        applied_marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+    let settled_files = std::mem::take(&mut process.compaction_progress.settled_files);
     let mut released_files = Vec::new();
     if !settled_files.is_empty() {
-        if inject_crash {
-            node.disk.crash_at(node.disk.op_count() + ops_until_crash);
-            cluster.coverage.hit("fault: crash while files are released");
+        if should_crash {
+            node.disk.crash_at_operation(node.disk.op_count() + ops_until_crash);
+            cluster.coverage.record_hit("fault: crash while files are released");
         }
-        match process.volume.release(&settled_files, &applied_seqs) {
+        match process.volume.release_files(&settled_files, &applied_seqs) {
             Ok(released) => released_files = released,
-            Err(WriteError::NoSpace) => cluster.coverage.hit("dropping: no room to release files"),
+            Err(WriteError::NoSpace) => cluster.coverage.record_hit("dropping: no room to release files"),
             Err(_) => return cluster.crash(pid.node, true),
         }
         cluster.coverage.add("dropping: file released", released_files.len() as u64);
@@ -176,9 +176,9 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
             format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node),
         );
     }
-    process.settler.settled_files =
+    process.compaction_progress.settled_files =
         settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
-    // Flush the index again, so that the next startup replays from after the released files.
+    // Flush the index again, so that the replay at the next startup begins after the released files.
     if !releases_early && !released_files.is_empty() && !cluster.make_index_durable(pid) {
         return;
     }
@@ -200,7 +200,7 @@ pub(super) fn remove_files(cluster: &mut SimCluster, pid: ProcessId, files: &[u6
             return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
         }
     }
-    let interval = cluster.retention.as_ref().map_or(0, |retention| retention.interval_us);
-    let delay = interval / 2 + cluster.random_up_to(interval);
-    cluster.schedule_after(delay, Event::RunRetention(pid));
+    let interval_us = cluster.retention.as_ref().map_or(0, |retention| retention.pass_interval_us);
+    let delay_us = interval_us / 2 + cluster.random_up_to(interval_us);
+    cluster.schedule_after(delay_us, Event::RunRetention(pid));
 }

@@ -13,8 +13,8 @@ use crate::check::Invariant;
 const ROW_KEY_COUNT: u8 = 6;
 const MAX_ROWS_PER_FRAME: u64 = 3;
 
-/// Writes random rows through a random shard's leader.
-pub(super) fn write_rows(cluster: &mut SimCluster) -> Option<()> {
+/// Writes random state rows to a random shard, through the shard's leader.
+pub(super) fn write_random_rows(cluster: &mut SimCluster) -> Option<()> {
     let (pid, shard) = cluster.random_leader()?;
     let unique_value = cluster.next_id();
     let row_count = cluster.random_up_to(MAX_ROWS_PER_FRAME);
@@ -28,26 +28,32 @@ pub(super) fn write_rows(cluster: &mut SimCluster) -> Option<()> {
     let process = cluster.process(pid)?;
     process.last_request_id += 1;
     let request = RequestId(process.last_request_id);
-    cluster.coverage.hit("operation: keep rows");
-    let write = StoreRows { request, tenant: TenantId(0), payload: StateRow::encode_all(&rows) };
-    cluster.step_replica(pid.node, shard, Input::StoreRows(write));
+    cluster.coverage.record_hit("operation: keep rows");
+    let store_rows_request = StoreRows { request, tenant: TenantId(0), payload: StateRow::encode_all(&rows) };
+    cluster.step_replica(pid.node, shard, Input::StoreRows(store_rows_request));
     Some(())
 }
 
-/// Checks a node's rows for `shard` against the log up to its applied mark.
+/// Checks that a node's indexed state rows for `shard` match the rows written by the shard's log up to the node's last
+/// applied seq.
 pub(super) fn check_rows(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(process) = cluster.process(pid) else { return };
-    let has_dropped = process.hosts.get(&shard).is_some_and(|host| host.has_dropped_frames);
+    let has_dropped_frames = process.hosts.get(&shard).is_some_and(|host| host.has_dropped_frames);
     let index = process.index.clone();
-    let read = index.applied_mark(shard).and_then(|mark| {
+    let read_result = index.applied_mark(shard).and_then(|mark| {
         let applied_seq = mark.map_or(Seq::ZERO, |mark| mark.seq);
         Ok((applied_seq, index.state_rows(shard, &[], None, usize::MAX)?))
     });
-    let (applied_seq, rows) = match read {
-        Ok(read) => read,
+    let (applied_seq, rows) = match read_result {
+        Ok(read_result) => read_result,
         Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
     let replica_name = format!("node {}", pid.node);
-    let result = cluster.checkers.rows.check_rows(&replica_name, (shard, applied_seq), &rows, has_dropped);
+    let result = cluster.checkers.row_checker.check_rows(
+        &replica_name,
+        (shard, applied_seq),
+        &rows,
+        has_dropped_frames,
+    );
     cluster.record_result(Invariant::RowsMatchLog, result);
 }

@@ -1,7 +1,8 @@
-//! Simulates a replica that skips to a checkpoint because its source has deleted the frames, using the production skip
-//! buffer. A shard does nothing else while it writes a checkpoint, so that is a single event here.
+//! Simulates a replica that skips to a checkpoint because its source has deleted the frames that the replica needs. The
+//! simulation uses the production code to buffer frames during the skip. A shard does nothing else while it writes a
+//! checkpoint, so the write is a single simulation event.
 
-use meridian_shard::checkpoint_queue::{FrameSource, QueueItem};
+use meridian_shard::checkpoint_queue::{CheckpointQueueItem, FrameSource};
 use meridian_shard::{Input, Message};
 use meridian_storage::{DroppedRun, Entry, Frame, WriteError};
 use meridian_types::mutant::{self, Mutant};
@@ -11,7 +12,7 @@ use super::{Event, ProcessId, SimCluster, rows, sessions};
 use crate::check::Invariant;
 
 /// Buffers `frames` and returns `None` if they must wait for a checkpoint to be written. Otherwise returns them.
-pub(super) fn buffer_if_skipping(
+pub(super) fn buffer_if_awaiting_checkpoint(
     cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
@@ -20,15 +21,16 @@ pub(super) fn buffer_if_skipping(
     frames: Vec<Frame>,
 ) -> Option<Vec<Frame>> {
     let host = cluster.process(pid)?.hosts.get(&shard)?;
-    if !host.skip_buffer.must_queue(&frames) {
+    if !host.checkpoint_queue.must_queue(&frames) {
         return Some(frames);
     }
     if let FrameSource::Leader(node, seq) = sender {
-        // Frames already in the log may be committed by now, and must be applied before a checkpoint is accepted.
+        // Pass on the commit position first: the replica must apply the committed frames in its log before it can
+        // accept a checkpoint.
         let message = Message::Committed { epoch, seq };
         cluster.step_replica(pid.node, shard, Input::PeerMessage { node, message, applied_point: None });
     }
-    cluster.process(pid)?.hosts.get_mut(&shard)?.skip_buffer.enqueue(epoch, sender, frames);
+    cluster.process(pid)?.hosts.get_mut(&shard)?.checkpoint_queue.enqueue(epoch, sender, frames);
     schedule_skip(cluster, pid, shard);
     None
 }
@@ -36,9 +38,9 @@ pub(super) fn buffer_if_skipping(
 /// Schedules processing of any frames and checkpoints buffered for the shard.
 pub(super) fn schedule_skip(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    if host.skip_buffer.must_queue(&[]) && !std::mem::replace(&mut host.skip_scheduled, true) {
-        let delay = cluster.random_up_to(1_000);
-        cluster.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
+    if host.checkpoint_queue.must_queue(&[]) && !std::mem::replace(&mut host.skip_scheduled, true) {
+        let delay_us = cluster.random_up_to(1_000);
+        cluster.schedule_after(delay_us, Event::SkipToCheckpoint(pid, shard));
     }
 }
 
@@ -53,15 +55,15 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             return;
         };
         host.skip_scheduled = false;
-        let Some(next) = host.skip_buffer.next_item() else { return };
-        let (epoch, checkpoint) = match next {
-            QueueItem::Frames(epoch, FrameSource::Link, frames) => {
+        let Some(next_seq) = host.checkpoint_queue.next_item() else { return };
+        let (epoch, checkpoint) = match next_seq {
+            CheckpointQueueItem::Frames(epoch, FrameSource::Link, frames) => {
                 frames.into_iter().for_each(|frame| {
                     cluster.step_replica(local_node, shard, Input::Mirror { epoch, frame })
                 });
                 continue;
             }
-            QueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
+            CheckpointQueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
                 let message = Message::Frames { epoch, frames, committed };
                 cluster.step_replica(
                     local_node,
@@ -70,23 +72,24 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
                 );
                 continue;
             }
-            QueueItem::Checkpoint(epoch, frame) => (epoch, frame),
+            CheckpointQueueItem::Checkpoint(epoch, frame) => (epoch, frame),
         };
-        let next = host.replica.log_end().seq.next();
+        let next_seq = host.replica.log_end().seq.next();
         if host.replica.contains(checkpoint.header.last_seq()) {
-            host.skip_buffer.pop_checkpoint();
+            host.checkpoint_queue.pop_checkpoint();
             continue;
         }
         match host.replica.may_install_checkpoint(epoch) {
-            // Accept the checkpoint only if it adjoins the log, because a gap before it means that a message was lost.
-            Some(true) if checkpoint.header.seq <= next => {}
+            // Accept the checkpoint only if it starts no later than the log's next seq. A later start means that a
+            // message was lost.
+            Some(true) if checkpoint.header.seq <= next_seq => {}
             None => return,
             Some(_) => {
-                host.skip_buffer.clear();
+                host.checkpoint_queue.clear();
                 return cluster.step_replica(local_node, shard, Input::Connected);
             }
         }
-        if !skip_to_checkpoint(cluster, pid, shard, &checkpoint, next) {
+        if !skip_to_checkpoint(cluster, pid, shard, &checkpoint, next_seq) {
             return;
         }
     }
@@ -103,9 +106,9 @@ fn skip_to_checkpoint(
     let retry_delay = cluster.swarm_config.max_sync_delay_us / 2 + 500;
     let Some(process) = cluster.process(pid) else { return false };
     if !process.write_queue.is_idle_for(shard) {
-        // Earlier queued entries must be written first.
-        let delay = cluster.random_up_to(retry_delay);
-        cluster.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
+        // Retry later, because the entries already queued must be written before the checkpoint.
+        let delay_us = cluster.random_up_to(retry_delay);
+        cluster.schedule_after(delay_us, Event::SkipToCheckpoint(pid, shard));
         return false;
     }
     let index = process.index.clone();
@@ -116,17 +119,17 @@ fn skip_to_checkpoint(
             return false;
         }
     };
-    let dropped_run = dropped_run.for_replica(next_seq, |stream, partition| {
+    let dropped_run = dropped_run.trim_for_replica(next_seq, |stream, partition| {
         let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
-        (lane.start < lane.end).then_some(lane.start)
+        (lane.start_offset < lane.end).then_some(lane.start_offset)
     });
     let entry = Entry::Frame(dropped_run.to_checkpoint());
-    process.direct_write = Some(entry.clone());
+    process.direct_write_entry = Some(entry.clone());
     let location = match process.volume.write_round(std::slice::from_ref(&entry)) {
         Ok(locations) => locations.first().copied().flatten(),
         Err(WriteError::NoSpace) => {
-            process.direct_write = None;
-            cluster.coverage.hit("disk: a checkpoint waits for room");
+            process.direct_write_entry = None;
+            cluster.coverage.record_hit("disk: a checkpoint waits for room");
             cluster.schedule_after(100_000, Event::SkipToCheckpoint(pid, shard));
             return false;
         }
@@ -135,11 +138,11 @@ fn skip_to_checkpoint(
             return false;
         }
     };
-    process.direct_write = None;
+    process.direct_write_entry = None;
     let Some(node) = cluster.nodes.get_mut(&pid.node) else { return false };
-    node.stored_logs.entry(shard).or_default().apply(&entry, &cluster.checkers.reference);
+    node.stored_logs.entry(shard).or_default().apply(&entry, &cluster.checkers.reference_log);
     let result = cluster.checkers.retention.check_checkpoint(
-        &cluster.checkers.reference,
+        &cluster.checkers.reference_log,
         &format!("node {}", pid.node),
         shard,
         &dropped_run,
@@ -154,19 +157,19 @@ fn skip_to_checkpoint(
         return false;
     };
     let skipped_frames =
-        cluster.checkers.reference.frames_between(shard, next_seq, dropped_run.last_seq()).to_vec();
+        cluster.checkers.reference_log.frames_between(shard, next_seq, dropped_run.last_seq()).to_vec();
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
         return false;
     };
     host.totals.events += skipped_totals.events;
-    host.totals.bytes += skipped_totals.bytes;
+    host.totals.payload_bytes += skipped_totals.skipped_bytes;
     host.applied_hlc = dropped_run.end().hlc;
     host.written_applied_seq = host.written_applied_seq.max(dropped_run.last_seq());
     (host.has_dropped_frames, host.last_skipped_seq) = (true, dropped_run.last_seq());
-    host.skip_buffer.pop_checkpoint();
+    host.checkpoint_queue.pop_checkpoint();
     let last_header = skipped_frames.last().map(|frame| frame.header);
     host.log.extend(skipped_frames);
-    cluster.coverage.hit("dropping: a log skips to a checkpoint");
+    cluster.coverage.record_hit("dropping: a log skips to a checkpoint");
     cluster.trace.write_line(
         cluster.now_us,
         format_args!(

@@ -1,6 +1,8 @@
-//! The final scenario of a history with retention. A node truncates frames that no other node has, then releases the
-//! file with the truncation record while the file with the frames remains. The frames must not reappear after a
-//! restart.
+//! Checks that truncated frames do not reappear after a restart. This is the last scenario of a simulation run that has
+//! retention enabled.
+//!
+//! A node truncates frames that no other node has. It then releases the volume file that holds the truncation record,
+//! but keeps the file that holds the frames.
 
 use std::error::Error;
 
@@ -11,10 +13,10 @@ use meridian_types::{Hlc, NodeId, Seq, ShardId, Timestamp};
 use super::SimCluster;
 use crate::check::Invariant;
 use crate::node::Process;
-use crate::settler::Settler;
+use crate::settler::SimCompactor;
 
 /// Number of frames that are written and then truncated.
-const TRUNCATED_FRAMES: usize = 3;
+const TRUNCATED_FRAME_COUNT: usize = 3;
 
 pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
     let running_nodes: Vec<NodeId> =
@@ -33,7 +35,7 @@ pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
             Err(format!("node {id} releases no truncation: {error}")),
         );
     }
-    cluster.coverage.hit("end: a truncation's file released");
+    cluster.coverage.record_hit("end: a truncation's file released");
     cluster.crash(id, false);
     cluster.start_node(id);
 }
@@ -44,23 +46,23 @@ fn truncate_and_release(
     mut last_header: FrameHeader,
 ) -> Result<(), Box<dyn Error>> {
     let (volume, index) = (&mut process.volume, &process.index);
-    let first_truncated = last_header.seq.next();
+    let first_truncated_seq = last_header.seq.next();
     let mut extra_frames = Vec::new();
-    for _ in 0..TRUNCATED_FRAMES {
+    for _ in 0..TRUNCATED_FRAME_COUNT {
         let (seq, hlc) = (last_header.seq.next(), Hlc(last_header.hlc.0 + 1));
-        let fields = FrameHeader { kind: FrameKind::Tick, seq, hlc, events: 0, ..last_header };
-        let frame = Frame::build(fields, last_header.chain_hash, Bytes::new());
+        let tick_header = FrameHeader { kind: FrameKind::Tick, seq, hlc, events: 0, ..last_header };
+        let frame = Frame::build(tick_header, last_header.chain_hash, Bytes::new());
         last_header = frame.header;
         extra_frames.push(Entry::Frame(frame));
     }
     volume.write_round(&extra_frames)?;
-    volume.release(&[], &[])?;
-    volume.write_round(&[Entry::Truncation { shard, from: first_truncated }])?;
+    volume.release_files(&[], &[])?;
+    volume.write_round(&[Entry::Truncation { shard, from: first_truncated_seq }])?;
     let (file, _) = volume.reader().write_position();
-    volume.release(&[], &[])?;
-    let mut settler = Settler::default();
+    volume.release_files(&[], &[])?;
+    let mut settler = SimCompactor::default();
     settler.pending_files.push(file);
-    while let Some((shard, entries)) = settler.next_entries(index, volume)? {
+    while let Some((shard, entries)) = settler.next_compaction_entries(index, volume)? {
         let locations = volume.write_round(&entries)?;
         if let Some(compaction_result) = settler.finish_step(&locations) {
             index.apply_compaction(shard, &compaction_result, Timestamp(0))?;
@@ -69,6 +71,6 @@ fn truncate_and_release(
     index.flush()?;
     let applied_seqs: Vec<(ShardId, Seq)> =
         index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let released_files = volume.release(&settler.settled_files, &applied_seqs)?;
+    let released_files = volume.release_files(&settler.settled_files, &applied_seqs)?;
     if released_files == [file] { Ok(()) } else { Err(format!("file {file} stays").into()) }
 }

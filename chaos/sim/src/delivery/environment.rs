@@ -14,14 +14,14 @@ use crate::coverage::Coverage;
 use crate::trace::Trace;
 
 pub const STREAM: StreamId = StreamId(1);
-/// Wall-clock time at the start of a history, in Unix milliseconds.
+/// Wall-clock time at the start of a simulation run, in Unix milliseconds.
 const START_TIME_MS: u64 = 1_800_000_000_000;
 const MAX_PARTITIONS: u32 = 6;
 
 /// The environment in which the group and the queue run.
 pub struct Environment<'a> {
     pub rng: Rng,
-    pub step: u64,
+    pub step_count: u64,
     pub now_ms: u64,
     /// Whether fault injection has stopped.
     pub faults_stopped: bool,
@@ -48,7 +48,7 @@ impl<'a> Environment<'a> {
             partition_count: rng.random_range(1..4),
             has_jumping_clock: rng.random_ratio(1, 3),
             rng,
-            step: 0,
+            step_count: 0,
             now_ms: 0,
             faults_stopped: false,
             stream_end: Cursor::start(STREAM),
@@ -63,34 +63,34 @@ impl<'a> Environment<'a> {
 
     /// Advances time. May also add events or a partition, or make the clock jump.
     pub fn tick(&mut self, faults_stopped: bool) {
-        (self.step, self.faults_stopped) = (self.step + 1, faults_stopped);
+        (self.step_count, self.faults_stopped) = (self.step_count + 1, faults_stopped);
         self.now_ms += self.rng.random_range(1..30);
-        if self.partition_count < MAX_PARTITIONS && self.fault_chance(800) {
+        if self.partition_count < MAX_PARTITIONS && self.should_inject_fault(800) {
             self.partition_count += 1;
-            self.coverage.hit("delivery: the stream gets a partition");
+            self.coverage.record_hit("delivery: the stream gets a partition");
         }
-        if self.fault_chance(15) {
+        if self.should_inject_fault(15) {
             let Lane { origin, partition, .. } = self.random_lane();
             let event_count = self.rng.random_range(1..4);
             self.stream_end.set(origin, partition, self.stream_end.next(origin, partition).plus(event_count));
         }
-        if self.has_jumping_clock && self.fault_chance(500) {
-            let old_clock_base = self.clock_base_ms;
+        if self.has_jumping_clock && self.should_inject_fault(500) {
+            let old_clock_base_ms = self.clock_base_ms;
             self.clock_base_ms = START_TIME_MS + self.rng.random_range(0..20_000);
             self.last_clock_jump_ms =
-                (self.clock_base_ms > old_clock_base).then_some(self.now_ms).or(self.last_clock_jump_ms);
-            self.coverage.hit("delivery: the clock jumps");
+                (self.clock_base_ms > old_clock_base_ms).then_some(self.now_ms).or(self.last_clock_jump_ms);
+            self.coverage.record_hit("delivery: the clock jumps");
         }
     }
 
     /// Returns true with probability 1 / `one_in`.
-    pub fn chance(&mut self, one_in: u32) -> bool {
+    pub fn one_in_chance(&mut self, one_in: u32) -> bool {
         self.rng.random_ratio(1, one_in)
     }
 
     /// Like `chance`, but always false once faults have stopped.
-    pub fn fault_chance(&mut self, one_in: u32) -> bool {
-        !self.faults_stopped && self.chance(one_in)
+    pub fn should_inject_fault(&mut self, one_in: u32) -> bool {
+        !self.faults_stopped && self.one_in_chance(one_in)
     }
 
     pub fn random_lane(&mut self) -> Lane {
@@ -99,10 +99,10 @@ impl<'a> Environment<'a> {
     }
 
     /// Returns the coordinator's monotonic and wall-clock time.
-    pub fn clocks(&self) -> Now {
+    pub fn current_times(&self) -> Now {
         Now {
             instant: self.base_instant + Duration::from_millis(self.now_ms),
-            time: Timestamp(self.clock_base_ms + self.now_ms),
+            wall_time: Timestamp(self.clock_base_ms + self.now_ms),
         }
     }
 

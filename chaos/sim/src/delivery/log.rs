@@ -1,5 +1,5 @@
-//! Models a coordinator's log. Rows wait in the production backlog, frames commit one at a time, and responses are
-//! released once the changes that they report are committed.
+//! Models a coordinator's log. State rows wait in the same `RowBacklog` that production code uses, and frames commit
+//! one at a time. A response is released once the changes that it reports are committed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,23 +19,24 @@ pub struct CoordinatorLog<A> {
     /// Responses held back until the rows in `backlog` are committed.
     pending_responses: Vec<A>,
     /// Frames being written, and the responses that wait for them.
-    in_flight: (VecDeque<Vec<StateRow>>, Vec<A>),
+    in_flight_write: (VecDeque<Vec<StateRow>>, Vec<A>),
 }
 
 impl<A> CoordinatorLog<A> {
-    /// Creates a log with a random frame size, which may be small enough to split a change across frames.
+    /// Creates a log with a random maximum frame size. A small maximum splits the rows of one change across several
+    /// frames.
     pub fn new(env: &mut Environment<'_>) -> Self {
         let backlog = RowBacklog::new(1 << env.rng.random_range(6..14));
         Self {
             committed_rows: BTreeMap::new(),
             backlog,
             pending_responses: Vec::new(),
-            in_flight: Default::default(),
+            in_flight_write: Default::default(),
         }
     }
 
     pub fn append(&mut self, change: Vec<StateRow>) {
-        self.backlog.add(change);
+        self.backlog.add_state_change(change);
     }
 
     /// Queues a response until all changes made so far are committed.
@@ -45,38 +46,42 @@ impl<A> CoordinatorLog<A> {
 
     /// Advances the write in progress and returns the responses that can now be sent.
     pub fn step(&mut self, env: &mut Environment<'_>) -> Vec<A> {
-        if self.in_flight.0.is_empty() {
-            let mut frames = self.backlog.take();
+        if self.in_flight_write.0.is_empty() {
+            let mut frames = self.backlog.take_rows();
             if mutant::is(Mutant::RowsTornApart) {
                 let rows: BTreeMap<_, _> =
                     frames.concat().into_iter().map(|row| (row.key.clone(), row)).collect();
                 frames = rows.into_values().map(|row| vec![row]).collect();
                 frames.shuffle(&mut env.rng);
             }
-            self.in_flight = (frames.into(), std::mem::take(&mut self.pending_responses));
+            self.in_flight_write = (frames.into(), std::mem::take(&mut self.pending_responses));
         } else {
             let frames = if env.faults_stopped { usize::MAX } else { env.rng.random_range(0..4) };
             self.commit_frames(frames);
         }
-        if self.in_flight.0.is_empty() { std::mem::take(&mut self.in_flight.1) } else { Vec::new() }
+        if self.in_flight_write.0.is_empty() {
+            std::mem::take(&mut self.in_flight_write.1)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Simulates a coordinator failure. Some of the frames in flight may still commit.
     pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
-        let in_flight_count = self.in_flight.0.len();
+        let in_flight_count = self.in_flight_write.0.len();
         let committed_count = env.rng.random_range(0..=in_flight_count);
         if (1..in_flight_count).contains(&committed_count) {
-            env.coverage.hit("delivery: a coordinator ends between two frames");
+            env.coverage.record_hit("delivery: a coordinator ends between two frames");
         }
         self.commit_frames(committed_count);
-        self.backlog.take();
-        (self.pending_responses, self.in_flight) = Default::default();
+        self.backlog.take_rows();
+        (self.pending_responses, self.in_flight_write) = Default::default();
     }
 
     fn commit_frames(&mut self, frame_count: usize) {
-        let frame_count = frame_count.min(self.in_flight.0.len());
+        let frame_count = frame_count.min(self.in_flight_write.0.len());
         self.committed_rows
-            .extend(self.in_flight.0.drain(..frame_count).flatten().map(|row| (row.key, row.value)));
+            .extend(self.in_flight_write.0.drain(..frame_count).flatten().map(|row| (row.key, row.value)));
     }
 
     /// Returns the committed rows whose keys start with `prefix`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_coordination::departed::DepartedMembers;
-use meridian_coordination::group::{AssignedPartition, Commit, Group, Heartbeat, LogTime};
+use meridian_coordination::group::{AssignedPartition, Commit, Group, GroupClocks, Heartbeat};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_types::mutant::{self, Mutant};
@@ -21,7 +21,7 @@ use crate::check::handled::HandledEvents;
 use crate::check::holders::OwnershipChecker;
 
 const SESSION_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Number of events that a member has read but not yet handled.
+/// Maximum number of events that a member reads ahead of those it has handled.
 const READ_AHEAD_EVENTS: u64 = 2;
 
 type OwnedPartitions = Vec<(Partition, u64)>;
@@ -56,7 +56,7 @@ struct Member {
     generation: u64,
     assigned_partitions: BTreeMap<Partition, AssignedPartition>,
     /// Last epoch in which the member owned each partition.
-    last_epochs: BTreeMap<Partition, u64>,
+    last_owned_epochs: BTreeMap<Partition, u64>,
     handled_cursor: Cursor,
     stalled_until_ms: u64,
 }
@@ -66,7 +66,7 @@ impl Member {
         Message::Heartbeat(Heartbeat {
             member: self.id.clone(),
             instance: self.instance.clone(),
-            host: String::new(),
+            client_host: String::new(),
             session_timeout: SESSION_TIMEOUT,
             partitions_held: self.assigned_partitions.keys().copied().collect(),
             generation: self.generation,
@@ -100,11 +100,11 @@ impl Member {
         }
         let old_assignment = std::mem::take(&mut self.assigned_partitions);
         for assignment in assigned {
-            let is_new =
-                self.last_epochs.insert(assignment.partition, assignment.epoch) != Some(assignment.epoch);
+            let is_new_epoch = self.last_owned_epochs.insert(assignment.partition, assignment.epoch)
+                != Some(assignment.epoch);
             // Resume from the committed cursor for a new partition, or for one that the member gave up and now gets
             // back.
-            if is_new || !assignment.is_revoked && !old_assignment.contains_key(&assignment.partition) {
+            if is_new_epoch || !assignment.is_revoked && !old_assignment.contains_key(&assignment.partition) {
                 for lane in lanes_of(assignment.partition) {
                     self.handled_cursor.set(
                         lane.origin,
@@ -130,7 +130,7 @@ pub struct GroupSim {
     network: LossyNetwork<Message>,
     members: Vec<Member>,
     session_count: u64,
-    ownership: OwnershipChecker,
+    ownership_checker: OwnershipChecker,
     handled_events: HandledEvents,
 }
 
@@ -144,13 +144,13 @@ impl GroupSim {
             network: LossyNetwork::new(),
             members: Vec::new(),
             session_count: 0,
-            ownership: OwnershipChecker::default(),
+            ownership_checker: OwnershipChecker::default(),
             handled_events: HandledEvents::default(),
         };
-        sim.log.append(vec![sim.group.row(&sim.id)]);
+        sim.log.append(vec![sim.group.encode_row(&sim.id)]);
         for number in 0..env.rng.random_range(1..5) {
-            let instance = if env.chance(2) { format!("pod-{number}") } else { String::new() };
-            let member = sim.new_member(instance);
+            let instance_id = if env.one_in_chance(2) { format!("pod-{number}") } else { String::new() };
+            let member = sim.new_member(instance_id);
             sim.members.push(member);
         }
         sim
@@ -164,7 +164,7 @@ impl GroupSim {
             instance,
             generation: 0,
             assigned_partitions: BTreeMap::new(),
-            last_epochs: BTreeMap::new(),
+            last_owned_epochs: BTreeMap::new(),
             handled_cursor,
             stalled_until_ms: 0,
         }
@@ -182,9 +182,12 @@ impl GroupSim {
         while let Some(message) = self.network.receive(env.now_ms) {
             self.on_message(env, message);
         }
-        if self.group.tick(env.partition_count, LogTime { now: env.clocks(), last_hlc: &|_| Hlc::ZERO }) {
-            env.coverage.hit("group: changed without a member's word");
-            self.log.append(vec![self.group.row(&self.id)]);
+        if self
+            .group
+            .tick(env.partition_count, GroupClocks { now: env.current_times(), last_hlc: &|_| Hlc::ZERO })
+        {
+            env.coverage.record_hit("group: changed without a member's word");
+            self.log.append(vec![self.group.encode_row(&self.id)]);
         }
         for response in self.log.step(env) {
             self.check_response(env, &response);
@@ -201,17 +204,17 @@ impl GroupSim {
             self.handled_events.add(EventPosition { lane, offset });
             member.handled_cursor.set(lane.origin, lane.partition, offset.plus(1));
         }
-        if env.chance(3) {
+        if env.one_in_chance(3) {
             self.network.send(env, member.heartbeat_message(false));
         }
-        if env.chance(6) && !member.assigned_partitions.is_empty() {
+        if env.one_in_chance(6) && !member.assigned_partitions.is_empty() {
             let commit = member.commit_message(&env.stream_end);
             self.network.send(env, commit);
         }
-        if env.fault_chance(200) {
+        if env.should_inject_fault(200) {
             member.stalled_until_ms = env.now_ms + env.rng.random_range(0..4_000);
-        } else if env.fault_chance(150) {
-            if env.chance(2) {
+        } else if env.should_inject_fault(150) {
+            if env.one_in_chance(2) {
                 self.network.send(env, member.heartbeat_message(true));
             }
             self.restart_member(index);
@@ -219,19 +222,19 @@ impl GroupSim {
     }
 
     fn on_message(&mut self, env: &mut Environment<'_>, message: Message) {
-        let index = |id: &Arc<str>| self.members.iter().position(|member| member.id == *id);
+        let index_of = |id: &Arc<str>| self.members.iter().position(|member| member.id == *id);
         match message {
             Message::Heartbeat(heartbeat) => self.on_heartbeat(env, heartbeat),
             Message::Commit { member, owned_partitions, cursor } => {
                 self.on_commit(env, member, owned_partitions, &cursor)
             }
             Message::Assignment { member, generation, assigned_partitions, cursor } => {
-                if let Some(index) = index(&member) {
+                if let Some(index) = index_of(&member) {
                     self.members[index].apply_assignment(generation, assigned_partitions, &cursor);
                 }
             }
             Message::Committed { member, owned_partitions, cursor } => {
-                let Some(index) = index(&member) else { return };
+                let Some(index) = index_of(&member) else { return };
                 let Member { assigned_partitions, handled_cursor, .. } = &mut self.members[index];
                 let is_committed = |partition| {
                     let next_offsets = |positions: &Cursor| {
@@ -239,7 +242,7 @@ impl GroupSim {
                     };
                     next_offsets(handled_cursor) == next_offsets(&cursor)
                 };
-                let assigned_before = assigned_partitions.len();
+                let assigned_count_before = assigned_partitions.len();
                 assigned_partitions.retain(|partition, assignment| {
                     !(assignment.is_revoked
                         && owned_partitions.contains(&(*partition, assignment.epoch))
@@ -247,11 +250,11 @@ impl GroupSim {
                 });
                 env.coverage.add(
                     "group: a partition is handed over",
-                    (assigned_before - assigned_partitions.len()) as u64,
+                    (assigned_count_before - assigned_partitions.len()) as u64,
                 );
             }
             Message::Fenced(member) => {
-                if let Some(index) = index(&member) {
+                if let Some(index) = index_of(&member) {
                     self.restart_member(index);
                 }
             }
@@ -259,20 +262,20 @@ impl GroupSim {
     }
 
     fn on_heartbeat(&mut self, env: &mut Environment<'_>, heartbeat: Heartbeat) {
-        let (member, now) = (heartbeat.member.clone(), env.clocks());
+        let (member, now) = (heartbeat.member.clone(), env.current_times());
         if !self.departed_members.accept_heartbeat(&heartbeat, now.instant) {
             return;
         }
         let Ok(outcome) = self.group.on_heartbeat(
             heartbeat,
             env.partition_count,
-            LogTime { now, last_hlc: &|_| Hlc::ZERO },
+            GroupClocks { now, last_hlc: &|_| Hlc::ZERO },
         ) else {
-            env.coverage.hit("group: a member is fenced");
+            env.coverage.record_hit("group: a member is fenced");
             return self.network.send(env, Message::Fenced(member));
         };
-        if outcome.changed {
-            self.log.append(vec![self.group.row(&self.id)]);
+        if outcome.has_group_changed {
+            self.log.append(vec![self.group.encode_row(&self.id)]);
         }
         let (generation, assigned_partitions, cursor) =
             (self.group.generation, self.group.assignment(&member), self.group.cursor(|_| true));
@@ -294,17 +297,20 @@ impl GroupSim {
             (committer, claimed_epochs[0].1) = (owned.owner.clone().unwrap_or(committer), owned.epoch);
         }
         let commit = Commit {
-            owned_epochs: &claimed_epochs,
+            owned_partition_epochs: &claimed_epochs,
             cursor,
             offset_metadata: &BTreeMap::new(),
             allow_rewind: false,
         };
         let (lost_partitions, changed_partitions) =
-            self.group.commit(&committer, commit, env.partition_count, env.clocks().time);
+            self.group.commit(&committer, commit, env.partition_count, env.current_times().wall_time);
         env.coverage.add("group: a commit is refused", lost_partitions.len() as u64);
         partitions.retain(|(partition, _)| !lost_partitions.contains(partition));
         for (partition, epoch) in &partitions {
-            env.record_result(Invariant::OneHolder, self.ownership.check_commit(&member, *partition, *epoch));
+            env.record_result(
+                Invariant::OneHolder,
+                self.ownership_checker.check_commit(&member, *partition, *epoch),
+            );
         }
         self.log.append(
             changed_partitions
@@ -325,7 +331,8 @@ impl GroupSim {
         });
     }
 
-    /// Checks an assignment or records a commit acknowledgement, at the moment that the coordinator sends it.
+    /// Inspects a response at the moment that the coordinator sends it. For an assignment, checks that each partition
+    /// has only one owner. For a commit acknowledgement, records the cursor.
     fn check_response(&mut self, env: &mut Environment<'_>, response: &Message) {
         match response {
             Message::Assignment { member, generation, assigned_partitions, .. } => {
@@ -333,7 +340,11 @@ impl GroupSim {
                 for assignment in assigned_partitions {
                     env.record_result(
                         Invariant::OneHolder,
-                        self.ownership.check_assignment(member, assignment.partition, assignment.epoch),
+                        self.ownership_checker.check_assignment(
+                            member,
+                            assignment.partition,
+                            assignment.epoch,
+                        ),
                     );
                 }
             }
@@ -351,7 +362,7 @@ impl GroupSim {
             self.log.rows_with_prefix(&self.id.group_key()).pop().and_then(|row| decode_group(&row.value));
         let positions = self.log.rows_with_prefix(&self.id.positions_prefix());
         stored_row
-            .and_then(|stored_row| Group::from_rows(&stored_row, &positions, env.clocks().instant))
+            .and_then(|stored_row| Group::from_rows(&stored_row, &positions, env.current_times().instant))
             .unwrap_or_else(initial_group)
     }
 
@@ -363,8 +374,8 @@ impl GroupSim {
             Invariant::CommittedWasHandled,
             self.handled_events.check_stored_cursor(&self.group.cursor(|_| true)),
         );
-        self.group.resume(env.partition_count, env.clocks());
-        self.log.append(vec![self.group.row(&self.id)]);
+        self.group.resume(env.partition_count, env.current_times());
+        self.log.append(vec![self.group.encode_row(&self.id)]);
     }
 
     pub fn is_finished(&self, env: &Environment<'_>) -> bool {

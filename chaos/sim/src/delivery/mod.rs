@@ -20,7 +20,7 @@ use crate::coverage::Coverage;
 use crate::trace::Trace;
 
 /// Number of steps during which faults are injected.
-const FAULT_STEPS: u64 = 2_000;
+const FAULT_PHASE_STEPS: u64 = 2_000;
 /// Number of steps after faults stop within which every event must be handled.
 const MAX_RECOVERY_STEPS: u64 = 50_000;
 
@@ -28,10 +28,10 @@ const MAX_RECOVERY_STEPS: u64 = 50_000;
 pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Option<Violation> {
     let mut env = Environment::new(seed, trace, coverage);
     let (mut members, mut workers) = (GroupSim::new(&mut env), QueueSim::new(&mut env));
-    let failover_one_in = env.rng.random_range(20..400);
+    let steps_per_failover = env.rng.random_range(20..400);
     while env.checkers.violation.is_none() {
-        env.tick(env.step >= FAULT_STEPS);
-        if env.fault_chance(failover_one_in) {
+        env.tick(env.step_count >= FAULT_PHASE_STEPS);
+        if env.should_inject_fault(steps_per_failover) {
             members.change_coordinator(&mut env);
             workers.change_coordinator(&mut env);
         }
@@ -42,7 +42,7 @@ pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Opt
             workers.run_final_checks(&mut env);
             break;
         }
-        if env.step > FAULT_STEPS + MAX_RECOVERY_STEPS {
+        if env.step_count > FAULT_PHASE_STEPS + MAX_RECOVERY_STEPS {
             let (group_finished, queue_finished) = (members.is_finished(&env), workers.is_finished(&env));
             env.record_result(
                 Invariant::Liveness,

@@ -19,9 +19,9 @@ impl<M: Clone> LossyNetwork<M> {
     }
 
     pub fn send(&mut self, env: &mut Environment<'_>, message: M) {
-        let delivery_count = if env.fault_chance(30) { env.rng.random_range(0..3) } else { 1 };
+        let delivery_count = if env.should_inject_fault(30) { env.rng.random_range(0..3) } else { 1 };
         for _ in 0..delivery_count {
-            let max_delay_ms = if env.fault_chance(40) { 4_000 } else { 40 };
+            let max_delay_ms = if env.should_inject_fault(40) { 4_000 } else { 40 };
             self.sent_count += 1;
             self.in_flight.insert(
                 (env.now_ms + env.rng.random_range(0..max_delay_ms), self.sent_count),

@@ -11,7 +11,7 @@ use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::lanes::LaneFilter;
 use meridian_coordination::queue::redrive::{RedriveBatch, RedriveEntry};
 use meridian_coordination::queue::rows::QueueLoader;
-use meridian_coordination::queue::{LeaseRequest, Outcome, Queue, ReadAction, key_hash};
+use meridian_coordination::queue::{JobOutcome, LeaseRequest, Queue, ReadAction, key_hash};
 use meridian_coordination::queue_settings::Settings;
 use meridian_coordination::stored::GroupId;
 use meridian_types::mutant::{self, Mutant};
@@ -30,19 +30,20 @@ use crate::check::settled::SettledEvents;
 const LEASE_MS: u64 = 1_000;
 const DEAD_LETTER_STREAM: StreamId = StreamId(2);
 /// Time after which an unacknowledged dead-letter batch is published again.
-const DEAD_LETTER_RETRY_MS: u64 = 500;
+const DEAD_LETTER_TIMEOUT_MS: u64 = 500;
 
 #[derive(Clone)]
 enum Message {
     Leased(Lease),
-    Settle(EventPosition, u64, Outcome),
-    /// The event's completion is committed, effective from the given simulation step.
+    Settle(EventPosition, u64, JobOutcome),
+    /// The event's completion is committed. Carries the simulation step at which the completion takes effect.
     Done(EventPosition, u64),
     /// A lease extension is committed. Carries the lease number and the new expiry.
     Extended(EventPosition, u64, u64),
     /// A dead-letter batch, with the generation of the coordinator that publishes it.
     PublishDeadLetters(DeadLetterBatch, u64),
-    /// Acknowledges a dead-letter batch with its end offset.
+    /// Reports that a batch of dead letters was published. The `Offset` is the batch's end offset in the dead-letter
+    /// stream.
     DeadLettersPublished(DeadLetterBatch, u64, Offset),
 }
 
@@ -52,7 +53,7 @@ pub struct QueueSim {
     queue: Queue,
     /// Number of coordinator changes so far.
     coordinator_generation: u64,
-    dead_letter_retry_at: u64,
+    dead_letter_retry_ms: u64,
     log: CoordinatorLog<Message>,
     network: LossyNetwork<Message>,
     /// Leases that workers currently hold.
@@ -71,15 +72,15 @@ impl QueueSim {
             lease_duration: Duration::from_millis(LEASE_MS),
             max_tries: env.rng.random_range(1..4),
             dead_letter_stream: "dead".to_owned(),
-            ordered_by_key: env.chance(2),
+            ordered_by_key: env.one_in_chance(2),
             retry_after: Duration::from_millis(100),
-            delivery_delay: Duration::from_millis(if env.chance(4) { 300 } else { 0 }),
+            delivery_delay: Duration::from_millis(if env.one_in_chance(4) { 300 } else { 0 }),
         };
         Self {
             id: group_id("mails"),
             queue: Queue::new(settings, 1, Cursor::start(STREAM)),
             coordinator_generation: 0,
-            dead_letter_retry_at: 0,
+            dead_letter_retry_ms: 0,
             log: CoordinatorLog::new(env),
             network: LossyNetwork::new(),
             active_leases: Vec::new(),
@@ -92,48 +93,56 @@ impl QueueSim {
     }
 
     pub fn step(&mut self, env: &mut Environment<'_>) {
-        self.queue.tick(env.clocks());
+        self.queue.tick(env.current_times());
         self.read_events(env);
-        if env.chance(3) && self.active_leases.len() < 10 {
+        if env.one_in_chance(3) && self.active_leases.len() < 10 {
             self.lease_events(env);
         }
         self.step_worker(env);
         self.publish_dead_letters(env);
-        if env.chance(if env.faults_stopped { 10 } else { 60 }) {
+        if env.one_in_chance(if env.faults_stopped { 10 } else { 60 }) {
             self.redrive(env);
         }
         while let Some(message) = self.network.receive(env.now_ms) {
             self.on_message(env, message);
         }
-        self.log_changes();
+        self.append_changes_to_log();
         for response in self.log.step(env) {
             self.send_response(env, response);
         }
     }
 
-    fn log_changes(&mut self) {
+    fn append_changes_to_log(&mut self) {
         self.log.append(self.queue.take_rows(&self.id));
     }
 
-    fn queue_response(&mut self, response: Message) {
-        self.log_changes();
+    fn enqueue_response(&mut self, response: Message) {
+        self.append_changes_to_log();
         self.log.queue_response(response);
     }
 
     fn read_events(&mut self, env: &mut Environment<'_>) {
-        if env.fault_chance(200) {
+        if env.should_inject_fault(200) {
             self.queue.clear_buffers();
         }
-        if self.queue.read_action(env.clocks()) == ReadAction::Pause {
+        if self.queue.next_read_action(env.current_times()) == ReadAction::Pause {
             return;
         }
         let lane = env.random_lane();
         let start_offset = self.queue.read_cursor().next(lane.origin, lane.partition);
         let offsets =
             start_offset.0..env.stream_end.next(lane.origin, lane.partition).0.min(start_offset.0 + 4);
-        let event =
-            |offset| v1::StoredEvent { offset, key: Some(key_bytes(offset)), ..v1::StoredEvent::default() };
-        self.queue.on_events(lane, Hlc::at(env.clocks().time), offsets.map(event).collect(), env.clocks());
+        let event = |offset| v1::StoredEvent {
+            offset,
+            key: Some(ordering_key_bytes(offset)),
+            ..v1::StoredEvent::default()
+        };
+        self.queue.on_events(
+            lane,
+            Hlc::at(env.current_times().wall_time),
+            offsets.map(event).collect(),
+            env.current_times(),
+        );
     }
 
     fn lease_events(&mut self, env: &mut Environment<'_>) {
@@ -144,66 +153,79 @@ impl QueueSim {
             lease_duration: None,
             lanes: LaneFilter::default(),
         };
-        for leased in self.queue.lease_events(&request, env.clocks()).0 {
-            let (position, lease_id, expires_at_ms) =
-                (leased.position, leased.lease_id, env.to_simulated_ms(leased.expires_at));
+        for lease_message in self.queue.lease_events(&request, env.current_times()).0 {
+            let (position, lease_id, expires_at_ms) = (
+                lease_message.position,
+                lease_message.lease_id,
+                env.to_simulated_ms(lease_message.expires_at),
+            );
             let key = self.queue.settings.ordered_by_key.then(|| ordering_key(position.offset.0));
-            let leased =
+            let lease_message =
                 Message::Leased(Lease { position, lease_id, key, granted_at_ms: env.now_ms, expires_at_ms });
             if mutant::is(Mutant::LeasedBeforeKept) {
-                self.send_response(env, leased)
+                self.send_response(env, lease_message)
             } else {
-                self.queue_response(leased)
+                self.enqueue_response(lease_message)
             }
         }
     }
 
     /// Lets a random worker complete, release, reject or extend its lease, or crash.
     fn step_worker(&mut self, env: &mut Environment<'_>) {
-        if self.active_leases.is_empty() || env.fault_chance(2) {
+        if self.active_leases.is_empty() || env.should_inject_fault(2) {
             return;
         }
         let lease = self.active_leases.swap_remove(env.rng.random_range(0..self.active_leases.len()));
         let outcome = match if env.faults_stopped { 0 } else { env.rng.random_range(0..10) } {
             0..4 => {
                 self.handled_events.add(lease.position);
-                Outcome::Done
+                JobOutcome::Done
             }
-            4 | 5 => Outcome::Retry { delay: None, reason: "it fails".to_owned(), untried: env.chance(3) },
-            6 => Outcome::Reject("poison".to_owned()),
+            4 | 5 => JobOutcome::Retry {
+                delay: None,
+                reason: "it fails".to_owned(),
+                untried: env.one_in_chance(3),
+            },
+            6 => JobOutcome::Reject("poison".to_owned()),
             7 | 8 => {
                 self.active_leases.push(lease);
-                Outcome::Extend(Duration::from_millis(LEASE_MS))
+                JobOutcome::Extend(Duration::from_millis(LEASE_MS))
             }
-            _ => return env.coverage.hit("queue: a worker dies"),
+            _ => return env.coverage.record_hit("queue: a worker dies"),
         };
         self.network.send(env, Message::Settle(lease.position, lease.lease_id, outcome));
     }
 
-    /// Publishes dead letters as the gateway does: a batch is logged before it is published, and is identical on every
-    /// retry.
+    /// Publishes dead letters as the gateway does: each batch is first recorded in the queue's log, so that every retry
+    /// publishes an identical batch.
     fn publish_dead_letters(&mut self, env: &mut Environment<'_>) {
-        let Some((letters, pending_batch)) =
-            self.queue.pending_dead_letters(3).filter(|_| env.now_ms >= self.dead_letter_retry_at)
+        let Some((dead_letter_leases, pending_batch)) =
+            self.queue.pending_dead_letters(3).filter(|_| env.now_ms >= self.dead_letter_retry_ms)
         else {
             return;
         };
-        self.dead_letter_retry_at = env.now_ms + DEAD_LETTER_RETRY_MS;
+        self.dead_letter_retry_ms = env.now_ms + DEAD_LETTER_TIMEOUT_MS;
         let batch = pending_batch.unwrap_or_else(|| {
             let (producer, sequence) = match self.queue.last_dead_letter_batch() {
                 Some(last_batch) => {
-                    (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32))
+                    (last_batch.producer, last_batch.sequence.plus(last_batch.job_leases.len() as u32))
                 }
-                None => (ProducerId(env.step as i64), Sequence::ZERO),
+                None => (ProducerId(env.step_count as i64), Sequence::ZERO),
             };
-            let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
-            let batch = DeadLetterBatch { stream: DEAD_LETTER_STREAM, producer, sequence, letters };
+            let dead_letter_leases =
+                dead_letter_leases.iter().map(|letter| (letter.position, letter.lease_id)).collect();
+            let batch = DeadLetterBatch {
+                stream: DEAD_LETTER_STREAM,
+                producer,
+                sequence,
+                job_leases: dead_letter_leases,
+            };
             if !mutant::is(Mutant::LettersNotNoted) {
                 self.queue.set_dead_letter_batch(Some(batch.clone()));
             }
             batch
         });
-        self.queue_response(Message::PublishDeadLetters(batch, self.coordinator_generation));
+        self.enqueue_response(Message::PublishDeadLetters(batch, self.coordinator_generation));
     }
 
     /// Returns the offset up to which dead letters have been redriven.
@@ -214,24 +236,28 @@ impl QueueSim {
     }
 
     fn redrive(&mut self, env: &mut Environment<'_>) {
-        let (start_offset, request_id) = (self.redriven_offset(), Bytes::from(env.step.to_string()));
-        let letter = |(index, position): (u64, &EventPosition)| {
-            let key = key_hash(Some(&key_bytes(position.offset.0)));
-            (Offset(index + 1), Some(RedriveEntry { position: *position, key, is_lost: false }))
+        let (start_offset, request_id) = (self.redriven_offset(), Bytes::from(env.step_count.to_string()));
+        let to_redrive_entry = |(index, position): (u64, &EventPosition)| {
+            let key = key_hash(Some(&ordering_key_bytes(position.offset.0)));
+            (Offset(index + 1), Some(RedriveEntry { position: *position, key_hash: key, is_lost: false }))
         };
-        let letters: Vec<_> =
-            (0..).zip(&self.dead_letters).skip(start_offset.0 as usize).take(5).map(letter).collect();
-        if letters.is_empty() {
+        let dead_letters: Vec<_> = (0..)
+            .zip(&self.dead_letters)
+            .skip(start_offset.0 as usize)
+            .take(5)
+            .map(to_redrive_entry)
+            .collect();
+        if dead_letters.is_empty() {
             return;
         }
         self.queue.redrive(
-            RedriveBatch { lane: dead_letter_lane(), start_offset, letters },
+            RedriveBatch { lane: dead_letter_lane(), start_offset, dead_letters },
             u32::MAX,
             &request_id,
         );
         for position in &self.dead_letters[start_offset.0 as usize..self.redriven_offset().0 as usize] {
-            env.coverage.hit("queue: a dead letter is retried");
-            self.settled_events.record_redrive(*position, env.step);
+            env.coverage.record_hit("queue: a dead letter is retried");
+            self.settled_events.record_redrive(*position, env.step_count);
         }
     }
 
@@ -240,20 +266,21 @@ impl QueueSim {
             Message::Leased(lease) => self.active_leases.push(lease),
             Message::Settle(position, lease_id, outcome) => {
                 env.log(format_args!("a worker says of {position:?}, lease {lease_id}: {outcome:?}"));
-                if self.queue.settle(position, lease_id, outcome.clone(), env.clocks()).is_err() {
-                    return env.coverage.hit("queue: a lease is lost");
+                if self.queue.settle(position, lease_id, outcome.clone(), env.current_times()).is_err() {
+                    return env.coverage.record_hit("queue: a lease is lost");
                 }
                 match outcome {
-                    Outcome::Extend(_) => {
-                        return self.queue_response(Message::Extended(
+                    JobOutcome::Extend(_) => {
+                        return self.enqueue_response(Message::Extended(
                             position,
                             lease_id,
                             env.now_ms + LEASE_MS,
                         ));
                     }
-                    // Completion counts from the next simulation step, because any redrive in this step came first.
-                    Outcome::Done => self.queue_response(Message::Done(position, env.step + 1)),
-                    Outcome::Retry { .. } | Outcome::Reject(_) => {}
+                    // Date the completion to the next simulation step, because any redrive in the current step
+                    // happened before the completion.
+                    JobOutcome::Done => self.enqueue_response(Message::Done(position, env.step_count + 1)),
+                    JobOutcome::Retry { .. } | JobOutcome::Reject(_) => {}
                 }
                 self.ownership.end_lease(position, lease_id);
             }
@@ -265,7 +292,7 @@ impl QueueSim {
                 if coordinator == self.coordinator_generation =>
             {
                 self.queue.on_dead_letters_stored(&batch, (dead_letter_lane(), end_offset));
-                self.dead_letter_retry_at = 0;
+                self.dead_letter_retry_ms = 0;
             }
             Message::DeadLettersPublished(..) | Message::Done(..) | Message::Extended(..) => {}
         }
@@ -275,10 +302,10 @@ impl QueueSim {
     fn store_dead_letters(&mut self, env: &mut Environment<'_>, batch: &DeadLetterBatch) -> Offset {
         let batch_key = (batch.producer, batch.sequence.get());
         if let Some(end_offset) = self.dead_letter_batch_ends.get(&batch_key) {
-            env.coverage.hit("queue: dead letters are published again");
+            env.coverage.record_hit("queue: dead letters are published again");
             return *end_offset;
         }
-        for (position, _) in &batch.letters {
+        for (position, _) in &batch.job_leases {
             env.log(format_args!("{position:?} is in the dead letters"));
             env.record_result(Invariant::SettledOnce, self.settled_events.check_dead_letter(*position));
             self.dead_letters.push(*position);
@@ -286,7 +313,8 @@ impl QueueSim {
         *self.dead_letter_batch_ends.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
     }
 
-    /// Checks a lease or records an outcome that the log has committed, then sends the response if a client needs it.
+    /// Handles a response that the log has committed: updates the invariant checkers, then sends the response unless
+    /// only the checkers need it.
     fn send_response(&mut self, env: &mut Environment<'_>, response: Message) {
         match response {
             Message::Leased(lease) => {
@@ -306,7 +334,7 @@ impl QueueSim {
     pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
         self.log.change_coordinator(env);
         let initial_state = (self.queue.settings.clone(), 1, Cursor::start(STREAM));
-        let mut loader = QueueLoader::new(initial_state, &self.id, env.clocks());
+        let mut loader = QueueLoader::new(initial_state, &self.id, env.current_times());
         for prefix in loader.key_prefixes.clone() {
             self.log.rows_with_prefix(&prefix).iter().for_each(|row| loader.load_row(row));
         }
@@ -314,7 +342,7 @@ impl QueueSim {
         if mutant::is(Mutant::QueueReadsOn) {
             old_queue.read_cursor().lanes().for_each(|(lane, next)| self.queue.skip_to(lane, next));
         }
-        (self.coordinator_generation, self.dead_letter_retry_at) = (self.coordinator_generation + 1, 0);
+        (self.coordinator_generation, self.dead_letter_retry_ms) = (self.coordinator_generation + 1, 0);
         if let Some(jump_time) = env.last_clock_jump_ms {
             self.ownership.forget_leases_before(jump_time);
         }
@@ -342,7 +370,7 @@ fn ordering_key(offset: u64) -> u64 {
     offset % 7
 }
 
-fn key_bytes(offset: u64) -> Bytes {
+fn ordering_key_bytes(offset: u64) -> Bytes {
     ordering_key(offset).to_string().into()
 }
 

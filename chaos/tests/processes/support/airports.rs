@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_chaos::{TestCluster, consume, skip};
+use meridian_chaos::{TestCluster, consume, report_skipped_test};
 use meridian_types::partition_for_key;
 
 /// Number of partitions in the stream to which the flights are published.
@@ -43,7 +43,7 @@ pub fn load_airports(test_name: &str) -> Option<Vec<Airport>> {
             let compressed = match std::fs::File::open(&file) {
                 Ok(compressed) => compressed,
                 Err(error) => {
-                    skip(test_name, &format!("no data at {}: {error}", file.display()));
+                    report_skipped_test(test_name, &format!("no data at {}: {error}", file.display()));
                     return None;
                 }
             };
@@ -62,8 +62,9 @@ pub fn load_airports(test_name: &str) -> Option<Vec<Airport>> {
         .collect()
 }
 
-/// Reads the whole stream in one region and checks it against the files. Returns each lane as line numbers.
-pub fn read_back(
+/// Reads the whole stream in one region and checks it against the airports' input files. Returns, for each lane, the
+/// input line number of each event.
+pub fn read_and_check_lanes(
     cluster: &TestCluster,
     region: &str,
     stream: &str,

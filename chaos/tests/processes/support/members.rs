@@ -12,8 +12,9 @@ use meridian_sdk::{
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Timeout for waits, longer than it takes to detect a dead connection and reconnect.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a test's waits on members. It exceeds the time that a client takes to detect a dead connection and
+/// reconnect.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before polling again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -27,9 +28,10 @@ pub fn new_runtime() -> Runtime {
 #[derive(Clone, Debug)]
 pub struct HandledEvent {
     /// The member's region or the worker's name.
-    pub handler: String,
+    pub handler_name: String,
     pub value: String,
-    /// Whether the event was marked as a possible redelivery. For a queue, whether this was a retry.
+    /// For a consumer group, whether the event was marked as a possible redelivery. For a work queue, whether the
+    /// delivery was a retry.
     pub may_be_repeated: bool,
 }
 
@@ -41,7 +43,7 @@ impl HandledLog {
     fn record(&self, handler: &str, event: &ConsumedEvent, may_be_repeated: bool) {
         let value = String::from_utf8_lossy(event.value.as_deref().unwrap_or_default()).into_owned();
         self.0.lock().expect("no member panics").push(HandledEvent {
-            handler: handler.to_owned(),
+            handler_name: handler.to_owned(),
             value,
             may_be_repeated,
         });
@@ -53,9 +55,9 @@ impl HandledLog {
     }
 
     /// Waits until all of `values` have been handled.
-    pub fn wait_for_all(&self, values: &[String]) {
+    pub fn wait_until_all_handled(&self, values: &[String]) {
         let mut unhandled_values: BTreeSet<&str> = values.iter().map(String::as_str).collect();
-        wait_until("every event is handled", TIMEOUT, || {
+        wait_until("every event is handled", WAIT_TIMEOUT, || {
             for row in self.events() {
                 unhandled_values.remove(row.value.as_str());
             }
@@ -68,23 +70,28 @@ impl HandledLog {
 
     /// Asserts that every duplicate was marked as a possible redelivery.
     pub fn assert_duplicates_marked(&self) {
-        let mut unmarked_values = BTreeSet::new();
+        let mut first_delivery_values = BTreeSet::new();
         for row in self.events() {
             assert!(
-                row.may_be_repeated || unmarked_values.insert(row.value.clone()),
+                row.may_be_repeated || first_delivery_values.insert(row.value.clone()),
                 "twice, and not marked: {row:?}"
             );
         }
     }
 
     /// Asserts that exactly `values` were handled, each once.
-    pub fn assert_exactly(&self, values: &[String]) {
-        let mut handled: Vec<String> = self.events().into_iter().map(|row| row.value).collect();
+    pub fn assert_handled_exactly_once(&self, values: &[String]) {
+        let mut handled_values: Vec<String> = self.events().into_iter().map(|row| row.value).collect();
         let mut values = values.to_vec();
-        handled.sort_unstable();
+        handled_values.sort_unstable();
         values.sort_unstable();
-        let duplicate = handled.windows(2).find(|pair| pair[0] == pair[1]);
-        assert!(handled == values, "{} of {} events, twice: {duplicate:?}", handled.len(), values.len());
+        let duplicate = handled_values.windows(2).find(|pair| pair[0] == pair[1]);
+        assert!(
+            handled_values == values,
+            "{} of {} events, twice: {duplicate:?}",
+            handled_values.len(),
+            values.len()
+        );
     }
 }
 
@@ -168,8 +175,8 @@ impl<'a> GroupClient<'a> {
     }
 
     /// Waits until the region lists the group. Listing never creates the group.
-    pub fn wait_listed(&self) {
-        wait_until(&format!("{} knows the group", self.region), TIMEOUT, || {
+    pub fn wait_until_group_listed(&self) {
+        wait_until(&format!("{} knows the group", self.region), WAIT_TIMEOUT, || {
             let admin = self.client.admin();
             let groups = self.runtime.block_on(admin.list_groups(Some(self.stream)));
             let groups = groups.map_err(|error| error.to_string())?;
@@ -179,23 +186,23 @@ impl<'a> GroupClient<'a> {
     }
 
     /// Waits until this region's mirror of a queue that is active in `origin` shows `settled_count` events as handled.
-    pub fn wait_mirrored(&self, origin: &str, settled_count: usize) {
-        wait_until(&format!("{} has the state of the queue in {origin}", self.region), TIMEOUT, || {
+    pub fn wait_for_mirrored_settlements(&self, origin: &str, settled_count: usize) {
+        wait_until(&format!("{} has the state of the queue in {origin}", self.region), WAIT_TIMEOUT, || {
             let admin = self.client.admin();
             let state = self.runtime.block_on(admin.group_state(self.stream, self.group_name, origin));
             let state = state.map_err(|error| error.to_string())?;
-            let mut handled = BTreeSet::new();
+            let mut handled_offsets = BTreeSet::new();
             for range in &state.handled {
                 let partition = range.lane.map(|lane| lane.partition);
-                handled.extend((range.first..range.next).map(|offset| (partition, offset)));
+                handled_offsets.extend((range.first..range.next).map(|offset| (partition, offset)));
             }
-            if handled.len() == settled_count { Ok(()) } else { Err(format!("{state:?}")) }
+            if handled_offsets.len() == settled_count { Ok(()) } else { Err(format!("{state:?}")) }
         });
     }
 
     /// Waits until the group satisfies `predicate`, and returns it.
     pub fn wait_for_group(&self, description: &str, predicate: impl Fn(&v1::Group) -> bool) -> v1::Group {
-        wait_until(description, TIMEOUT, || {
+        wait_until(description, WAIT_TIMEOUT, || {
             let admin = self.client.admin();
             let group = self.runtime.block_on(admin.get_group(self.stream, self.group_name));
             let group = group.map_err(|error| error.to_string())?;
@@ -233,7 +240,8 @@ async fn run_member(mut consumer: GroupConsumer, region: String, handled: Handle
         match consumer.next().await {
             Ok(Some(event)) => handled.record(&region, &event, event.may_be_repeated),
             Ok(None) => break,
-            // Polling again rejoins the group, as a service would after a region outage.
+            // Keep polling after an error, as an application would after a region outage. The next poll rejoins the
+            // group.
             Err(error) => {
                 print_line(&format!("groups: a member in {region}: {error}"));
                 tokio::time::sleep(RETRY_DELAY).await;

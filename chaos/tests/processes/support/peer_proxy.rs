@@ -34,8 +34,8 @@ impl PeerProxy {
                     .find(|row| row["id"].as_integer() == Some(id))
                     .expect("the node is a founder");
                 advertised_address = node_row["peer"].as_str().expect("an address").replace("http://", "");
-                let listen = config["listen"].as_table_mut().expect("a section");
-                listen.insert("peer".to_owned(), backend.to_string().into());
+                let listen_section = config["listen"].as_table_mut().expect("a section");
+                listen_section.insert("peer".to_owned(), backend.to_string().into());
             });
             proxy.forward(&advertised_address, backend);
         }
@@ -66,12 +66,13 @@ impl PeerProxy {
     }
 
     /// Accepts new connections again.
-    pub fn heal(&self) {
+    pub fn heal_partition(&self) {
         self.0.lock().expect("the lock is not poisoned").is_partitioned = false;
     }
 }
 
-/// Copies bytes in both directions until one side closes. Does nothing during a simulated network partition.
+/// Starts threads that copy bytes in both directions until one side closes. Starts none during a simulated network
+/// partition.
 fn relay(inbound: &TcpStream, outbound: &TcpStream, state: &Mutex<ProxyState>) -> io::Result<()> {
     let mut state = state.lock().expect("the lock is not poisoned");
     if state.is_partitioned {

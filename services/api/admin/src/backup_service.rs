@@ -6,9 +6,9 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use crate::admin::Admin;
-use meridian_groups::errors::invalid;
+use meridian_groups::errors::invalid_argument;
 use meridian_groups::export::export_group;
-use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response};
+use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
 
 /// Limits the size of a `RestoreQueue` request, because the queue is locked while the request is applied.
 const MAX_RESTORED_COMPLETED_EVENTS: u64 = 1 << 20;
@@ -44,7 +44,7 @@ impl BackupApi {
         let range_lengths = request.done.iter().map(|range| range.next.saturating_sub(range.first));
         let (completed_events, job_count) = (range_lengths.fold(0, u64::saturating_add), request.jobs.len());
         if completed_events > MAX_RESTORED_COMPLETED_EVENTS || job_count > MAX_RESTORED_JOBS {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "cannot restore the queue: the request is too large, with {completed_events} completed \
                  events (limit {MAX_RESTORED_COMPLETED_EVENTS}) and {job_count} jobs (limit \
                  {MAX_RESTORED_JOBS})"
@@ -53,7 +53,7 @@ impl BackupApi {
         self.0.gateway().check_disk_space(self.0.groups().shard_of_group(&id))?;
         match self.0.groups().call_coordinator(&id, Vec::new(), Ask::RestoreQueue(request)).await? {
             Answer::QueueRestored(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 }
@@ -64,20 +64,22 @@ impl v1::backup_service_server::BackupService for BackupApi {
         &self,
         request: Request<v1::GetGroupStateRequest>,
     ) -> Result<Response<v1::GetGroupStateResponse>, Status> {
-        self.0.gateway().respond(self.export_group_state(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.export_group_state(request.into_inner()).await)
     }
 
     async fn restore_queue(
         &self,
         request: Request<v1::RestoreQueueRequest>,
     ) -> Result<Response<v1::RestoreQueueResponse>, Status> {
-        self.0.gateway().respond(self.restore_queue_state(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.restore_queue_state(request.into_inner()).await)
     }
 
     async fn restore_invoice_numbers(
         &self,
         request: Request<v1::RestoreInvoiceNumbersRequest>,
     ) -> Result<Response<v1::RestoreInvoiceNumbersResponse>, Status> {
-        self.0.gateway().respond(self.0.billing().restore_invoice_numbers(request.into_inner()).await)
+        self.0
+            .gateway()
+            .to_grpc_response(self.0.billing().restore_invoice_numbers(request.into_inner()).await)
     }
 }

@@ -45,17 +45,17 @@ async fn send_digest_progress(
     compute_digests: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
     responses: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
 ) {
-    let draining = admin.until_draining();
+    let drain_started = admin.wait_until_draining();
     let access_revoked = admin.gateway().until_access_revoked();
-    tokio::pin!(compute_digests, draining, access_revoked);
-    let mut ticks = tokio::time::interval(REPORT_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    tokio::pin!(compute_digests, drain_started, access_revoked);
+    let mut report_ticker = tokio::time::interval(REPORT_INTERVAL);
+    report_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let digests = loop {
         tokio::select! {
             digests = &mut compute_digests => break digests,
-            () = &mut draining => break Err(admin.not_ready_error()),
+            () = &mut drain_started => break Err(admin.not_ready_error()),
             error = &mut access_revoked => break Err(error),
-            _ = ticks.tick() => if let Some(totals_read) = progress.take_update() {
+            _ = report_ticker.tick() => if let Some(totals_read) = progress.take_update() {
                 // Skip this report if the client has not read the previous one.
                 let _ = responses.try_send(Ok(digest_response(totals_read, Vec::new())));
             },

@@ -1,4 +1,5 @@
-//! Tracks which regions can serve readers the events that this region is missing.
+//! Tracks which other regions store the events that this region is missing, and can therefore serve those events to
+//! readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +16,12 @@ pub struct GapHolders(Mutex<HoldersByGap>);
 
 impl GapHolders {
     /// Returns the regions that store every event missing in `gap`.
-    pub fn regions_for(&self, gap: &Gap) -> BTreeSet<RegionName> {
+    pub fn regions_holding(&self, gap: &Gap) -> BTreeSet<RegionName> {
         self.0.lock().get(&(gap.lane, gap.start_offset)).cloned().unwrap_or_default()
     }
 
     /// Replaces all cached entries with the regions' latest reports.
-    pub fn replace(&self, holders: HoldersByGap) {
+    pub fn replace_all(&self, holders: HoldersByGap) {
         *self.0.lock() = holders;
     }
 }

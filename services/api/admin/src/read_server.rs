@@ -21,11 +21,11 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
-use meridian_reads::backlog::local_at_risk;
+use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
-use meridian_reads::lane_index::local_lane_index;
+use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, status_to_wire};
 use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::node_report::node_report;
@@ -37,11 +37,12 @@ use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 /// blocks no others and nodes cannot deadlock on each other's memory.
 pub const PEER_READ_BUDGET_BYTES: u64 = 16 << 20;
 /// How often to check that this node still serves the shards that a peer is watching.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum changed lanes listed in one watch response. Beyond this, their shards are reported instead.
+const SERVED_SHARDS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of changed lanes listed in one watch response. If more lanes have changed, the response lists their
+/// shards instead.
 const MAX_REPORTED_LANES: usize = 512;
 
-/// Serves reads for other nodes. Rejects them until `admin` is set during startup.
+/// Serves read requests from other nodes. Requests are rejected until `admin` is set during startup.
 #[derive(Clone)]
 pub struct ReadServer {
     admin: Arc<OnceLock<Admin>>,
@@ -66,7 +67,7 @@ impl ReadServer {
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
     ) -> Result<(Admin, NodeId), ApiError> {
-        self.authenticate_with(call, extensions, Region::validate_region_peer)
+        self.authenticate_with_validator(call, extensions, Region::validate_region_peer)
     }
 
     /// Like `authenticate`, but accepts nodes of any region.
@@ -75,10 +76,10 @@ impl ReadServer {
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
     ) -> Result<(Admin, NodeId), ApiError> {
-        self.authenticate_with(call, extensions, Region::validate_cluster_peer)
+        self.authenticate_with_validator(call, extensions, Region::validate_cluster_peer)
     }
 
-    fn authenticate_with(
+    fn authenticate_with_validator(
         &self,
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
@@ -86,14 +87,15 @@ impl ReadServer {
     ) -> Result<(Admin, NodeId), ApiError> {
         let not_ready_error = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
         let admin = self.admin.get().cloned().ok_or_else(not_ready_error)?;
-        let call = call
-            .ok_or_else(|| peer_rejected("the request does not identify the sending and receiving nodes"))?;
+        let call = call.ok_or_else(|| {
+            peer_refused_error("the request does not identify the sending and receiving nodes")
+        })?;
         let hello = call.from.as_ref().ok_or_else(|| {
-            peer_rejected("the request does not identify the sending node (no Hello message)")
+            peer_refused_error("the request does not identify the sending node (no Hello message)")
         })?;
         let node = validate_peer(admin.region(), hello, extensions)?;
         if call.to_node != admin.local_node().node.0 {
-            return Err(peer_rejected(format!(
+            return Err(peer_refused_error(format!(
                 "this is node {}, not node {}",
                 admin.local_node().node,
                 call.to_node
@@ -112,11 +114,11 @@ impl ReadServer {
     }
 }
 
-fn peer_rejected(message: impl Into<String>) -> ApiError {
+fn peer_refused_error(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::PeerRefused, message)
 }
 
-fn shard_not_served(shard: ShardId) -> ApiError {
+fn shard_not_served_error(shard: ShardId) -> ApiError {
     ApiError::new(Reason::ShardUnreachable, format!("this node does not serve shard {shard}"))
 }
 
@@ -125,7 +127,7 @@ fn parse_shards(shards: &[v1::ShardRef]) -> Result<Vec<ShardId>, ApiError> {
 }
 
 /// Splits `shards` into those that this node serves reads for and those that it does not.
-fn split_served(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
+fn split_by_served_locally(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
     let (served_shards, not_here): (Vec<_>, Vec<_>) =
         shards.into_iter().partition(|shard| admin.region().serves_reads(*shard));
     (served_shards, not_here.into_iter().map(v1::ShardRef::from).collect())
@@ -144,7 +146,7 @@ fn parse_served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, Api
         )
     };
     let shard = admin.reads().shard_of(lane).ok_or_else(unknown_origin_error)?;
-    if admin.region().serves_reads(shard) { Ok(lane) } else { Err(shard_not_served(shard)) }
+    if admin.region().serves_reads(shard) { Ok(lane) } else { Err(shard_not_served_error(shard)) }
 }
 
 #[tonic::async_trait]
@@ -187,7 +189,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         let budget = self.peer_read_budget(node);
         let max_bytes = request.max_bytes.min(admin.gateway().config().subscriber_buffer_bytes as u64).max(1);
-        let limit_bytes = usize::try_from(max_bytes.min(budget.capacity())).unwrap_or(usize::MAX);
+        let limit_bytes = usize::try_from(max_bytes.min(budget.capacity_bytes())).unwrap_or(usize::MAX);
         let start_offset = Offset(request.from);
         let read_batches = || admin.reads().read_local(lane, start_offset, limit_bytes);
         let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read_batches).await?;
@@ -200,7 +202,7 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
+        let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
         let seek_time = request.time_ms.map(Timestamp);
         let extents =
             admin.reads().local_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
@@ -216,8 +218,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         let shards = parse_shards(&request.shards)?;
         let (extents, unserved_shards) =
             admin.reads().local_confirmed_extents(StreamId(request.stream_id), &shards).await?;
-        let not_here = unserved_shards.into_iter().map(v1::ShardRef::from).collect();
-        Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
+        let unserved_shard_refs = unserved_shards.into_iter().map(v1::ShardRef::from).collect();
+        Ok(Response::new(v1::ReadExtentsResponse {
+            lanes: extents_to_wire(extents),
+            not_here: unserved_shard_refs,
+        }))
     }
 
     async fn read_origin_ends(
@@ -252,8 +257,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         let ranges = parse_ranges(&request.ranges)?;
         let (reader, progress) = (admin.clone(), Arc::new(DigestProgress::default()));
         let task_progress = progress.clone();
-        let compute_digests = async move { reader.reads().served_digests(&ranges, &task_progress).await };
-        Ok(Response::new(stream_digests(&admin, progress, compute_digests)))
+        let digests_future =
+            async move { reader.reads().compute_digests_for_peer(&ranges, &task_progress).await };
+        Ok(Response::new(stream_digests(&admin, progress, digests_future)))
     }
 
     async fn read_at_risk(
@@ -262,8 +268,8 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadAtRiskResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
-        let (outbound, at_risk) = local_at_risk(admin.reads(), served_shards).await?;
+        let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
+        let (outbound, at_risk) = local_data_at_risk(admin.reads(), served_shards).await?;
         Ok(Response::new(v1::ReadAtRiskResponse { outbound, at_risk: Some(at_risk), not_here }))
     }
 
@@ -295,7 +301,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
-        Ok(Response::new(local_lane_index(admin.reads(), lane, &request).await?))
+        Ok(Response::new(query_local_lane_index(admin.reads(), lane, &request).await?))
     }
 
     async fn ask_group(
@@ -325,14 +331,14 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadKeptResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) = split_served(&admin, parse_shards(&request.shards)?);
-        let shards =
+        let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
+        let rows_by_shard =
             rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
-        Ok(Response::new(v1::ReadKeptResponse { shards, not_here }))
+        Ok(Response::new(v1::ReadKeptResponse { shards: rows_by_shard, not_here }))
     }
 }
 
-/// Builds the response messages of a read. `permit` is held until the last message is taken.
+/// Builds the response messages of a read. The memory `permit` is released when the iterator yields the final message.
 fn read_responses(
     batches: Vec<LaneBatch>,
     end: Offset,
@@ -357,8 +363,8 @@ fn read_responses(
 struct LaneWatchTask {
     admin: Admin,
     lane_watch: LaneWatch,
-    /// Shards that the next watch response reports as served by this node. The set grows until the peer has read the
-    /// previous response.
+    /// The shards that the next watch response will report as served by this node. Shards accumulate here until the
+    /// peer has read the previous response.
     served_shards: BTreeSet<ShardId>,
     unserved_shards: BTreeSet<ShardId>,
     appended_lanes: BTreeSet<Lane>,
@@ -375,21 +381,21 @@ impl LaneWatchTask {
     ) -> Result<(), ApiError> {
         self.apply_request(&first_request)?;
         let admin = self.admin.clone();
-        let draining = admin.until_draining();
-        tokio::pin!(draining);
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        let drain_started = admin.wait_until_draining();
+        tokio::pin!(drain_started);
+        let mut ticker = tokio::time::interval(SERVED_SHARDS_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let has_updates = !(self.served_shards.is_empty()
                 && self.unserved_shards.is_empty()
                 && self.appended_lanes.is_empty());
             tokio::select! {
-                () = &mut draining => return Err(self.admin.not_ready_error()),
+                () = &mut drain_started => return Err(self.admin.not_ready_error()),
                 () = responses.closed() => return Ok(()),
                 message = requests.message() => match message {
                     Ok(Some(request)) => self.apply_request(&request)?,
                     Ok(None) => return Ok(()),
-                    Err(status) => return Err(peer_rejected(status.message())),
+                    Err(status) => return Err(peer_refused_error(status.message())),
                 },
                 permit = responses.reserve(), if has_updates => {
                     let Ok(permit) = permit else { return Ok(()) };
@@ -403,10 +409,10 @@ impl LaneWatchTask {
 
     fn apply_request(&mut self, request: &v1::WatchLanesRequest) -> Result<(), ApiError> {
         for shard in parse_shards(&request.watch)? {
-            let handle = self.admin.host().get(shard);
-            match handle.filter(|_| self.admin.region().serves_reads(shard)) {
-                Some(handle) => {
-                    self.lane_watch.watch(&handle);
+            let shard_handle = self.admin.host().get(shard);
+            match shard_handle.filter(|_| self.admin.region().serves_reads(shard)) {
+                Some(shard_handle) => {
+                    self.lane_watch.watch_shard(&shard_handle);
                     self.unserved_shards.remove(&shard);
                     self.served_shards.insert(shard);
                 }
@@ -447,12 +453,12 @@ impl LaneWatchTask {
     }
 
     fn take_updates(&mut self) -> v1::WatchLanesResponse {
-        let shards = |set: &mut BTreeSet<ShardId>| {
+        let take_shard_refs = |set: &mut BTreeSet<ShardId>| {
             std::mem::take(set).into_iter().map(v1::ShardRef::from).collect::<Vec<_>>()
         };
         v1::WatchLanesResponse {
-            here: shards(&mut self.served_shards),
-            not_here: shards(&mut self.unserved_shards),
+            here: take_shard_refs(&mut self.served_shards),
+            not_here: take_shard_refs(&mut self.unserved_shards),
             grown: std::mem::take(&mut self.appended_lanes).into_iter().map(v1::Lane::from).collect(),
         }
     }

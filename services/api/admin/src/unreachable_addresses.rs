@@ -8,16 +8,16 @@ use meridian_wire::v1::UnreachedAddress;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A probe result expires after this long if the node requests no new probe.
-const RESULT_TTL: Duration = Duration::from_secs(3 * 60);
+/// How long the result of probing a node's addresses stays valid, unless that node requests a new probe.
+const PROBE_RESULT_TTL: Duration = Duration::from_secs(3 * 60);
 
-/// The latest failed probes, by node.
+/// For each node, the addresses that the latest probe could not reach.
 #[derive(Debug, Default)]
 pub struct UnreachableAddresses(Mutex<BTreeMap<NodeId, ProbeResult>>);
 
 #[derive(Debug)]
 struct ProbeResult {
-    unreachable: Vec<UnreachedAddress>,
+    unreachable_addresses: Vec<UnreachedAddress>,
     probed_at: Instant,
 }
 
@@ -25,9 +25,10 @@ impl UnreachableAddresses {
     /// Returns the addresses at which `node` is unreachable.
     pub fn for_node(&self, node: NodeId, now: Instant) -> Vec<UnreachedAddress> {
         let results = self.0.lock();
-        let results =
-            results.get(&node).filter(|result| now.saturating_duration_since(result.probed_at) < RESULT_TTL);
-        results.map(|result| result.unreachable.clone()).unwrap_or_default()
+        let results = results
+            .get(&node)
+            .filter(|result| now.saturating_duration_since(result.probed_at) < PROBE_RESULT_TTL);
+        results.map(|result| result.unreachable_addresses.clone()).unwrap_or_default()
     }
 
     /// Stores the result of probing a node's addresses. Returns the addresses that became unreachable and those that
@@ -35,26 +36,28 @@ impl UnreachableAddresses {
     pub fn record(
         &self,
         node: NodeId,
-        unreachable: Vec<UnreachedAddress>,
+        unreachable_addresses: Vec<UnreachedAddress>,
         now: Instant,
     ) -> (Vec<UnreachedAddress>, Vec<UnreachedAddress>) {
-        let mut results = self.0.lock();
+        let mut probe_results = self.0.lock();
         let previously_unreachable =
-            results.remove(&node).map(|result| result.unreachable).unwrap_or_default();
+            probe_results.remove(&node).map(|result| result.unreachable_addresses).unwrap_or_default();
         let is_absent = |list: &[UnreachedAddress], address: &UnreachedAddress| {
             !list.iter().any(|other| (other.listener, &other.address) == (address.listener, &address.address))
         };
-        let newly_unreachable = unreachable
+        let newly_unreachable = unreachable_addresses
             .iter()
             .filter(|address| is_absent(&previously_unreachable, address))
             .cloned()
             .collect();
-        let recovered =
-            previously_unreachable.into_iter().filter(|address| is_absent(&unreachable, address)).collect();
-        if !unreachable.is_empty() {
-            results.insert(node, ProbeResult { unreachable, probed_at: now });
+        let reachable_again = previously_unreachable
+            .into_iter()
+            .filter(|address| is_absent(&unreachable_addresses, address))
+            .collect();
+        if !unreachable_addresses.is_empty() {
+            probe_results.insert(node, ProbeResult { unreachable_addresses, probed_at: now });
         }
-        (newly_unreachable, recovered)
+        (newly_unreachable, reachable_again)
     }
 }
 
@@ -84,7 +87,7 @@ mod tests {
             addresses.record(node, vec![new_address.clone()], now),
             (vec![new_address.clone()], vec![old_address])
         );
-        assert_eq!(addresses.for_node(node, now + RESULT_TTL), [], "it runs no more, or is cut off");
+        assert_eq!(addresses.for_node(node, now + PROBE_RESULT_TTL), [], "it runs no more, or is cut off");
         assert_eq!(addresses.record(node, vec![], now), (vec![], vec![new_address]));
         assert_eq!(addresses.for_node(node, now), []);
     }

@@ -2,9 +2,9 @@
 //!
 //! The members' partition counts differ by at most one, and as few partitions as possible move.
 
-/// Returns the index of each partition's target member, given the `current` owners. All entries are `None` if there are
-/// no members.
-pub fn assign(current: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
+/// Balances the partitions over the members, starting from their `current` owners. Returns the index of the member that
+/// should own each partition, or all `None` if there are no members.
+pub fn assign_partitions(current: &[Option<usize>], members: usize) -> Vec<Option<usize>> {
     if members == 0 {
         return vec![None; current.len()];
     }
@@ -41,35 +41,35 @@ mod tests {
 
     #[test]
     fn new_member_takes_partitions_from_largest_owners() {
-        let old_assignment = assign(&[None; 7], 2);
-        let new_assignment = assign(&old_assignment, 3);
+        let old_assignment = assign_partitions(&[None; 7], 2);
+        let new_assignment = assign_partitions(&old_assignment, 3);
         let unmoved_count = old_assignment
             .iter()
             .zip(&new_assignment)
             .filter(|(old_assignment, new_assignment)| old_assignment == new_assignment)
             .count();
         assert_eq!(unmoved_count, 5, "{old_assignment:?} {new_assignment:?}");
-        assert_eq!(assign(&new_assignment, 3), new_assignment, "nothing changes without a reason");
+        assert_eq!(assign_partitions(&new_assignment, 3), new_assignment, "nothing changes without a reason");
     }
 
     #[test]
     fn handles_no_members_and_no_partitions() {
-        assert_eq!(assign(&[None; 3], 0), [None; 3]);
-        assert_eq!(assign(&[], 3), []);
+        assert_eq!(assign_partitions(&[None; 3], 0), [None; 3]);
+        assert_eq!(assign_partitions(&[], 3), []);
     }
 
     proptest! {
         #[test]
-        fn assignment_is_balanced_and_sticky(members in 1_usize..9, current in prop::collection::vec(prop::option::of(0_usize..9), 0..40)) {
-            let current: Vec<Option<usize>> = current.into_iter().map(|owner| owner.filter(|owner| *owner < members)).collect();
-            let assignment = assign(&current, members);
+        fn assignment_is_balanced_and_sticky(members in 1_usize..9, current_owners in prop::collection::vec(prop::option::of(0_usize..9), 0..40)) {
+            let current_owners: Vec<Option<usize>> = current_owners.into_iter().map(|owner| owner.filter(|owner| *owner < members)).collect();
+            let assignment = assign_partitions(&current_owners, members);
             let count_owned = |owners: &[Option<usize>], member| owners.iter().filter(|owner| **owner == Some(member)).count();
             let partition_counts: Vec<usize> = (0..members).map(|member| count_owned(&assignment, member)).collect();
-            prop_assert_eq!(partition_counts.iter().sum::<usize>(), current.len());
+            prop_assert_eq!(partition_counts.iter().sum::<usize>(), current_owners.len());
             prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1);
             for (member, share) in partition_counts.iter().enumerate() {
-                let unmoved_count = current.iter().zip(&assignment).filter(|(current, target)| **current == Some(member) && current == target).count();
-                prop_assert_eq!(unmoved_count, count_owned(&current, member).min(*share), "it gives up no more than it must");
+                let unmoved_count = current_owners.iter().zip(&assignment).filter(|(current_owners, target)| **current_owners == Some(member) && current_owners == target).count();
+                prop_assert_eq!(unmoved_count, count_owned(&current_owners, member).min(*share), "it gives up no more than it must");
             }
         }
     }

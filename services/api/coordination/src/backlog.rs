@@ -1,7 +1,8 @@
-//! Packs state rows (key-value records of group state) into frames while they wait to be appended to a shard's log.
+//! Packs state rows (key-value records of group state) into frames while the rows wait to be appended to a shard's log.
 //!
-//! A node may crash between any two frames, so each frame ends at the end of a state change, and a later row replaces
-//! an earlier one only within a frame. A change that is too large for one frame is split in row order.
+//! A node may crash between any two frames. Frames therefore end only between state changes, and a row overwrites an
+//! earlier row with the same key only if both are in the same frame. As an exception, a change that is too large for
+//! one frame is split in row order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -49,7 +50,7 @@ impl RowBacklog {
     }
 
     /// Queues the rows of one state change, in a single frame if they fit.
-    pub fn add(&mut self, change: Vec<StateRow>) {
+    pub fn add_state_change(&mut self, change: Vec<StateRow>) {
         if change.is_empty() {
             return;
         }
@@ -76,10 +77,10 @@ impl RowBacklog {
     }
 
     /// Removes all pending frames and returns their rows, oldest frame first.
-    pub fn take(&mut self) -> Vec<Vec<StateRow>> {
-        let rows =
+    pub fn take_rows(&mut self) -> Vec<Vec<StateRow>> {
+        let into_state_rows =
             |frame: Frame| frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect();
-        self.frames.drain(..).map(rows).collect()
+        self.frames.drain(..).map(into_state_rows).collect()
     }
 }
 
@@ -89,30 +90,30 @@ mod tests {
 
     use super::*;
 
-    fn row(index: u32, len: usize) -> StateRow {
+    fn make_state_row(index: u32, len: usize) -> StateRow {
         StateRow { key: Bytes::copy_from_slice(&index.to_be_bytes()), value: vec![1; len].into() }
     }
 
     #[test]
     fn coalesces_updates_to_same_row() {
         let mut backlog = RowBacklog::new(100);
-        backlog.add(vec![row(9, 3), row(5, 1)]);
-        (0..1000).for_each(|_| backlog.add(vec![row(7, 50), row(9, 2)]));
-        let rows = vec![row(5, 1), row(7, 50), row(9, 2)];
+        backlog.add_state_change(vec![make_state_row(9, 3), make_state_row(5, 1)]);
+        (0..1000).for_each(|_| backlog.add_state_change(vec![make_state_row(7, 50), make_state_row(9, 2)]));
+        let rows = vec![make_state_row(5, 1), make_state_row(7, 50), make_state_row(9, 2)];
         assert_eq!(backlog.bytes(), rows.iter().map(StateRow::encoded_len).sum::<usize>());
-        assert_eq!(backlog.take(), [rows]);
-        assert_eq!((backlog.take().len(), backlog.bytes()), (0, 0));
+        assert_eq!(backlog.take_rows(), [rows]);
+        assert_eq!((backlog.take_rows().len(), backlog.bytes()), (0, 0));
     }
 
     #[test]
     fn splits_oversized_change_in_row_order() {
         let mut backlog = RowBacklog::new(4 << 20);
-        backlog.add((0..70_000).map(|index| row(index, 1)).collect());
-        let counts: Vec<usize> = backlog.take().iter().map(Vec::len).collect();
+        backlog.add_state_change((0..70_000).map(|index| make_state_row(index, 1)).collect());
+        let counts: Vec<usize> = backlog.take_rows().iter().map(Vec::len).collect();
         assert_eq!(counts, [MAX_STATE_ROWS, 70_000 - MAX_STATE_ROWS]);
-        let (large_row, small_row) = (row(9, 5 << 20), row(1, 2 << 20));
-        backlog.add(vec![large_row.clone(), small_row.clone()]);
-        assert_eq!(backlog.take(), [vec![large_row], vec![small_row]]);
+        let (large_row, small_row) = (make_state_row(9, 5 << 20), make_state_row(1, 2 << 20));
+        backlog.add_state_change(vec![large_row.clone(), small_row.clone()]);
+        assert_eq!(backlog.take_rows(), [vec![large_row], vec![small_row]]);
     }
 
     proptest! {
@@ -121,14 +122,14 @@ mod tests {
             changes in prop::collection::vec(prop::collection::vec((0_u32..12, 0_usize..20), 1..4), 1..40),
         ) {
             let (mut backlog, mut rows, mut states) = (RowBacklog::new(100), BTreeMap::new(), Vec::new());
-            for change in changes {
-                let change: Vec<StateRow> = change.into_iter().map(|(index, len)| row(index, len)).collect();
-                rows.extend(change.iter().map(|row| (row.key.clone(), row.value.clone())));
+            for changed_rows in changes {
+                let changed_rows: Vec<StateRow> = changed_rows.into_iter().map(|(index, len)| make_state_row(index, len)).collect();
+                rows.extend(changed_rows.iter().map(|row| (row.key.clone(), row.value.clone())));
                 states.push(rows.clone());
-                backlog.add(change);
+                backlog.add_state_change(changed_rows);
             }
             let mut stored = BTreeMap::new();
-            for frame in backlog.take() {
+            for frame in backlog.take_rows() {
                 prop_assert!(frame.iter().map(StateRow::encoded_len).sum::<usize>() <= 100);
                 stored.extend(frame.into_iter().map(|row| (row.key, row.value)));
                 prop_assert!(states.contains(&stored));

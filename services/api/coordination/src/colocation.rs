@@ -1,13 +1,14 @@
-//! Assigns partitions that can share a key to one member, until the group has committed past a partition increase.
+//! Keeps each key with one member after a partition increase. Partitions that may hold the same key are assigned to one
+//! member until the group has committed past the increase.
 //!
-//! A key's partition is its hash modulo the partition count, so it stays the same modulo the greatest common divisor of
-//! the counts. Partitions that are congruent modulo that divisor are assigned as one *unit*, and the subscription of
-//! the unit's member merges them.
+//! A key's partition is its hash modulo the partition count. The key's old and new partition numbers are therefore
+//! congruent modulo the greatest common divisor of the old and new counts. Congruent partitions are assigned as one
+//! *unit*, and the member's subscription merges the unit's partitions.
 
 use meridian_types::Timestamp;
 
 /// The catalog keeps only this many earlier partition counts.
-const MAX_COUNT_HISTORY: usize = 16;
+const MAX_PAST_PARTITION_COUNTS: usize = 16;
 
 /// An increase of a stream's partition count. It is pending until the group has committed all events published before
 /// it.
@@ -15,19 +16,20 @@ const MAX_COUNT_HISTORY: usize = 16;
 pub struct PartitionIncrease {
     /// The partition count before the increase.
     pub old_count: u32,
-    /// Time at which the coordinator discovered the increase.
+    /// Time at which the coordinator discovered that the stream's partition count had increased.
     pub observed_at: Timestamp,
 }
 
-/// A group's pending partition increases. Only [`Colocation::oldest_count`] is stored: the next coordinator derives the
-/// rest from the catalog.
+/// Tracks the increases of a stream's partition count for which a group has not yet committed all earlier events. Only
+/// [`Colocation::oldest_partition_count`] is persisted: the next coordinator derives the other state from the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Colocation {
-    /// The last recorded partition count, or 0 if there is none.
+    /// The stream's partition count as last recorded for the group, or 0 if no count has been recorded.
     partition_count: u32,
     /// Partition increases, oldest first, for which the group has not yet committed all earlier events.
     pending_increases: Vec<PartitionIncrease>,
-    /// The catalog keeps a limited history of a stream's partition counts, and may have dropped counts below this one.
+    /// Partition counts below this value may be unknown, because the catalog keeps only a limited history of a stream's
+    /// partition counts.
     history_truncated_below: u32,
     /// Whether a background task is waiting for the group to commit all events published before the oldest partition
     /// increase.
@@ -40,40 +42,48 @@ impl Colocation {
         Self { partition_count, ..Self::default() }
     }
 
-    /// Returns the lowest partition count under which uncommitted events may have been published, or 0 if unknown.
-    pub(crate) fn oldest_count(&self) -> u32 {
+    /// Returns the stream's partition count before the oldest increase that may still affect uncommitted events, or the
+    /// current count if there is no such increase. Returns 0 if the count is unknown.
+    pub(crate) fn oldest_partition_count(&self) -> u32 {
         self.oldest_increase().map_or(self.partition_count, |increase| increase.old_count)
     }
 
     /// Records the increases of the stream's partition count since the last call.
-    pub(crate) fn record_increases(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
+    pub(crate) fn record_partition_increases(
+        &mut self,
+        partitions: u32,
+        previous_counts: &[u32],
+        now: Timestamp,
+    ) {
         if partitions <= self.partition_count {
             return;
         }
-        let last_count = std::mem::replace(&mut self.partition_count, partitions);
-        if previous_counts.len() >= MAX_COUNT_HISTORY {
+        let previous_partition_count = std::mem::replace(&mut self.partition_count, partitions);
+        if previous_counts.len() >= MAX_PAST_PARTITION_COUNTS {
             self.history_truncated_below = previous_counts[0];
         }
-        let new_counts = previous_counts.iter().filter(|old_count| **old_count >= last_count.max(1));
+        let unrecorded_counts =
+            previous_counts.iter().filter(|old_count| **old_count >= previous_partition_count.max(1));
         self.pending_increases
-            .extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
+            .extend(unrecorded_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
     }
 
     /// Returns the number of units (sets of partitions that must go to one member), or `None` if each partition is
     /// assigned separately.
-    pub(crate) fn unit_count(&self) -> Option<u32> {
+    pub(crate) fn assignment_unit_count(&self) -> Option<u32> {
         if self.oldest_increase()?.old_count <= self.history_truncated_below {
             return Some(1);
         }
         Some(self.pending_increases.iter().map(|increase| increase.old_count).fold(self.partition_count, gcd))
     }
 
-    /// Returns the oldest pending increase.
+    /// Returns the oldest partition increase for which the group has not yet committed all earlier events.
     pub fn oldest_increase(&self) -> Option<PartitionIncrease> {
         self.pending_increases.first().copied()
     }
 
-    /// Removes a partition increase once the group has committed all events published before it.
+    /// Stops tracking a partition increase. Called once the group has committed all events that were published before
+    /// the increase.
     pub fn complete(&mut self, increase: PartitionIncrease) {
         self.pending_increases.retain(|pending| *pending != increase);
     }
@@ -87,18 +97,18 @@ fn gcd(a: u32, b: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// Returns the number of units (sets of partitions that go to one member) initially, and after each partition
-    /// increase completes.
+    /// Returns the number of colocated partition sets at the start, and after each partition increase completes. All
+    /// partitions of a set go to the same member. `counts` lists the stream's successive partition counts.
     fn unit_count_history(counts: &[u32]) -> Vec<Option<u32>> {
         let (partitions, previous_counts) = counts.split_last().unwrap();
         let mut colocation = Colocation::default();
-        colocation.record_increases(*partitions, previous_counts, Timestamp(1));
-        let mut units = vec![colocation.unit_count()];
+        colocation.record_partition_increases(*partitions, previous_counts, Timestamp(1));
+        let mut unit_counts = vec![colocation.assignment_unit_count()];
         while let Some(increase) = colocation.oldest_increase() {
             colocation.complete(increase);
-            units.push(colocation.unit_count());
+            unit_counts.push(colocation.assignment_unit_count());
         }
-        units
+        unit_counts
     }
 
     #[test]

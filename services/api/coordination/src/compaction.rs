@@ -10,7 +10,7 @@ use meridian_types::StreamId;
 
 use super::stored::{GroupId, KIND_GROUP, decode_group};
 
-/// Minimum number of obsolete rows for a compaction, which rewrites all retained rows.
+/// Compaction runs only if at least this many rows are obsolete, because it rewrites all retained rows.
 const MIN_OBSOLETE_ROWS: usize = 1000;
 /// Compaction runs only if at least `1 / OBSOLETE_SHARE_DIVISOR` of the stored state rows are obsolete.
 const OBSOLETE_SHARE_DIVISOR: usize = 3;
@@ -74,7 +74,7 @@ impl CompactionPlan {
 mod tests {
     use meridian_types::{Cursor, Partition, Seq, TenantId, Timestamp};
 
-    use super::super::group::{Group, Positions};
+    use super::super::group::{Group, PartitionPositions};
     use super::super::stored::tombstone;
     use super::*;
 
@@ -86,8 +86,8 @@ mod tests {
 
     fn group_rows(id: &GroupId) -> Vec<StateRow> {
         let mut group = Group::new(1, false, Timestamp(1), Cursor::start(id.stream));
-        group.positions.insert(Partition(0), Positions::default());
-        vec![group.row(id), group.positions_row(id, Partition(0)).unwrap()]
+        group.positions.insert(Partition(0), PartitionPositions::default());
+        vec![group.encode_row(id), group.positions_row(id, Partition(0)).unwrap()]
     }
 
     fn build_plan(rows: &mut [StateRow]) -> CompactionPlan {
@@ -133,10 +133,12 @@ mod tests {
 
     #[test]
     fn compacts_only_with_enough_obsolete_rows() {
-        let should_compact = |live: usize, orphaned: usize| {
-            let live = (0..live).map(|index| id(&format!("there-{index}"), StreamId(1)));
-            let orphaned = (0..orphaned).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));
-            let mut rows: Vec<StateRow> = live.chain(orphaned).flat_map(|id| group_rows(&id)).collect();
+        let should_compact = |live_group_ids: usize, orphaned_group_ids: usize| {
+            let live_group_ids = (0..live_group_ids).map(|index| id(&format!("there-{index}"), StreamId(1)));
+            let orphaned_group_ids =
+                (0..orphaned_group_ids).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));
+            let mut rows: Vec<StateRow> =
+                live_group_ids.chain(orphaned_group_ids).flat_map(|id| group_rows(&id)).collect();
             build_plan(&mut rows).should_compact()
         };
         assert!(!should_compact(0, 499));

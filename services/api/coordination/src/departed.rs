@@ -10,8 +10,8 @@ use super::group::Heartbeat;
 /// Maximum number of remembered members. The entry that expires first is evicted first.
 const MAX_DEPARTED_MEMBERS: usize = 1000;
 
-/// Maps each departed member to the latest time at which its session would have expired. A member that rejoins uses a
-/// new id.
+/// Remembers the members that have left, so that their late heartbeats can be rejected. Maps each member to the latest
+/// time at which its session would have expired. A rejoin is not affected, because it uses a new member id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DepartedMembers(BTreeMap<Arc<str>, Instant>);
 
@@ -46,7 +46,7 @@ mod tests {
         Heartbeat {
             member: member.into(),
             instance: String::new(),
-            host: String::new(),
+            client_host: String::new(),
             session_timeout: SESSION_TIMEOUT,
             partitions_held: BTreeSet::new(),
             generation: 3,

@@ -6,15 +6,15 @@ use meridian_wire::{Message as _, v1};
 
 use crate::stored::GroupId;
 
-/// Number of events covered by one stored bitmap of settled (finished) events. See `StoredSettled`.
-const EVENTS_PER_SETTLED_ROW: u64 = 4096;
+/// Number of events covered by one `StoredSettled` row, which is a bitmap of settled (finished) events.
+const EVENTS_PER_SETTLED_BITMAP: u64 = 4096;
 
 fn offset_range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
     v1::OffsetRange { lane: Some(lane.into()), first, next }
 }
 
 /// Returns the offset ranges before a group's start position.
-pub fn skipped_at_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
+pub fn ranges_before_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
     let Ok(start) = Cursor::from_bytes(&group.start) else { return Vec::new() };
     start.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)).collect()
 }
@@ -25,10 +25,11 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
     let mut cursor = Cursor::from_bytes(&group.start).unwrap_or_else(|_| Cursor::start(id.stream));
     for row in rows {
         let partition = row.key.last_chunk::<4>().map(|last| u32::from_be_bytes(*last));
-        let stored = v1::StoredPositions::decode(&row.value[..]).ok().filter(|row| row.term == group.term);
-        let (Some(partition), Some(stored)) = (partition, stored) else { continue };
+        let stored_positions =
+            v1::StoredPositions::decode(&row.value[..]).ok().filter(|row| row.term == group.term);
+        let (Some(partition), Some(stored_positions)) = (partition, stored_positions) else { continue };
         state.committed_partitions.push(partition);
-        for position in stored.lanes {
+        for position in stored_positions.lanes {
             if let Ok(origin) = meridian_wire::parse_origin(position.origin.as_ref()) {
                 cursor.set(origin, Partition(partition), Offset(position.next));
             }
@@ -37,23 +38,27 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
     state.handled.extend(cursor.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)));
 }
 
-/// Adds to `state` the settled (finished) and lost events in one stored record of a queue. Returns `None` if the record
-/// was written under another `term` (ownership generation) of the group.
-pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &StateRow) -> Option<()> {
-    let stored = v1::StoredSettled::decode(&row.value[..]).ok().filter(|row| row.term == term)?;
-    let (partition, rest) = row.key.strip_prefix(&id.settled_prefix()[..])?.split_first_chunk::<4>()?;
+/// Adds to `state` the settled (finished) and lost events that one of a queue's state rows records. Returns `None` if
+/// the row was written in a term other than `term`.
+pub fn add_settled_events(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &StateRow) -> Option<()> {
+    let stored_settled = v1::StoredSettled::decode(&row.value[..]).ok().filter(|row| row.term == term)?;
+    let (partition, rest) =
+        row.key.strip_prefix(&id.settled_rows_key_prefix()[..])?.split_first_chunk::<4>()?;
     let origin = Origin::from_u32(u32::from_be_bytes(*rest.first_chunk::<4>()?));
     let lane = Lane { stream: id.stream, partition: Partition(u32::from_be_bytes(*partition)), origin };
-    let bits = stored.settled.iter().flat_map(|byte| (0..8).map(move |bit| (*byte >> bit) & 1 == 1));
-    let mut ranges = vec![offset_range(lane, 0, stored.floor)];
-    for (offset, _) in (stored.chunk * EVENTS_PER_SETTLED_ROW..).zip(bits).filter(|(_, is_set)| *is_set) {
-        match ranges.last_mut() {
+    let settled_bits =
+        stored_settled.settled.iter().flat_map(|byte| (0..8).map(move |bit| (*byte >> bit) & 1 == 1));
+    let mut settled_ranges = vec![offset_range(lane, 0, stored_settled.floor)];
+    for (offset, _) in
+        (stored_settled.chunk * EVENTS_PER_SETTLED_BITMAP..).zip(settled_bits).filter(|(_, is_set)| *is_set)
+    {
+        match settled_ranges.last_mut() {
             Some(last) if offset <= last.next => last.next = last.next.max(offset + 1),
-            _ => ranges.push(offset_range(lane, offset, offset + 1)),
+            _ => settled_ranges.push(offset_range(lane, offset, offset + 1)),
         }
     }
-    state.handled.extend(ranges);
-    let lost_ranges = stored.losses.unwrap_or_default().ranges;
+    state.handled.extend(settled_ranges);
+    let lost_ranges = stored_settled.losses.unwrap_or_default().ranges;
     state.lost.extend(lost_ranges.chunks_exact(2).map(|pair| offset_range(lane, pair[0], pair[1])));
     Some(())
 }
@@ -83,8 +88,8 @@ mod tests {
         let lane = Lane { stream: id.stream, partition: Partition(3), origin: Origin::first(RegionId(2)) };
         let mut queue =
             Queue::new(Settings::from_message(&v1::QueueSettings::default()), 1, Cursor::start(id.stream));
-        let now = Now { instant: Instant::now(), time: Timestamp(50) };
-        let job = |offset, state: State| {
+        let now = Now { instant: Instant::now(), wall_time: Timestamp(50) };
+        let new_job = |offset, state: State| {
             let job =
                 v1::StoredJob { state: state.into(), tries: 2, reason: "no".into(), ..Default::default() };
             (EventPosition { lane, offset: Offset(offset) }, job)
@@ -92,14 +97,19 @@ mod tests {
         let completed_ranges = [(lane, 0..5), (lane, 6..9), (lane, 9_000_000..9_000_004)];
         for _ in 0..2 {
             let unsettleable_count =
-                queue.restore(&completed_ranges, &[job(5, State::Leased), job(7, State::Dying)], now);
+                queue.restore(&completed_ranges, &[new_job(5, State::Leased), new_job(7, State::Dying)], now);
             assert_eq!(unsettleable_count, 4);
         }
         let rows = queue.take_rows(&id);
         let find_row = |prefix: Vec<u8>| rows.iter().find(|row| row.key.starts_with(&prefix)).unwrap();
         let mut state = v1::GroupState::default();
         assert_eq!(
-            [1, 2].map(|term| add_settled(&mut state, &id, term, find_row(id.settled_prefix()))),
+            [1, 2].map(|term| add_settled_events(
+                &mut state,
+                &id,
+                term,
+                find_row(id.settled_rows_key_prefix())
+            )),
             [Some(()), None]
         );
         assert_eq!(state.handled, [offset_range(lane, 0, 5), offset_range(lane, 6, 9)]);

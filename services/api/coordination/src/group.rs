@@ -1,7 +1,7 @@
 //! The coordinator's state machine for a consumer group: members, partition assignment and committed positions.
 //!
-//! Changes must be written to the log before members are notified. A partition is never assigned while another member
-//! may still commit for it.
+//! Changes must be written to the log before members are notified. A partition is never assigned to a new member while
+//! its previous owner may still commit a position for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,46 +9,46 @@ use std::time::{Duration, Instant};
 
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Timestamp};
 
-use super::assignment::assign;
+use super::assignment::assign_partitions;
 use super::colocation::Colocation;
 use super::queue_settings::Settings;
 
 /// Time that a member has to finish its work on a revoked partition.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(300);
-/// After a region stops serving a global group, the time that it may need to notify the group's members.
-const STOP_GRACE_MS: u64 = 1000;
+/// Time allowed for a region to notify a global group's members after the region stops serving the group.
+const MEMBER_STOP_GRACE_MS: u64 = 1000;
 
 /// The current monotonic and wall-clock time. Sessions are measured with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     pub instant: Instant,
-    pub time: Timestamp,
+    pub wall_time: Timestamp,
 }
 
 /// The current time, together with the latest HLC stored in each partition.
 #[derive(Clone, Copy)]
-pub struct LogTime<'a> {
+pub struct GroupClocks<'a> {
     pub now: Now,
     /// Returns the HLC (hybrid logical clock time) of a partition's last event. Unlike the wall clock, an HLC never
     /// goes back.
     pub last_hlc: &'a dyn Fn(Partition) -> Hlc,
 }
 
-impl LogTime<'_> {
+impl GroupClocks<'_> {
     /// Returns an HLC later than that of every event stored in the partition so far.
     fn hlc_bound(self, partition: Partition) -> Hlc {
-        (self.last_hlc)(partition).tick(self.now.time)
+        (self.last_hlc)(partition).tick(self.now.wall_time)
     }
 }
 
-/// Another region's view of a global group that is active in this region.
+/// Whether another region agrees that a global group is active in this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegionVote {
     /// No report from the region has arrived.
     Unreachable,
-    /// The region accepts that the group is active here.
+    /// The voting region accepts that the group is active in the local region.
     Agrees,
-    /// The region considers the group active elsewhere: in itself or in a third region.
+    /// The other region considers the group to be active there or in a third region.
     Denies,
 }
 
@@ -58,7 +58,7 @@ pub struct Heartbeat {
     pub member: Arc<str>,
     /// Static instance id, or empty if the member has none.
     pub instance: String,
-    pub host: String,
+    pub client_host: String,
     pub session_timeout: Duration,
     /// The partitions that the member is still consuming or has not yet released.
     pub partitions_held: BTreeSet<Partition>,
@@ -71,21 +71,21 @@ pub struct Heartbeat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatOutcome {
     /// Whether the group changed. The change must be written to the log before any member is notified.
-    pub changed: bool,
-    /// Whether the member is new to the group, in which case the partitions that it claims are meaningless.
+    pub has_group_changed: bool,
+    /// Whether the member is new to the group. If so, the member's own report of which partitions it owns is not valid.
     pub is_new_member: bool,
 }
 
 /// Error for a member that was replaced by another process with the same instance id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fenced {
+pub struct MemberFenced {
     pub replaced_by: Arc<str>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    pub instance: String,
-    pub host: String,
+    pub instance_name: String,
+    pub client_host: String,
     pub session_timeout: Duration,
     pub last_heartbeat: Instant,
     /// The generation in which the member's assignment last changed.
@@ -94,7 +94,7 @@ pub struct Member {
 
 /// The assignment state of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ownership {
+pub struct PartitionOwnership {
     /// Number of times that the partition has been assigned.
     pub epoch: u64,
     pub owner: Option<Arc<str>>,
@@ -107,13 +107,13 @@ pub struct Ownership {
     /// Events stored before this HLC may be redeliveries, because a previous owner disappeared without leaving the
     /// group.
     pub redelivered_before: Hlc,
-    /// Events stored before this HLC may also be handled by another region that serves the group. Zero while no other
-    /// region may be serving it.
+    /// Events stored before this HLC may be handled twice, because another region may also be serving the group. Zero
+    /// if no other region can be serving the group.
     contested_before: Hlc,
 }
 
-impl Ownership {
-    /// Creates the state from its stored fields.
+impl PartitionOwnership {
+    /// Rebuilds a partition's ownership state from the fields that are stored in the log.
     pub fn restored(epoch: u64, owner: Option<Arc<str>>, redelivered_before: Hlc) -> Self {
         let contested_before = Hlc::ZERO;
         Self {
@@ -130,7 +130,7 @@ impl Ownership {
 
 /// The committed positions of one partition, by origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Positions {
+pub struct PartitionPositions {
     pub next_offsets: BTreeMap<Origin, Offset>,
     pub committed_at: Timestamp,
     /// Opaque metadata that members commit with the positions.
@@ -141,7 +141,7 @@ pub struct Positions {
 #[derive(Clone, Copy, Debug)]
 pub struct Commit<'a> {
     /// The member's partitions, each with the epoch in which it was assigned.
-    pub owned_epochs: &'a [(Partition, u64)],
+    pub owned_partition_epochs: &'a [(Partition, u64)],
     pub cursor: &'a Cursor,
     /// Opaque metadata to store with each lane's committed offset, as in Kafka. If a lane is in `cursor` but not in
     /// this map, its previous metadata is cleared.
@@ -168,34 +168,34 @@ pub struct AssignedPartition {
     pub is_revoked: bool,
     pub redelivered_before: Hlc,
     /// Another region that may also have served the group. Any event published in that region may be a redelivery.
-    pub redelivered_region: Option<RegionId>,
+    pub redelivery_origin_region: Option<RegionId>,
 }
 
 /// The state of a consumer group on its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     pub term: u64,
-    /// Lower bound of [`Group::effective_term`], the ownership generation that decides which region's copy of the group
-    /// is newest. Set when a regional group becomes global.
+    /// A lower bound for [`Group::effective_term`], set when a regional group becomes global. The term is the ownership
+    /// generation, which decides which region's copy of the group is newest.
     pub min_term: u64,
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
     pub created_at: Timestamp,
     /// Start position for lanes without a commit.
-    pub start: Cursor,
+    pub start_cursor: Cursor,
     pub generation: u64,
     pub members: BTreeMap<Arc<str>, Member>,
     /// Assignment state, indexed by partition.
-    pub ownership: Vec<Ownership>,
-    pub positions: BTreeMap<Partition, Positions>,
+    pub ownership: Vec<PartitionOwnership>,
+    pub positions: BTreeMap<Partition, PartitionPositions>,
     /// Total size of the metadata stored with the committed offsets.
     pub offset_metadata_bytes: usize,
     /// The region that served the group before this region took over. Cleared when that region confirms that it has
     /// stopped.
     pub previous_region: Option<RegionId>,
-    /// Other regions that may also be serving the group, because they are unreachable or consider it active elsewhere.
-    /// Not stored, because each coordinator queries the regions again.
+    /// Other regions that may also be serving the group: those that are unreachable, and those that do not consider
+    /// this region the active one. Not persisted, because each new coordinator queries the regions again.
     rival_regions: BTreeSet<RegionId>,
     /// Set if the group is a work queue. A queue has no members, and its coordinator leases the events.
     pub queue: Option<Settings>,
@@ -205,7 +205,7 @@ pub struct Group {
 
 impl Group {
     /// Creates a group without members.
-    pub fn new(term: u64, is_global: bool, created_at: Timestamp, start: Cursor) -> Self {
+    pub fn new(term: u64, is_global: bool, created_at: Timestamp, start_cursor: Cursor) -> Self {
         let (members, ownership, positions) = Default::default();
         let (offset_metadata_bytes, previous_region, rival_regions, queue) = Default::default();
         Self {
@@ -214,7 +214,7 @@ impl Group {
             deletion_protection: false,
             is_global,
             created_at,
-            start,
+            start_cursor,
             generation: 1,
             members,
             ownership,
@@ -247,24 +247,26 @@ impl Group {
     pub fn restore_member(
         &mut self,
         id: Arc<str>,
-        (instance, host): (String, String),
+        (instance_name, client_host): (String, String),
         session_timeout: Duration,
         last_heartbeat: Instant,
     ) {
         let changed_generation = self.generation;
-        self.members
-            .insert(id, Member { instance, host, session_timeout, last_heartbeat, changed_generation });
+        self.members.insert(
+            id,
+            Member { instance_name, client_host, session_timeout, last_heartbeat, changed_generation },
+        );
     }
 
     /// Records the stream's partition increases. Call it before passing a higher partition count to other methods.
     pub fn record_partition_increase(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
-        if self.colocation.oldest_count() == 0 && !self.members.is_empty() {
+        if self.colocation.oldest_partition_count() == 0 && !self.members.is_empty() {
             // The group has members but no recorded partition count. Either this is the stream's first partition
             // increase, or the group was stored by release 0.2.0, which assigned new partitions to any member
             // immediately.
             self.colocation = Colocation::starting_at(self.ownership.len() as u32);
         }
-        self.colocation.record_increases(partitions, previous_counts, now);
+        self.colocation.record_partition_increases(partitions, previous_counts, now);
     }
 
     /// Applies a member's heartbeat and rebalances if necessary.
@@ -272,41 +274,54 @@ impl Group {
         &mut self,
         heartbeat: Heartbeat,
         partitions: u32,
-        log_time: LogTime<'_>,
-    ) -> Result<HeartbeatOutcome, Fenced> {
+        log_time: GroupClocks<'_>,
+    ) -> Result<HeartbeatOutcome, MemberFenced> {
         let (old_generation, now) = (self.generation, log_time.now);
-        let Heartbeat { member, instance, host, session_timeout, partitions_held, generation, is_leaving } =
-            heartbeat;
+        let Heartbeat {
+            member,
+            instance: instance_name,
+            client_host,
+            session_timeout,
+            partitions_held,
+            generation,
+            is_leaving,
+        } = heartbeat;
         if is_leaving {
             self.remove_member(&member, None);
             return Ok(HeartbeatOutcome {
-                changed: self.rebalance(partitions, now, old_generation),
+                has_group_changed: self.rebalance(partitions, now, old_generation),
                 is_new_member: false,
             });
         }
         let is_new_member = !self.members.contains_key(&member);
         if is_new_member {
-            let has_same_instance =
-                |(_, entry): &(&Arc<str>, &Member)| !instance.is_empty() && entry.instance == instance;
-            let owner = self.members.iter().find(has_same_instance).map(|(id, _)| id.clone());
-            if let Some(owner) = owner {
+            let has_same_instance = |(_, member_entry): &(&Arc<str>, &Member)| {
+                !instance_name.is_empty() && member_entry.instance_name == instance_name
+            };
+            let instance_owner = self.members.iter().find(has_same_instance).map(|(id, _)| id.clone());
+            if let Some(instance_owner) = instance_owner {
                 if generation > 0 {
-                    return Err(Fenced { replaced_by: owner });
+                    return Err(MemberFenced { replaced_by: instance_owner });
                 }
-                self.replace_static_member(&owner, &member, log_time);
+                self.replace_static_member(&instance_owner, &member, log_time);
             }
             self.generation = old_generation + 1;
         }
         let changed_generation =
-            self.members.get(&member).map_or(self.generation, |entry| entry.changed_generation);
-        let entry =
-            Member { instance, host, session_timeout, last_heartbeat: now.instant, changed_generation };
-        let previous_member = self.members.insert(member.clone(), entry);
+            self.members.get(&member).map_or(self.generation, |member_entry| member_entry.changed_generation);
+        let member_entry = Member {
+            instance_name,
+            client_host,
+            session_timeout,
+            last_heartbeat: now.instant,
+            changed_generation,
+        };
+        let previous_member = self.members.insert(member.clone(), member_entry);
         if previous_member.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
             self.generation = old_generation + 1;
         }
-        // Only an up-to-date heartbeat releases partitions, because a delayed one omits partitions that the member has
-        // since been assigned and may be reading.
+        // Release a revoked partition only if an up-to-date heartbeat omits it. A delayed heartbeat also omits
+        // partitions that were assigned to the member later, which the member may be reading.
         let is_up_to_date = (changed_generation..=old_generation).contains(&generation);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             let is_revoked =
@@ -315,7 +330,10 @@ impl Group {
                 ownership.owner = None;
             }
         }
-        Ok(HeartbeatOutcome { changed: self.rebalance(partitions, now, old_generation), is_new_member })
+        Ok(HeartbeatOutcome {
+            has_group_changed: self.rebalance(partitions, now, old_generation),
+            is_new_member,
+        })
     }
 
     /// Starts a new generation and rebalances, as after a coordinator change.
@@ -326,7 +344,7 @@ impl Group {
 
     /// Removes members whose session has expired, and reclaims partitions after `REVOKE_TIMEOUT`. Returns whether the
     /// group must be persisted.
-    pub fn tick(&mut self, partitions: u32, log_time: LogTime<'_>) -> bool {
+    pub fn tick(&mut self, partitions: u32, log_time: GroupClocks<'_>) -> bool {
         let (old_generation, now) = (self.generation, log_time.now);
         let is_expired = |member: &Member| {
             now.instant.saturating_duration_since(member.last_heartbeat) >= member.session_timeout
@@ -353,22 +371,28 @@ impl Group {
 
     /// Activates the group in this region in place of `previous_region`, whose last commits may not have been
     /// replicated here.
-    pub fn take_over(&mut self, previous_region: RegionId, partitions: u32, log_time: LogTime<'_>) {
+    pub fn take_over(&mut self, previous_region: RegionId, partitions: u32, log_time: GroupClocks<'_>) {
         self.term = self.effective_term() + 1;
         (self.previous_region, self.rival_regions) =
             (Some(previous_region), BTreeSet::from([previous_region]));
         self.members.clear();
-        self.ownership.resize_with(self.ownership.len().max(partitions as usize), Ownership::default);
+        self.ownership
+            .resize_with(self.ownership.len().max(partitions as usize), PartitionOwnership::default);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            *ownership = Ownership::restored(ownership.epoch, None, log_time.hlc_bound(partition));
+            *ownership = PartitionOwnership::restored(ownership.epoch, None, log_time.hlc_bound(partition));
         }
         self.resume(partitions, log_time.now);
     }
 
     /// Applies the other regions' votes on a global group. Returns whether the group must be persisted.
-    pub fn on_region_votes(&mut self, votes: &BTreeMap<RegionId, RegionVote>, log_time: LogTime<'_>) -> bool {
-        // If any region considers the group active elsewhere, events of every origin may be handled twice. An
-        // unreachable region can handle only the events that it already has.
+    pub fn on_region_votes(
+        &mut self,
+        votes: &BTreeMap<RegionId, RegionVote>,
+        log_time: GroupClocks<'_>,
+    ) -> bool {
+        // Find the regions that may also be handling the group's events. If any region considers the group active
+        // elsewhere, all voting regions count, because events of every origin may be handled twice. Otherwise only
+        // unreachable regions count, and each can handle only the events that it already has.
         let is_denied = votes.values().any(|vote| *vote == RegionVote::Denies);
         let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
         let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
@@ -378,7 +402,7 @@ impl Group {
         if rival_regions == self.rival_regions && !previous_region_stopped {
             return false;
         }
-        let stop_deadline = Hlc::at(Timestamp(log_time.now.time.0 + STOP_GRACE_MS));
+        let stop_deadline = Hlc::at(Timestamp(log_time.now.wall_time.0 + MEMBER_STOP_GRACE_MS));
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             let hlc_bound = log_time.hlc_bound(partition);
             if previous_region_stopped {
@@ -397,15 +421,16 @@ impl Group {
     pub fn reset_to(&mut self, start: Cursor) {
         self.term = self.effective_term() + 1;
         self.generation += 1;
-        self.start = start;
+        self.start_cursor = start;
         self.positions.clear();
         self.offset_metadata_bytes = 0;
         self.colocation = Colocation::default();
         self.ownership.iter_mut().for_each(|ownership| ownership.redelivered_before = Hlc::ZERO);
     }
 
-    /// Commits positions. Returns the partitions that the member no longer owns, and those whose positions changed. A
-    /// group without members also accepts a commit with an empty `member`.
+    /// Commits a member's positions. If the group has no members, `member` may be empty.
+    ///
+    /// Returns two lists: the partitions that the member no longer owns, and the partitions whose positions changed.
     pub fn commit(
         &mut self,
         member: &str,
@@ -413,14 +438,14 @@ impl Group {
         partitions: u32,
         now: Timestamp,
     ) -> (Vec<Partition>, Vec<Partition>) {
-        let is_standalone = member.is_empty() && self.members.is_empty();
+        let is_standalone_commit = member.is_empty() && self.members.is_empty();
         let (mut lost_partitions, mut accepted_partitions) = (Vec::new(), BTreeSet::new());
-        for &(partition, epoch) in commit.owned_epochs {
+        for &(partition, epoch) in commit.owned_partition_epochs {
             let ownership = self.ownership.get(partition.0 as usize);
             let is_owner = ownership.is_some_and(|ownership| {
                 ownership.epoch == epoch && ownership.owner.as_deref() == Some(member)
             });
-            if is_owner || is_standalone && partition.0 < partitions {
+            if is_owner || is_standalone_commit && partition.0 < partitions {
                 accepted_partitions.insert(partition);
             } else {
                 lost_partitions.push(partition);
@@ -432,7 +457,8 @@ impl Group {
         )
     }
 
-    /// Stores the positions of the accepted partitions without checking ownership. Returns the partitions that changed.
+    /// Stores the committed positions of the partitions that pass `is_accepted`, without checking ownership. Returns
+    /// the partitions that changed.
     pub fn store_positions(
         &mut self,
         commit: Commit<'_>,
@@ -440,25 +466,30 @@ impl Group {
         now: Timestamp,
     ) -> Vec<Partition> {
         let mut changed_partitions = BTreeSet::new();
-        for (lane, next) in commit.cursor.lanes().filter(|(lane, _)| is_accepted(lane.partition)) {
+        for (lane, next_offset) in commit.cursor.lanes().filter(|(lane, _)| is_accepted(lane.partition)) {
             let Lane { partition, origin, .. } = lane;
             let positions = self.positions.entry(partition).or_default();
             positions.committed_at = now;
             let current_offset = positions.next_offsets.get(&origin).copied();
-            let next = match current_offset {
-                _ if commit.allow_rewind => next,
-                Some(current_offset) if next < current_offset => continue,
-                Some(_) => next,
-                None => next.max(self.start.next(origin, partition)),
+            let next_offset = match current_offset {
+                _ if commit.allow_rewind => next_offset,
+                Some(current_offset) if next_offset < current_offset => continue,
+                Some(_) => next_offset,
+                None => next_offset.max(self.start_cursor.next(origin, partition)),
             };
-            let note = commit.offset_metadata.get(&lane).filter(|note| !note.is_empty());
-            if current_offset != Some(next) || positions.offset_metadata.get(&origin) != note {
-                positions.next_offsets.insert(origin, next);
-                let old_metadata = match note {
-                    Some(note) => positions.offset_metadata.insert(origin, note.clone()),
+            let offset_metadata =
+                commit.offset_metadata.get(&lane).filter(|offset_metadata| !offset_metadata.is_empty());
+            if current_offset != Some(next_offset)
+                || positions.offset_metadata.get(&origin) != offset_metadata
+            {
+                positions.next_offsets.insert(origin, next_offset);
+                let old_metadata = match offset_metadata {
+                    Some(offset_metadata) => {
+                        positions.offset_metadata.insert(origin, offset_metadata.clone())
+                    }
                     None => positions.offset_metadata.remove(&origin),
                 };
-                self.offset_metadata_bytes += note.map_or(0, String::len);
+                self.offset_metadata_bytes += offset_metadata.map_or(0, String::len);
                 self.offset_metadata_bytes -= old_metadata.map_or(0, |old_metadata| old_metadata.len());
                 changed_partitions.insert(partition);
             }
@@ -468,7 +499,7 @@ impl Group {
 
     /// Iterates over all committed positions.
     pub fn committed_lanes(&self) -> impl Iterator<Item = CommittedPosition<'_>> {
-        let stream = self.start.stream;
+        let stream = self.start_cursor.stream;
         self.positions.iter().flat_map(move |(&partition, positions)| {
             positions.next_offsets.iter().map(move |(&origin, &next_offset)| CommittedPosition {
                 lane: Lane { stream, partition, origin },
@@ -485,14 +516,15 @@ impl Group {
             self.rival_regions.iter().copied().chain(self.previous_region).collect();
         // An assignment has room to name only one other region that may be serving the group. If there are several
         // such regions, mark all events as possibly redelivered instead.
-        let (min_redelivery_hlc, redelivered_region) = if other_regions.len() > 1 {
+        let (min_redelivery_hlc, redelivery_origin_region) = if other_regions.len() > 1 {
             (Hlc(u64::MAX), None)
         } else {
             (Hlc::ZERO, other_regions.first().copied())
         };
         let ownership = (0..).map(Partition).zip(&self.ownership);
-        let assigned = ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
-        assigned
+        let assigned_partitions =
+            ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
+        assigned_partitions
             .map(|(partition, ownership)| AssignedPartition {
                 partition,
                 epoch: ownership.epoch,
@@ -501,7 +533,7 @@ impl Group {
                     .redelivered_before
                     .max(ownership.contested_before)
                     .max(min_redelivery_hlc),
-                redelivered_region,
+                redelivery_origin_region,
             })
             .collect()
     }
@@ -515,8 +547,8 @@ impl Group {
 
     /// Returns the position from which to resume reading the selected partitions.
     pub fn cursor(&self, is_selected: impl Fn(Partition) -> bool) -> Cursor {
-        let mut cursor = Cursor::start(self.start.stream);
-        for (lane, next) in self.start.lanes().filter(|(lane, _)| is_selected(lane.partition)) {
+        let mut cursor = Cursor::start(self.start_cursor.stream);
+        for (lane, next) in self.start_cursor.lanes().filter(|(lane, _)| is_selected(lane.partition)) {
             cursor.set(lane.origin, lane.partition, next);
         }
         for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_selected(**partition))
@@ -532,7 +564,7 @@ impl Group {
     }
 
     /// Removes a member and frees its partitions. `lost_at` is set if the member timed out instead of leaving.
-    fn remove_member(&mut self, member: &Arc<str>, lost_at: Option<LogTime<'_>>) {
+    fn remove_member(&mut self, member: &Arc<str>, lost_at: Option<GroupClocks<'_>>) {
         if self.members.remove(member).is_none() {
             return;
         }
@@ -548,7 +580,12 @@ impl Group {
 
     /// Transfers a member's partitions to a new process with the same instance id. The old process may still be
     /// running.
-    fn replace_static_member(&mut self, old_member: &Arc<str>, new_member: &Arc<str>, log_time: LogTime<'_>) {
+    fn replace_static_member(
+        &mut self,
+        old_member: &Arc<str>,
+        new_member: &Arc<str>,
+        log_time: GroupClocks<'_>,
+    ) {
         self.members.remove(old_member);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             if ownership.owner.as_ref() == Some(old_member) {
@@ -562,29 +599,33 @@ impl Group {
         }
     }
 
-    /// Assigns free partitions to their targets, and revokes those that must move. Returns whether the group has
-    /// changed since `old_generation`.
+    /// Assigns each free partition to the member that should own it, and revokes the partitions that must move to
+    /// another member. Returns whether the group has changed since `old_generation`.
     fn rebalance(&mut self, partitions: u32, now: Now, old_generation: u64) -> bool {
         let has_new_partitions = (partitions as usize) > self.ownership.len();
         if has_new_partitions {
-            self.ownership.resize_with(partitions as usize, Ownership::default);
+            self.ownership.resize_with(partitions as usize, PartitionOwnership::default);
         }
-        let is_free = |ownership: &Ownership| ownership.owner.is_none() && !self.members.is_empty();
+        let is_assignable =
+            |ownership: &PartitionOwnership| ownership.owner.is_none() && !self.members.is_empty();
         let is_unchanged = self.generation == old_generation && !has_new_partitions;
-        if is_unchanged && !self.ownership.iter().any(is_free) {
+        if is_unchanged && !self.ownership.iter().any(is_assignable) {
             return false;
         }
-        let unit_count =
-            self.colocation.unit_count().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
-        let units: Vec<PartitionSetState> = (0..unit_count)
+        let unit_count = self
+            .colocation
+            .assignment_unit_count()
+            .map_or(usize::MAX, |partition_sets| partition_sets as usize)
+            .min(self.ownership.len());
+        let partition_sets: Vec<PartitionSetState> = (0..unit_count)
             .map(|first_partition| {
                 PartitionSetState::compute(&self.ownership, first_partition, unit_count, now)
             })
             .collect();
-        let can_move = |(ownership, unit): (&Ownership, &PartitionSetState)| {
+        let can_move = |(ownership, unit): (&PartitionOwnership, &PartitionSetState)| {
             ownership.owner.is_none() && *unit != PartitionSetState::Draining
         };
-        if is_unchanged && !self.ownership.iter().zip(units.iter().cycle()).any(can_move) {
+        if is_unchanged && !self.ownership.iter().zip(partition_sets.iter().cycle()).any(can_move) {
             return false;
         }
         self.generation = self.generation.max(old_generation + 1);
@@ -596,14 +637,15 @@ impl Group {
         let member_ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         let index_of = |id: &Arc<str>| member_ids.binary_search(id).ok();
         let current_owners: Vec<Option<usize>> =
-            units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
-        let unit_targets = assign(&current_owners, member_ids.len()).into_iter().zip(&units).cycle();
+            partition_sets.iter().map(|unit| unit.owner().and_then(index_of)).collect();
+        let unit_targets =
+            assign_partitions(&current_owners, member_ids.len()).into_iter().zip(&partition_sets).cycle();
         for (ownership, (target, unit)) in self.ownership.iter_mut().zip(unit_targets) {
             let target_member = target
                 .filter(|_| *unit != PartitionSetState::Draining)
                 .and_then(|index| member_ids.get(index))
                 .cloned();
-            let previous = (ownership.owner.clone(), ownership.revoked_at.is_some());
+            let previous_owner_and_revocation = (ownership.owner.clone(), ownership.revoked_at.is_some());
             if ownership.owner.is_none()
                 && target_member.is_some()
                 && (*unit == PartitionSetState::Free || unit.owner() == target_member.as_ref())
@@ -612,12 +654,12 @@ impl Group {
                 ownership.epoch += 1;
             }
             let is_revoked = ownership.owner.is_some() && ownership.owner != target_member;
-            if previous.1 && previous.0.is_some() && !is_revoked {
+            if previous_owner_and_revocation.1 && previous_owner_and_revocation.0.is_some() && !is_revoked {
                 ownership.revoke_cancelled_at = Some(now.instant);
             }
             ownership.revoked_at = is_revoked.then(|| ownership.revoked_at.unwrap_or(now.instant));
             ownership.target_owner = target_member;
-            if previous != (ownership.owner.clone(), is_revoked)
+            if previous_owner_and_revocation != (ownership.owner.clone(), is_revoked)
                 && let Some(member) = ownership.owner.as_ref().and_then(|id| self.members.get_mut(id))
             {
                 member.changed_generation = self.generation;
@@ -627,31 +669,34 @@ impl Group {
     }
 }
 
-/// The state of a unit: a set of partitions that may share event keys, so that one member must read all of them.
+/// The ownership state of a set of partitions that may share event keys. One member must read the whole set, which is
+/// also called a unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PartitionSetState {
     Free,
     /// One member owns all partitions of this set, except perhaps newly added ones.
     Owned(Arc<str>),
-    /// The set of partitions is split between members, or its owner may have stopped reading some of them. All of them
-    /// must be released before any is reassigned.
+    /// All partitions in the set must be released before any is reassigned. This happens if the set is split between
+    /// members, or if its owner may have stopped reading some of its partitions.
     Draining,
 }
 
 impl PartitionSetState {
-    /// Returns the state of the partitions that are congruent to `first_partition` modulo `units`.
-    fn compute(ownership: &[Ownership], first_partition: usize, units: usize, now: Now) -> Self {
+    /// Returns the combined ownership state of a set of partitions: `first_partition`, `first_partition + units`, and
+    /// so on.
+    fn compute(ownership: &[PartitionOwnership], first_partition: usize, units: usize, now: Now) -> Self {
         let mut partitions = ownership.iter().skip(first_partition).step_by(units);
         let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else {
             return Self::Free;
         };
-        let is_recent = |at: Instant| now.instant.saturating_duration_since(at) < REVOKE_TIMEOUT;
-        let is_being_read = |ownership: &Ownership| {
+        let is_within_revoke_timeout =
+            |at: Instant| now.instant.saturating_duration_since(at) < REVOKE_TIMEOUT;
+        let is_being_read = |ownership: &PartitionOwnership| {
             ownership.owner.as_ref() == Some(owner)
                 && ownership.revoked_at.is_none()
-                && !ownership.revoke_cancelled_at.is_some_and(is_recent)
+                && !ownership.revoke_cancelled_at.is_some_and(is_within_revoke_timeout)
         };
-        let is_new = |ownership: &Ownership| ownership.epoch == 0 && ownership.owner.is_none();
+        let is_new = |ownership: &PartitionOwnership| ownership.epoch == 0 && ownership.owner.is_none();
         if units == ownership.len()
             || partitions.all(|ownership| is_being_read(ownership) || is_new(ownership))
         {

@@ -26,15 +26,15 @@ impl Fixture {
     }
 
     fn now(&self) -> Now {
-        let time = Timestamp(1_000 + u64::try_from(self.elapsed.as_millis()).unwrap());
-        Now { instant: self.start + self.elapsed, time }
+        let wall_time = Timestamp(1_000 + u64::try_from(self.elapsed.as_millis()).unwrap());
+        Now { instant: self.start + self.elapsed, wall_time }
     }
 
     fn heartbeat(&self, member: &str) -> Heartbeat {
         Heartbeat {
             member: member.into(),
             instance: String::new(),
-            host: String::new(),
+            client_host: String::new(),
             session_timeout: SESSION_TIMEOUT,
             partitions_held: self
                 .group
@@ -47,9 +47,9 @@ impl Fixture {
         }
     }
 
-    fn send_heartbeat(&mut self, heartbeat: Heartbeat) -> Result<Vec<u32>, Fenced> {
+    fn send_heartbeat(&mut self, heartbeat: Heartbeat) -> Result<Vec<u32>, MemberFenced> {
         let (member, now, last_hlc) = (heartbeat.member.clone(), self.now(), self.last_hlc);
-        self.group.on_heartbeat(heartbeat, self.partitions, LogTime { now, last_hlc: &|_| last_hlc })?;
+        self.group.on_heartbeat(heartbeat, self.partitions, GroupClocks { now, last_hlc: &|_| last_hlc })?;
         Ok(self.partitions_of(&member))
     }
 
@@ -72,10 +72,10 @@ impl Fixture {
     fn add_partitions(&mut self, partitions: u32, previous_counts: &[u32]) {
         self.partitions = partitions;
         self.group.record_partition_increase(partitions, previous_counts, Timestamp(1));
-        self.advance(Duration::ZERO);
+        self.advance_time(Duration::ZERO);
     }
 
-    fn complete_increase(&mut self) {
+    fn complete_partition_increase(&mut self) {
         let (increase, now) = (self.group.colocation.oldest_increase().unwrap(), self.now());
         self.group.colocation.complete(increase);
         self.group.resume(self.partitions, now);
@@ -84,9 +84,9 @@ impl Fixture {
     /// Loads the group from its stored row, as the next coordinator does.
     fn fail_over(&mut self, previous_counts: &[u32]) {
         let (id, now) = (GroupId { tenant: TenantId(1), name: "g".into(), stream: STREAM }, self.now());
-        let stored = decode_group(&self.group.row(&id).value).unwrap();
-        self.group = Group::from_rows(&stored, &[], now.instant).unwrap();
-        self.group.record_partition_increase(self.partitions, previous_counts, now.time);
+        let stored_group = decode_group(&self.group.encode_row(&id).value).unwrap();
+        self.group = Group::from_rows(&stored_group, &[], now.instant).unwrap();
+        self.group.record_partition_increase(self.partitions, previous_counts, now.wall_time);
         self.group.resume(self.partitions, now);
     }
 
@@ -98,24 +98,24 @@ impl Fixture {
         members.map(|member| self.partitions_of(member))
     }
 
-    fn advance(&mut self, time: Duration) {
+    fn advance_time(&mut self, time: Duration) {
         self.elapsed += time;
         let (now, last_hlc) = (self.now(), self.last_hlc);
-        self.group.tick(self.partitions, LogTime { now, last_hlc: &|_| last_hlc });
+        self.group.tick(self.partitions, GroupClocks { now, last_hlc: &|_| last_hlc });
     }
 
     /// Applies the votes of regions 2 and 3.
-    fn apply_votes(&mut self, votes: [RegionVote; 2]) -> bool {
+    fn apply_region_votes(&mut self, votes: [RegionVote; 2]) -> bool {
         let (now, last_hlc) = (self.now(), self.last_hlc);
-        let by_region = [RegionId(2), RegionId(3)].into_iter().zip(votes).collect();
-        self.group.on_region_votes(&by_region, LogTime { now, last_hlc: &|_| last_hlc })
+        let votes_by_region = [RegionId(2), RegionId(3)].into_iter().zip(votes).collect();
+        self.group.on_region_votes(&votes_by_region, GroupClocks { now, last_hlc: &|_| last_hlc })
     }
 
     /// For the member's first partition, returns the HLC before which events may be redeliveries, and the other region
     /// that may have handled them.
     fn redelivery_bounds(&self, member: &str) -> (Hlc, Option<RegionId>) {
         let first_partition = self.group.assignment(member)[0];
-        (first_partition.redelivered_before, first_partition.redelivered_region)
+        (first_partition.redelivered_before, first_partition.redelivery_origin_region)
     }
 
     fn commit(&mut self, member: &str, partition: u32, next: u64) -> bool {
@@ -124,10 +124,10 @@ impl Fixture {
     }
 
     fn commit_as(&mut self, member: &str, partition_epoch: (u32, u64), next: u64) -> bool {
-        self.commit_with(member, partition_epoch, next, false, "")
+        self.commit_with_metadata(member, partition_epoch, next, false, "")
     }
 
-    fn commit_with(
+    fn commit_with_metadata(
         &mut self,
         member: &str,
         partition_epoch: (u32, u64),
@@ -141,7 +141,7 @@ impl Fixture {
         cursor.set(origin, partition, Offset(next));
         let notes = [(Lane { stream: STREAM, partition, origin }, note.to_owned())].into();
         let commit = Commit {
-            owned_epochs: &[(partition, epoch)],
+            owned_partition_epochs: &[(partition, epoch)],
             cursor: &cursor,
             offset_metadata: &notes,
             allow_rewind,
@@ -162,7 +162,7 @@ fn colocates_new_partitions_until_increase_completes() {
     fixture.heartbeat_and_release("a");
     fixture.add_partitions(4, &[2]);
     fixture.heartbeat_and_release("b");
-    // Partitions 1 and 3 are to move to `b`, but `a` releases only one of them.
+    // Partitions 1 and 3 should move from member `a` to member `b`, but `a` releases only partition 3.
     let partitions_held = [0, 1, 2].map(Partition).into();
     fixture.send_heartbeat(Heartbeat { partitions_held, ..fixture.heartbeat("a") }).unwrap();
     let generation = fixture.group.generation;
@@ -176,7 +176,7 @@ fn colocates_new_partitions_until_increase_completes() {
         (vec![0, 2], vec![1, 3], vec![])
     );
 
-    fixture.complete_increase();
+    fixture.complete_partition_increase();
     assert_eq!(
         (
             fixture.heartbeat_and_release("a"),
@@ -204,7 +204,7 @@ fn revokes_colocated_partitions_from_all_owners_before_reassigning() {
             && fixture.group.assignment("b").iter().all(|assigned| assigned.is_revoked)
     );
     assert_eq!(fixture.rebalance_until_stable(["a", "b", "c"]), [vec![0, 2, 4], vec![1, 3, 5], vec![]]);
-    fixture.complete_increase();
+    fixture.complete_partition_increase();
     assert_eq!(fixture.rebalance_until_stable(["a", "b", "c"]).map(|assigned| assigned.len()), [2, 2, 2]);
 }
 
@@ -250,7 +250,7 @@ enum IncreaseStep {
     CheckIncrease,
 }
 
-fn increase_steps() -> impl Strategy<Value = Vec<IncreaseStep>> {
+fn partition_increase_steps() -> impl Strategy<Value = Vec<IncreaseStep>> {
     let step = prop_oneof![
         10 => (10..18_u32).prop_map(IncreaseStep::Publish),
         1 => (1..7_u32).prop_map(IncreaseStep::AddPartitions),
@@ -267,7 +267,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn preserves_key_order_across_partition_increases(initial_partitions in 1..7_u32, steps in increase_steps()) {
+    fn preserves_key_order_across_partition_increases(initial_partitions in 1..7_u32, steps in partition_increase_steps()) {
         let (mut fixture, mut previous_counts, names) = (Fixture::new(initial_partitions), Vec::new(), ["a", "b", "c"]);
         let mut views: [MemberView; 3] = Default::default();
         // For each unhandled event, oldest first: its key hash and the partition count when it was published.
@@ -293,8 +293,8 @@ proptest! {
                     }
                     (view.stream_partitions, view.generation) = (fixture.partitions, fixture.group.generation);
                 }
-                // The subscription merges the member's partitions, and waits while the assignment is older than the
-                // last partition increase.
+                // Models a member's subscription, which delivers the oldest event of the member's partitions. The
+                // subscription delivers nothing while the member's assignment predates the last partition increase.
                 IncreaseStep::Handle(member) => {
                     let view = &views[member];
                     let next_event_index = backlog.iter().position(|(hash, count)| view.active_partitions.contains(&Partition(hash % count)));
@@ -308,22 +308,23 @@ proptest! {
                     views[member] = MemberView::default();
                 }
                 IncreaseStep::FailOver => {
-                    // Members finish releasing their partitions during the election.
+                    // Simulate that members finish releasing their revoked partitions while the coordinator fails
+                    // over.
                     views.iter_mut().for_each(|view| view.revoked_partitions.clear());
                     fixture.fail_over(&previous_counts);
                 }
                 IncreaseStep::CheckIncrease => {
                     let has_handled_older_events = |from| backlog.iter().all(|(_, count)| *count > from);
                     if fixture.group.colocation.oldest_increase().is_some_and(|increase| has_handled_older_events(increase.old_count)) {
-                        fixture.complete_increase();
+                        fixture.complete_partition_increase();
                     }
                 }
             }
         }
-        let assigned: usize = fixture.rebalance_until_stable(names).iter().map(Vec::len).sum();
-        prop_assert_eq!(assigned, fixture.partitions as usize);
+        let assigned_count: usize = fixture.rebalance_until_stable(names).iter().map(Vec::len).sum();
+        prop_assert_eq!(assigned_count, fixture.partitions as usize);
         while fixture.group.colocation.oldest_increase().is_some() {
-            fixture.complete_increase();
+            fixture.complete_partition_increase();
         }
         let partition_counts = fixture.rebalance_until_stable(names).map(|entry| entry.len());
         prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1);
@@ -335,21 +336,21 @@ fn reassigns_partition_only_after_release() {
     let mut fixture = Fixture::new(4);
     assert_eq!(fixture.heartbeat_and_release("a"), [0, 1, 2, 3]);
     assert_eq!(fixture.send_heartbeat(fixture.heartbeat("b")).unwrap(), [0; 0], "all are held still");
-    let revoked: Vec<u32> = fixture
+    let revoked_partitions: Vec<u32> = fixture
         .group
         .assignment("a")
         .iter()
         .filter(|assigned| assigned.is_revoked)
         .map(|assigned| assigned.partition.0)
         .collect();
-    assert_eq!(revoked.len(), 2);
-    assert!(fixture.commit("a", revoked[0], 9), "what it finishes counts");
+    assert_eq!(revoked_partitions.len(), 2);
+    assert!(fixture.commit("a", revoked_partitions[0], 9), "what it finishes counts");
     assert_eq!(fixture.send_heartbeat(fixture.heartbeat("a")).unwrap().len(), 4, "it holds them still");
     assert_eq!(fixture.heartbeat_and_release("a").len(), 2);
-    assert_eq!(fixture.partitions_of("b"), revoked);
-    assert!(!fixture.commit("a", revoked[0], 10), "it is another's now");
-    let cursor = fixture.group.cursor(|partition| partition.0 == revoked[0]);
-    assert_eq!(cursor.next(Origin::first(RegionId(1)), Partition(revoked[0])), Offset(9));
+    assert_eq!(fixture.partitions_of("b"), revoked_partitions);
+    assert!(!fixture.commit("a", revoked_partitions[0], 10), "it is another's now");
+    let cursor = fixture.group.cursor(|partition| partition.0 == revoked_partitions[0]);
+    assert_eq!(cursor.next(Origin::first(RegionId(1)), Partition(revoked_partitions[0])), Offset(9));
 }
 
 #[test]
@@ -377,27 +378,27 @@ fn stale_heartbeat_releases_no_partitions() {
 fn ignores_out_of_order_commit() {
     let mut fixture = Fixture::new(1);
     let origin = Origin::first(RegionId(1));
-    let committed_offset = |fixture: &Fixture| fixture.group.cursor(|_| true).next(origin, Partition(0));
-    let mut start = Cursor::start(STREAM);
-    start.set(origin, Partition(0), Offset(5));
-    fixture.group.reset_to(start);
+    let committed_offset_of = |fixture: &Fixture| fixture.group.cursor(|_| true).next(origin, Partition(0));
+    let mut start_cursor = Cursor::start(STREAM);
+    start_cursor.set(origin, Partition(0), Offset(5));
+    fixture.group.reset_to(start_cursor);
     fixture.heartbeat_and_release("a");
     assert!(fixture.commit("a", 0, 3));
-    assert_eq!(committed_offset(&fixture), Offset(5));
+    assert_eq!(committed_offset_of(&fixture), Offset(5));
     assert!(fixture.commit("a", 0, 9));
     assert!(fixture.commit("a", 0, 7));
-    assert_eq!(committed_offset(&fixture), Offset(9));
+    assert_eq!(committed_offset_of(&fixture), Offset(9));
 }
 
 #[test]
 fn rewinds_on_request_and_stores_latest_note() {
     let mut fixture = Fixture::new(2);
     fixture.heartbeat_and_release("a");
-    assert!(fixture.commit_with("a", (0, 1), 9, false, "nine"));
-    assert!(fixture.commit_with("a", (0, 1), 7, false, "seven"));
+    assert!(fixture.commit_with_metadata("a", (0, 1), 9, false, "nine"));
+    assert!(fixture.commit_with_metadata("a", (0, 1), 7, false, "seven"));
     assert_eq!(fixture.committed_positions(), [(0, 9, "nine")], "it came behind a later one");
-    assert!(fixture.commit_with("a", (0, 1), 0, true, "again"));
-    assert!(fixture.commit_with("a", (1, 1), 0, false, ""));
+    assert!(fixture.commit_with_metadata("a", (0, 1), 0, true, "again"));
+    assert!(fixture.commit_with_metadata("a", (1, 1), 0, false, ""));
     assert_eq!(
         fixture.committed_positions(),
         [(0, 0, "again"), (1, 0, "")],
@@ -423,13 +424,13 @@ fn accepts_standalone_commit_only_in_empty_group() {
 fn session_timeout_reassigns_partitions_and_marks_redelivery() {
     let mut fixture = Fixture::new(2);
     fixture.heartbeat_and_release("a");
-    fixture.advance(SESSION_TIMEOUT / 2);
+    fixture.advance_time(SESSION_TIMEOUT / 2);
     fixture.heartbeat_and_release("b");
     fixture.heartbeat_and_release("a");
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (1, 1));
-    fixture.advance(SESSION_TIMEOUT * 3 / 4);
+    fixture.advance_time(SESSION_TIMEOUT * 3 / 4);
     fixture.heartbeat_and_release("b");
-    fixture.advance(SESSION_TIMEOUT / 2);
+    fixture.advance_time(SESSION_TIMEOUT / 2);
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (0, 2));
     let redelivered_partitions = fixture
         .group
@@ -456,30 +457,30 @@ fn marks_redelivery_after_clock_goes_back() {
     let mut fixture = Fixture::new(1);
     fixture.heartbeat_and_release("a");
     fixture.last_hlc = Hlc::at(Timestamp(3_600_000));
-    fixture.advance(SESSION_TIMEOUT);
+    fixture.advance_time(SESSION_TIMEOUT);
     fixture.heartbeat_and_release("b");
     assert!(fixture.redelivery_bounds("b").0 > fixture.last_hlc);
 }
 
 #[test]
-fn marks_redelivery_until_rival_region_agrees() {
+fn marks_events_as_redelivered_until_all_other_regions_agree() {
     use RegionVote::{Agrees, Denies, Unreachable};
     let mut fixture = Fixture::new(1);
     fixture.heartbeat_and_release("a");
-    assert!(!fixture.apply_votes([Agrees, Agrees]));
+    assert!(!fixture.apply_region_votes([Agrees, Agrees]));
     let generation = fixture.group.generation;
-    assert!(fixture.apply_votes([Unreachable, Agrees]));
+    assert!(fixture.apply_region_votes([Unreachable, Agrees]));
     assert!(!fixture.group.is_assignment_current("a", generation), "members are notified immediately");
-    let split_hlc = Hlc::at(fixture.now().time);
+    let split_hlc = Hlc::at(fixture.now().wall_time);
     assert_eq!(fixture.redelivery_bounds("a"), (split_hlc, Some(RegionId(2))));
-    fixture.advance(SESSION_TIMEOUT / 2);
-    assert!(!fixture.apply_votes([Unreachable, Agrees]));
+    fixture.advance_time(SESSION_TIMEOUT / 2);
+    assert!(!fixture.apply_region_votes([Unreachable, Agrees]));
     assert_eq!(fixture.redelivery_bounds("a").0, split_hlc, "what came since has only one of them");
     for votes in [[Unreachable, Unreachable], [Agrees, Denies]] {
-        fixture.apply_votes(votes);
+        fixture.apply_region_votes(votes);
         assert_eq!(fixture.redelivery_bounds("a"), (Hlc(u64::MAX), None), "{votes:?}");
     }
-    assert!(fixture.apply_votes([Agrees, Agrees]));
+    assert!(fixture.apply_region_votes([Agrees, Agrees]));
     assert_eq!(fixture.redelivery_bounds("a"), (Hlc::ZERO, None), "it has worked for nobody");
 }
 
@@ -487,13 +488,16 @@ fn marks_redelivery_until_rival_region_agrees() {
 fn marks_redelivery_until_previous_region_stops() {
     let mut fixture = Fixture::new(1);
     let now = fixture.now();
-    fixture.group.take_over(RegionId(2), 1, LogTime { now, last_hlc: &|_| Hlc::ZERO });
+    fixture.group.take_over(RegionId(2), 1, GroupClocks { now, last_hlc: &|_| Hlc::ZERO });
     fixture.heartbeat_and_release("a");
-    assert_eq!(fixture.redelivery_bounds("a"), (Hlc::at(now.time), Some(RegionId(2))));
-    assert!(!fixture.apply_votes([RegionVote::Unreachable, RegionVote::Agrees]), "that is known");
-    assert!(fixture.apply_votes([RegionVote::Agrees, RegionVote::Agrees]));
-    assert_eq!(fixture.redelivery_bounds("a"), (Hlc::at(Timestamp(now.time.0 + STOP_GRACE_MS)), None));
-    assert!(!fixture.apply_votes([RegionVote::Agrees, RegionVote::Agrees]));
+    assert_eq!(fixture.redelivery_bounds("a"), (Hlc::at(now.wall_time), Some(RegionId(2))));
+    assert!(!fixture.apply_region_votes([RegionVote::Unreachable, RegionVote::Agrees]), "that is known");
+    assert!(fixture.apply_region_votes([RegionVote::Agrees, RegionVote::Agrees]));
+    assert_eq!(
+        fixture.redelivery_bounds("a"),
+        (Hlc::at(Timestamp(now.wall_time.0 + MEMBER_STOP_GRACE_MS)), None)
+    );
+    assert!(!fixture.apply_region_votes([RegionVote::Agrees, RegionVote::Agrees]));
 }
 
 #[test]
@@ -517,9 +521,9 @@ fn rejoin_with_instance_id_fences_old_process() {
     );
     assert_eq!(fixture.partitions_of("other"), other_members_partitions, "nobody else loses anything");
     assert!(!fixture.commit_as("old", (old_assignment[0].partition.0, old_assignment[0].epoch), 5));
-    let fenced =
+    let old_member_result =
         fixture.send_heartbeat(with_instance_id(Heartbeat { generation: 1, ..fixture.heartbeat("old") }));
-    assert_eq!(fenced, Err(Fenced { replaced_by: "new".into() }));
+    assert_eq!(old_member_result, Err(MemberFenced { replaced_by: "new".into() }));
 }
 
 #[test]
@@ -541,7 +545,7 @@ fn reclaims_partition_after_revoke_timeout() {
     fixture.heartbeat_and_release("b");
     for _ in 0..REVOKE_TIMEOUT.as_secs() / 5 {
         assert_eq!(fixture.partitions_of("a").len(), 2);
-        fixture.advance(SESSION_TIMEOUT / 2);
+        fixture.advance_time(SESSION_TIMEOUT / 2);
         fixture.send_heartbeat(fixture.heartbeat("a")).unwrap();
         fixture.send_heartbeat(fixture.heartbeat("b")).unwrap();
     }
@@ -553,10 +557,10 @@ fn reset_overrides_committed_positions() {
     let mut fixture = Fixture::new(1);
     fixture.heartbeat_and_release("a");
     assert!(fixture.commit("a", 0, 7));
-    let mut start = Cursor::start(STREAM);
-    start.set(Origin::first(RegionId(1)), Partition(0), Offset(3));
-    fixture.group.reset_to(start.clone());
-    assert_eq!(fixture.group.cursor(|_| true), start);
+    let mut start_cursor = Cursor::start(STREAM);
+    start_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(3));
+    fixture.group.reset_to(start_cursor.clone());
+    assert_eq!(fixture.group.cursor(|_| true), start_cursor);
     assert_eq!(fixture.group.term, 2);
 }
 
@@ -570,7 +574,7 @@ enum Step {
     Resume,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps_strategy() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         8 => (0..5_u8).prop_map(Step::Heartbeat),
         1 => (0..5_u8).prop_map(Step::Leave),
@@ -586,10 +590,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn ownership_is_exclusive_and_eventually_balanced(steps in steps()) {
+    fn ownership_is_exclusive_and_eventually_balanced(steps in steps_strategy()) {
         let mut fixture = Fixture::new(3);
-        // Each member's last assignment and when it arrived. The member acts on it until it gets a new one or its
-        // session expires by its own clock.
+        // Each member's last assignment and the time at which it arrived. A member uses its assignment until a new
+        // assignment arrives, or until the member's session expires according to the member's own clock.
         let mut assignments: BTreeMap<String, (Vec<AssignedPartition>, Duration)> = BTreeMap::new();
         for step in steps {
             match step {
@@ -603,7 +607,7 @@ proptest! {
                     fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat(&member) }).unwrap();
                     assignments.remove(&member);
                 }
-                Step::Advance(millis) => fixture.advance(Duration::from_millis(millis.into())),
+                Step::Advance(millis) => fixture.advance_time(Duration::from_millis(millis.into())),
                 Step::AddPartitions => fixture.partitions = (fixture.partitions + 1).min(8),
                 Step::Commit(member, partition) => {
                     let member = format!("m{member}");
@@ -618,10 +622,10 @@ proptest! {
                 }
             }
             for partition in 0..fixture.partitions {
-                let readers = assignments.values().filter(|(assignment, at)| {
+                let reading_members = assignments.values().filter(|(assignment, at)| {
                     fixture.elapsed < *at + SESSION_TIMEOUT && assignment.iter().any(|assigned| assigned.partition.0 == partition && !assigned.is_revoked)
                 });
-                prop_assert!(readers.count() <= 1, "two members read partition {partition}");
+                prop_assert!(reading_members.count() <= 1, "two members read partition {partition}");
             }
         }
         for _ in 0..3 {

@@ -10,7 +10,7 @@ const DEFAULT_LEASE_MS: u64 = 30_000;
 const MAX_TRIES: u32 = 1_000;
 const DEFAULT_MAX_TRIES: u32 = 5;
 /// Maximum delay before an event's first try or a retry.
-pub(crate) const MAX_DELAY_MS: u64 = 15 * 60_000;
+pub(crate) const MAX_DELIVERY_DELAY_MS: u64 = 15 * 60_000;
 const DEFAULT_RETRY_DELAY_MS: u64 = 1_000;
 
 /// Validated settings of a work queue.
@@ -26,7 +26,7 @@ pub struct Settings {
 }
 
 /// Validates a lease duration in milliseconds. `field` names the setting in the error.
-pub fn check_lease(millis: u64, field: &str) -> Result<(), String> {
+pub fn check_lease_duration(millis: u64, field: &str) -> Result<(), String> {
     let (min, max) = LEASE_RANGE_MS;
     if (min..=max).contains(&millis) {
         return Ok(());
@@ -35,7 +35,7 @@ pub fn check_lease(millis: u64, field: &str) -> Result<(), String> {
 }
 
 /// Validates the maximum number of delivery attempts. `name` is the setting that the error names.
-pub fn check_tries(tries: u32, name: &str) -> Result<(), String> {
+pub fn check_max_tries(tries: u32, name: &str) -> Result<(), String> {
     if tries <= MAX_TRIES {
         return Ok(());
     }
@@ -44,10 +44,10 @@ pub fn check_tries(tries: u32, name: &str) -> Result<(), String> {
 
 /// Validates a delivery or retry delay in milliseconds. `field` names the setting in the error.
 pub fn check_delay(millis: u64, field: &str) -> Result<(), String> {
-    if millis <= MAX_DELAY_MS {
+    if millis <= MAX_DELIVERY_DELAY_MS {
         return Ok(());
     }
-    Err(format!("invalid value {millis} for {field}: expected at most {MAX_DELAY_MS} (15 min)"))
+    Err(format!("invalid value {millis} for {field}: expected at most {MAX_DELIVERY_DELAY_MS} (15 min)"))
 }
 
 /// Returns a queue's default dead-letter stream name. Dots in the queue name become underscores, so that queues of
@@ -65,28 +65,28 @@ pub fn legacy_dead_letter_stream(stream: &StreamName, queue: &str) -> String {
 ///
 /// # Errors
 /// A message for the user if a setting is invalid.
-pub fn resolve(
+pub fn resolve_settings(
     requested: v1::QueueSettings,
     stream: &StreamName,
     queue: &str,
 ) -> Result<v1::QueueSettings, String> {
-    let or_default = |requested: u64, default| if requested == 0 { default } else { requested };
+    let default_if_zero = |requested: u64, default| if requested == 0 { default } else { requested };
     let mut settings = requested;
-    settings.lease_ms = or_default(settings.lease_ms, DEFAULT_LEASE_MS);
-    check_lease(settings.lease_ms, "lease_ms")?;
+    settings.lease_ms = default_if_zero(settings.lease_ms, DEFAULT_LEASE_MS);
+    check_lease_duration(settings.lease_ms, "lease_ms")?;
     if settings.max_tries == 0 {
         settings.max_tries = DEFAULT_MAX_TRIES;
     }
-    check_tries(settings.max_tries, "max_tries")?;
-    settings.retry_after_ms = or_default(settings.retry_after_ms, DEFAULT_RETRY_DELAY_MS);
+    check_max_tries(settings.max_tries, "max_tries")?;
+    settings.retry_after_ms = default_if_zero(settings.retry_after_ms, DEFAULT_RETRY_DELAY_MS);
     check_delay(settings.retry_after_ms, "retry_after_ms")?;
     check_delay(settings.delay_ms, "delay_ms")?;
-    let is_explicit = !settings.dead_letters.is_empty();
-    if !is_explicit {
+    let has_explicit_dlq = !settings.dead_letters.is_empty();
+    if !has_explicit_dlq {
         settings.dead_letters = default_dead_letter_stream(stream, queue);
     }
     if let Err(error) = StreamName::new(settings.dead_letters.as_str()) {
-        let hint = if is_explicit { "" } else { "; specify a stream in dead_letters" };
+        let hint = if has_explicit_dlq { "" } else { "; specify a stream in dead_letters" };
         return Err(format!("invalid dead-letter stream: {error}{hint}"));
     }
     if settings.dead_letters == stream.as_str() {
@@ -113,23 +113,23 @@ impl Settings {
     /// Converts the settings to their wire form.
     pub fn to_message(&self) -> v1::QueueSettings {
         v1::QueueSettings {
-            lease_ms: millis(self.lease_duration),
+            lease_ms: saturating_millis(self.lease_duration),
             max_tries: self.max_tries,
             dead_letters: self.dead_letter_stream.clone(),
             ordered_by_key: self.ordered_by_key,
-            retry_after_ms: millis(self.retry_after),
-            delay_ms: millis(self.delivery_delay),
+            retry_after_ms: saturating_millis(self.retry_after),
+            delay_ms: saturating_millis(self.delivery_delay),
         }
     }
 
     /// Returns the delay before the next try of an event that has been tried `tries` times.
     pub fn retry_backoff(&self, tries: u32) -> Duration {
         let backoff = self.retry_after.saturating_mul(1 << tries.saturating_sub(1).min(20));
-        backoff.min(Duration::from_millis(MAX_DELAY_MS))
+        backoff.min(Duration::from_millis(MAX_DELIVERY_DELAY_MS))
     }
 }
 
-pub fn millis(time: Duration) -> u64 {
+pub fn saturating_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -137,17 +137,21 @@ pub fn millis(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn resolved(requested: v1::QueueSettings) -> Result<v1::QueueSettings, String> {
-        resolve(requested, &StreamName::new("orders").unwrap(), "billing")
+    fn resolve_for_test_queue(requested: v1::QueueSettings) -> Result<v1::QueueSettings, String> {
+        resolve_settings(requested, &StreamName::new("orders").unwrap(), "billing")
     }
 
     #[test]
     fn applies_defaults() {
-        let settings = resolved(v1::QueueSettings::default()).unwrap();
+        let settings = resolve_for_test_queue(v1::QueueSettings::default()).unwrap();
         assert_eq!((settings.lease_ms, settings.max_tries, settings.retry_after_ms), (30_000, 5, 1_000));
         assert_eq!((settings.dead_letters.as_str(), settings.delay_ms), ("orders.billing.dead", 0));
         assert_eq!(Settings::from_message(&settings).to_message(), settings);
-        assert_eq!(resolved(settings.clone()), Ok(settings), "completed settings stay as they are");
+        assert_eq!(
+            resolve_for_test_queue(settings.clone()),
+            Ok(settings),
+            "completed settings stay as they are"
+        );
     }
 
     #[test]
@@ -159,34 +163,47 @@ mod tests {
 
     #[test]
     fn rejects_invalid_settings() {
-        let resolve_with = |change: fn(&mut v1::QueueSettings)| {
+        let resolve_changed_settings = |change: fn(&mut v1::QueueSettings)| {
             let mut settings = v1::QueueSettings::default();
             change(&mut settings);
-            resolved(settings)
+            resolve_for_test_queue(settings)
         };
-        assert!(resolve_with(|settings| settings.lease_ms = 999).unwrap_err().contains("lease_ms"));
-        assert!(resolve_with(|settings| settings.max_tries = 1_001).unwrap_err().contains("max_tries"));
         assert!(
-            resolve_with(|settings| settings.retry_after_ms = 900_001)
+            resolve_changed_settings(|settings| settings.lease_ms = 999).unwrap_err().contains("lease_ms")
+        );
+        assert!(
+            resolve_changed_settings(|settings| settings.max_tries = 1_001)
+                .unwrap_err()
+                .contains("max_tries")
+        );
+        assert!(
+            resolve_changed_settings(|settings| settings.retry_after_ms = 900_001)
                 .unwrap_err()
                 .contains("retry_after_ms")
         );
-        assert!(resolve_with(|settings| settings.delay_ms = 900_001).unwrap_err().contains("delay_ms"));
-        assert!(resolve_with(|settings| settings.dead_letters = "a/b".into()).is_err());
         assert!(
-            resolve_with(|settings| settings.dead_letters = "orders".into())
+            resolve_changed_settings(|settings| settings.delay_ms = 900_001)
+                .unwrap_err()
+                .contains("delay_ms")
+        );
+        assert!(resolve_changed_settings(|settings| settings.dead_letters = "a/b".into()).is_err());
+        assert!(
+            resolve_changed_settings(|settings| settings.dead_letters = "orders".into())
                 .unwrap_err()
                 .contains("own stream")
         );
         let long_queue_name = "q".repeat(240);
-        let error =
-            resolve(v1::QueueSettings::default(), &StreamName::new("orders").unwrap(), &long_queue_name);
+        let error = resolve_settings(
+            v1::QueueSettings::default(),
+            &StreamName::new("orders").unwrap(),
+            &long_queue_name,
+        );
         assert!(error.unwrap_err().contains("specify a stream in dead_letters"));
     }
 
     #[test]
     fn backoff_doubles_up_to_15_minutes() {
-        let settings = Settings::from_message(&resolved(v1::QueueSettings::default()).unwrap());
+        let settings = Settings::from_message(&resolve_for_test_queue(v1::QueueSettings::default()).unwrap());
         let backoff_secs = [1, 2, 3, 11, 1_000].map(|tries| settings.retry_backoff(tries).as_secs());
         assert_eq!(backoff_secs, [1, 2, 4, 900, 900]);
     }

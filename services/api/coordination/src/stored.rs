@@ -17,13 +17,13 @@ use meridian_types::{Cursor, Hlc, Offset, Origin, Partition, RegionId, StreamId,
 use meridian_wire::{Message as _, v1};
 
 use super::colocation::Colocation;
-use super::group::{Group, Member, Ownership, Positions};
+use super::group::{Group, Member, PartitionOwnership, PartitionPositions};
 use super::queue_settings::Settings;
 
 pub(super) const KIND_GROUP: u8 = 0;
 const KIND_POSITIONS: u8 = 1;
 const KIND_SETTLED: u8 = 2;
-const KIND_JOBS: u8 = 3;
+const ROW_KIND_JOBS: u8 = 3;
 const KIND_DEAD_LETTERS: u8 = 4;
 
 /// Identifies a consumer group or work queue.
@@ -35,7 +35,7 @@ pub struct GroupId {
 }
 
 impl GroupId {
-    fn key(&self, kind: u8) -> Vec<u8> {
+    fn row_key(&self, kind: u8) -> Vec<u8> {
         let mut key = tenant_prefix(kind, self.tenant);
         key.extend_from_slice(self.name.as_bytes());
         key.push(0);
@@ -45,27 +45,27 @@ impl GroupId {
 
     /// Returns the key of the group's main row.
     pub fn group_key(&self) -> Vec<u8> {
-        self.key(KIND_GROUP)
+        self.row_key(KIND_GROUP)
     }
 
     /// Returns the key prefix of the group's committed positions.
     pub fn positions_prefix(&self) -> Vec<u8> {
-        self.key(KIND_POSITIONS)
+        self.row_key(KIND_POSITIONS)
     }
 
     /// Returns the key prefix of a queue's rows of settled events.
-    pub fn settled_prefix(&self) -> Vec<u8> {
-        self.key(KIND_SETTLED)
+    pub fn settled_rows_key_prefix(&self) -> Vec<u8> {
+        self.row_key(KIND_SETTLED)
     }
 
     /// Returns the key prefix of a queue's job pages.
     pub fn jobs_prefix(&self) -> Vec<u8> {
-        self.key(KIND_JOBS)
+        self.row_key(ROW_KIND_JOBS)
     }
 
     /// Returns the key of a queue's dead-letter state.
     pub fn dead_letters_key(&self) -> Vec<u8> {
-        self.key(KIND_DEAD_LETTERS)
+        self.row_key(KIND_DEAD_LETTERS)
     }
 
     /// Parses a key that [`GroupId::group_key`] returned.
@@ -75,7 +75,8 @@ impl GroupId {
             .and_then(|(kind, id)| (kind == KIND_GROUP && has_no_suffix(&id)).then_some(id))
     }
 
-    /// Returns a row's kind and group, or `None` if this release does not know the key as a group's.
+    /// Parses a row key into the row's kind and its group. Returns `None` if the key is not a group key that this
+    /// release knows.
     pub(super) fn parse_row_key(key: &[u8]) -> Option<(u8, Self)> {
         let (&[kind, a, b, c, d], rest) = key.split_first_chunk::<5>()?;
         let (name, rest) = rest.split_at(rest.iter().position(|byte| *byte == 0)?);
@@ -92,7 +93,7 @@ pub fn tenant_groups_prefix(tenant: TenantId) -> Vec<u8> {
 }
 
 /// Returns the key prefix of a tenant's groups with this name, across all streams.
-pub fn named_groups_prefix(tenant: TenantId, name: &str) -> Vec<u8> {
+pub fn prefix_for_group_name(tenant: TenantId, name: &str) -> Vec<u8> {
     [&tenant_groups_prefix(tenant)[..], name.as_bytes(), &[0]].concat()
 }
 
@@ -107,35 +108,35 @@ fn tenant_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
 
 /// Returns the row that marks a group as deleted. For a global group, it also informs the other regions.
 pub fn tombstone(id: &GroupId, term: u64, is_global: bool) -> StateRow {
-    let scope = group_scope(is_global).into();
-    row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
+    let scope = to_wire_scope(is_global).into();
+    encode_row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
 }
 
-fn group_scope(is_global: bool) -> v1::GroupScope {
+fn to_wire_scope(is_global: bool) -> v1::GroupScope {
     if is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }
 }
 
-pub(super) fn row(key: Vec<u8>, value: &impl meridian_wire::Message) -> StateRow {
+pub(super) fn encode_row(key: Vec<u8>, value: &impl meridian_wire::Message) -> StateRow {
     StateRow { key: key.into(), value: value.encode_to_vec().into() }
 }
 
 impl Group {
     /// The row of the group and its members.
-    pub fn row(&self, id: &GroupId) -> StateRow {
-        let member = |(id, member): (&std::sync::Arc<str>, &Member)| v1::StoredMember {
+    pub fn encode_row(&self, id: &GroupId) -> StateRow {
+        let encode_member = |(id, member): (&std::sync::Arc<str>, &Member)| v1::StoredMember {
             member: id.to_string(),
-            instance: member.instance.clone(),
-            host: member.host.clone(),
+            instance: member.instance_name.clone(),
+            host: member.client_host.clone(),
             session_timeout_ms: u64::try_from(member.session_timeout.as_millis()).unwrap_or(u64::MAX),
         };
         let member_ids: Vec<&std::sync::Arc<str>> = self.members.keys().collect();
-        let member_index = |owner: &std::sync::Arc<str>| member_ids.binary_search(&owner).ok();
-        let owner = |ownership: &Ownership| v1::StoredOwner {
+        let member_index_of = |owner: &std::sync::Arc<str>| member_ids.binary_search(&owner).ok();
+        let encode_owner = |ownership: &PartitionOwnership| v1::StoredOwner {
             epoch: ownership.epoch,
             member: ownership
                 .owner
                 .as_ref()
-                .and_then(member_index)
+                .and_then(member_index_of)
                 .map_or(0, |member_index| member_index as u32 + 1),
             repeated_before_hlc: ownership.redelivered_before.0,
         };
@@ -143,18 +144,18 @@ impl Group {
             term: self.term,
             deleted: false,
             deletion_protection: self.deletion_protection,
-            scope: group_scope(self.is_global).into(),
+            scope: to_wire_scope(self.is_global).into(),
             created_ms: self.created_at.0,
-            start: self.start.to_bytes().into(),
+            start: self.start_cursor.to_bytes().into(),
             generation: self.generation,
-            members: self.members.iter().map(member).collect(),
-            owners: self.ownership.iter().map(owner).collect(),
+            members: self.members.iter().map(encode_member).collect(),
+            owners: self.ownership.iter().map(encode_owner).collect(),
             taken_from: self.previous_region.map_or(0, |region| u32::from(region.0)),
             queue: self.queue.as_ref().map(Settings::to_message),
             min_term: self.min_term,
-            oldest_partition_count: self.colocation.oldest_count(),
+            oldest_partition_count: self.colocation.oldest_partition_count(),
         };
-        row(id.group_key(), &stored)
+        encode_row(id.group_key(), &stored)
     }
 
     /// Encodes a partition's committed positions as a row. Returns `None` if the partition has no commit.
@@ -171,7 +172,7 @@ impl Group {
             lanes: positions.next_offsets.iter().map(lane).collect(),
         };
         let key = [&id.positions_prefix()[..], &partition.0.to_be_bytes()].concat();
-        Some(row(key, &stored))
+        Some(encode_row(key, &stored))
     }
 
     /// Rebuilds a group from its rows, and restarts its members' sessions at `now`. Returns `None` if the group is
@@ -197,24 +198,26 @@ impl Group {
                 now,
             );
         }
-        let owner = |owner: &v1::StoredOwner| {
+        let decode_owner = |owner: &v1::StoredOwner| {
             let stored_member =
                 (owner.member as usize).checked_sub(1).and_then(|index| stored.members.get(index));
-            Ownership::restored(
+            PartitionOwnership::restored(
                 owner.epoch,
                 stored_member.map(|member| member.member.as_str().into()),
                 Hlc(owner.repeated_before_hlc),
             )
         };
-        group.ownership = stored.owners.iter().map(owner).collect();
+        group.ownership = stored.owners.iter().map(decode_owner).collect();
         for row in positions {
             let partition = row.key.last_chunk::<4>().map(|last| Partition(u32::from_be_bytes(*last)));
             let decoded = v1::StoredPositions::decode(&row.value[..])
                 .ok()
                 .filter(|decoded| decoded.term == stored.term);
             let (Some(partition), Some(decoded)) = (partition, decoded) else { continue };
-            let mut positions =
-                Positions { committed_at: Timestamp(decoded.committed_ms), ..Positions::default() };
+            let mut positions = PartitionPositions {
+                committed_at: Timestamp(decoded.committed_ms),
+                ..PartitionPositions::default()
+            };
             for v1::StoredPosition { origin, next, note } in decoded.lanes {
                 let Ok(origin) = meridian_wire::parse_origin(origin.as_ref()) else { continue };
                 positions.next_offsets.insert(origin, Offset(next));
@@ -229,13 +232,13 @@ impl Group {
     }
 }
 
-/// Decodes the value of a group's main row.
+/// Decodes the value of the state row that stores a group's `StoredGroup` record.
 pub fn decode_group(value: &Bytes) -> Option<v1::StoredGroup> {
     v1::StoredGroup::decode(&value[..]).ok()
 }
 
-/// Returns the commit time in a row of positions.
-pub fn committed_ms(row: &StateRow) -> Option<u64> {
+/// Returns the commit time, in Unix milliseconds, from a row that stores a partition's committed positions.
+pub fn commit_time_ms(row: &StateRow) -> Option<u64> {
     Some(v1::StoredPositions::decode(&row.value[..]).ok()?.committed_ms)
 }
 
@@ -243,25 +246,25 @@ pub fn committed_ms(row: &StateRow) -> Option<u64> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::group::{Commit, CommittedPosition, Heartbeat, LogTime, Now};
+    use super::super::group::{Commit, CommittedPosition, GroupClocks, Heartbeat, Now};
     use super::*;
 
     #[test]
     fn group_round_trips_through_rows() {
         let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
-        let now = Now { instant: Instant::now(), time: Timestamp(50) };
+        let now = Now { instant: Instant::now(), wall_time: Timestamp(50) };
         let mut group = Group::new(2, true, Timestamp(40), Cursor::start(id.stream));
         for member in ["a", "b"] {
             let heartbeat = Heartbeat {
                 member: member.into(),
                 instance: format!("pod-{member}"),
-                host: "here".into(),
+                client_host: "here".into(),
                 session_timeout: Duration::from_secs(7),
                 partitions_held: BTreeSet::new(),
                 generation: 0,
                 is_leaving: false,
             };
-            group.on_heartbeat(heartbeat, 3, LogTime { now, last_hlc: &|_| Hlc::ZERO }).unwrap();
+            group.on_heartbeat(heartbeat, 3, GroupClocks { now, last_hlc: &|_| Hlc::ZERO }).unwrap();
         }
         let mut cursor = Cursor::start(id.stream);
         cursor.set(Origin::first(RegionId(2)), Partition(1), Offset(77));
@@ -273,27 +276,30 @@ mod tests {
         let lane = cursor.lanes().next().unwrap().0;
         let offset_metadata = [(lane, "here".to_owned())].into();
         let commit = Commit {
-            owned_epochs: &owned_epochs,
+            owned_partition_epochs: &owned_epochs,
             cursor: &cursor,
             offset_metadata: &offset_metadata,
             allow_rewind: false,
         };
         group.commit("a", commit, 3, Timestamp(60));
-        let stored = decode_group(&group.row(&id).value).unwrap();
+        let stored = decode_group(&group.encode_row(&id).value).unwrap();
         let positions: Vec<StateRow> =
             (0..3).filter_map(|index| group.positions_row(&id, Partition(index))).collect();
         assert_eq!(positions.len(), 1);
-        let restored = Group::from_rows(&stored, &positions, now.instant).unwrap();
-        let committed = CommittedPosition {
+        let restored_group = Group::from_rows(&stored, &positions, now.instant).unwrap();
+        let expected_position = CommittedPosition {
             lane,
             next_offset: Offset(77),
             committed_at: Timestamp(60),
             offset_metadata: "here",
         };
-        assert_eq!(restored.committed_lanes().collect::<Vec<_>>(), [committed]);
-        assert_eq!((restored.offset_metadata_bytes, group.offset_metadata_bytes), (4, 4));
-        assert_eq!((restored.cursor(|_| true), restored.last_commit_time()), (cursor, Timestamp(60)));
-        let assigned = |group: &Group| {
+        assert_eq!(restored_group.committed_lanes().collect::<Vec<_>>(), [expected_position]);
+        assert_eq!((restored_group.offset_metadata_bytes, group.offset_metadata_bytes), (4, 4));
+        assert_eq!(
+            (restored_group.cursor(|_| true), restored_group.last_commit_time()),
+            (cursor, Timestamp(60))
+        );
+        let assigned_epochs = |group: &Group| {
             ["a", "b"].map(|member| {
                 group
                     .assignment(member)
@@ -302,11 +308,11 @@ mod tests {
                     .collect::<Vec<_>>()
             })
         };
-        assert_eq!(assigned(&restored), assigned(&group));
-        assert_eq!(restored.row(&id), group.row(&id));
+        assert_eq!(assigned_epochs(&restored_group), assigned_epochs(&group));
+        assert_eq!(restored_group.encode_row(&id), group.encode_row(&id));
 
-        let other_term = v1::StoredGroup { term: 3, ..stored.clone() };
-        assert!(Group::from_rows(&other_term, &positions, now.instant).unwrap().positions.is_empty());
+        let other_term_group = v1::StoredGroup { term: 3, ..stored.clone() };
+        assert!(Group::from_rows(&other_term_group, &positions, now.instant).unwrap().positions.is_empty());
         assert_eq!(Group::from_rows(&v1::StoredGroup { deleted: true, ..stored }, &[], now.instant), None);
     }
 
@@ -318,14 +324,14 @@ mod tests {
         assert_eq!(key, [&[0, 1, 2, 3, 4][..], b"a.b", &[0], &5_u64.to_be_bytes()].concat());
         assert!(key.starts_with(&tenant_groups_prefix(id.tenant)));
         assert!(
-            key.starts_with(&named_groups_prefix(id.tenant, "a.b"))
-                && !key.starts_with(&named_groups_prefix(id.tenant, "a"))
+            key.starts_with(&prefix_for_group_name(id.tenant, "a.b"))
+                && !key.starts_with(&prefix_for_group_name(id.tenant, "a"))
         );
         assert_eq!(GroupId::from_group_key(&key), Some(id.clone()));
         assert_eq!(GroupId::from_group_key(&id.positions_prefix()), None);
         assert_eq!(GroupId::from_group_key(&key[..9]), None);
         assert_eq!(GroupId::from_group_key(&[&key[..], &[0]].concat()), None);
         let jobs_key = [&id.jobs_prefix()[..], &[0, 7]].concat();
-        assert_eq!(GroupId::parse_row_key(&jobs_key), Some((KIND_JOBS, id)));
+        assert_eq!(GroupId::parse_row_key(&jobs_key), Some((ROW_KIND_JOBS, id)));
     }
 }

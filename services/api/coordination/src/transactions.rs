@@ -1,9 +1,9 @@
 //! The coordinator's state machine for Kafka transactions.
 //!
-//! Rows must be written to the log before a response is sent or a decision is acted on. A decision never changes, and a
-//! producer is fenced once a newer one has its transactional id.
+//! A transaction's state row must be written to the log before a response is sent, and before a decision to commit or
+//! abort is acted on. A decision never changes. A producer is fenced once a newer producer takes its transactional id.
 //!
-//! A row's key is kind 5 ‖ tenant u32 ‖ the transactional id.
+//! A row's key is the concatenation of the kind byte 5, the tenant id as a `u32` and the transactional id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use v1::transaction_response::Refusal;
 use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
 
 use crate::group::Now;
-use crate::stored::row;
+use crate::stored::encode_row;
 
 /// Key prefix of all transaction rows.
 pub const TRANSACTION_KEY_PREFIX: [u8; 1] = [5];
@@ -27,17 +27,17 @@ pub const COORDINATOR_GROUP: &str = "transactions";
 /// Maximum length of a transactional id.
 pub const MAX_TRANSACTIONAL_ID_BYTES: usize = 512;
 /// Default limit on a transaction's timeout. Matches Kafka's `transaction.max.timeout.ms`.
-const MAX_TIMEOUT_MS: u32 = 15 * 60_000;
-const ID_EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
-/// Maximum number of idle ids per tenant. Beyond it, the id that has been idle longest is evicted.
-const MAX_IDLE_IDS: usize = 100_000;
+const DEFAULT_MAX_TIMEOUT_MS: u32 = 15 * 60_000;
+const TRANSACTIONAL_ID_EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
+/// Maximum number of idle transactional ids per tenant. Above this limit, the id that has been idle longest is evicted.
+const MAX_IDLE_TRANSACTIONAL_IDS: usize = 100_000;
 const MAX_ROW_BYTES: usize = 1 << 20;
 /// Limit on the total size of a coordinator's open transactions.
 const MAX_OPEN_TRANSACTION_BYTES: usize = 64 << 20;
 /// One tenant's share of `MAX_OPEN_TRANSACTION_BYTES`, so that it cannot block the transactions of other tenants.
-const MAX_TENANT_OPEN_BYTES: usize = MAX_OPEN_TRANSACTION_BYTES / 4;
+const MAX_TENANT_TRANSACTION_BYTES: usize = MAX_OPEN_TRANSACTION_BYTES / 4;
 /// Size limit of a response that lists transactions.
-const MAX_LIST_BYTES: usize = 2 << 20;
+const MAX_LIST_RESPONSE_BYTES: usize = 2 << 20;
 const MAX_LINGERING_BATCHES: usize = 10_000;
 
 /// A tenant and one of its transactional ids.
@@ -50,14 +50,14 @@ pub enum FenceCause {
     Replaced,
     /// The transaction exceeded its timeout.
     TimedOut,
-    /// A batch is open in a lane that is not part of the transaction.
+    /// The producer has an unfinished transactional batch in a lane that its current transaction does not include.
     Lingering,
 }
 
-/// A report of a forced abort, for operators.
+/// A report, for operators, that the coordinator has aborted a transaction and fenced its producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FencedProducer {
-    /// The transaction's key. The id is empty if no transactional id has this producer.
+    /// The transaction's key. Its transactional ID is empty if the producer belongs to no transactional ID.
     pub key: TransactionKey,
     /// The producer that started the transaction.
     pub producer: TransactionProducer,
@@ -67,17 +67,17 @@ pub struct FencedProducer {
 /// The transactions of one coordinator, indexed by state.
 #[derive(Debug, Default)]
 pub struct Transactions {
-    by_id: BTreeMap<TransactionKey, StoredTransaction>,
+    transactions_by_key: BTreeMap<TransactionKey, StoredTransaction>,
     /// The deadline and row size of each open transaction.
     open_transactions: BTreeMap<TransactionKey, (Instant, usize)>,
     /// Decided transactions, and whether a task has been started to complete each.
     ending_transactions: BTreeMap<TransactionKey, bool>,
     /// Each tenant's transactional ids that have no transaction in progress, ordered by last use.
-    idle_ids: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
-    /// Batches reported once as open in a lane outside their producer's transaction: producer, stream, partition and
-    /// offset.
+    idle_transactional_ids: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
+    /// Open batches that have been reported once in a lane that is not part of their producer's transaction. Such a
+    /// batch is aborted only on its second report. Each entry is (producer ID, stream ID, partition, first offset).
     lingering_batches: BTreeSet<(i64, u64, u32, u64)>,
-    /// Aborts for open batches whose producer has no transactional id.
+    /// Transactions to abort for producers that left batches open but have no transactional id.
     orphan_aborts: Vec<StoredTransaction>,
     pending_rows: Vec<StateRow>,
     fenced_producers: Vec<FencedProducer>,
@@ -85,7 +85,7 @@ pub struct Transactions {
 
 impl Transactions {
     /// Loads a stored row. An open transaction gets its full timeout again, because clocks may differ.
-    pub fn restore(&mut self, row: &StateRow, now: Now) {
+    pub fn restore_row(&mut self, row: &StateRow, now: Now) {
         let tenant = row
             .key
             .get(TRANSACTION_KEY_PREFIX.len()..)
@@ -100,23 +100,26 @@ impl Transactions {
 
     /// Whether the coordinator has no transactional ids.
     pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
+        self.transactions_by_key.is_empty()
     }
 
-    /// Whether an id's transaction is decided but not yet completed in all lanes and groups.
+    /// Whether the transaction of this transactional ID has been committed or aborted, but is not yet completed in all
+    /// lanes and groups.
     pub fn is_ending(&self, key: &TransactionKey) -> bool {
         self.ending_transactions.contains_key(key)
     }
 
-    /// Lets other principals use a transactional id if its owner is no longer valid. This is persisted with the id's
-    /// next change.
+    /// Lets other principals use a transactional id if `is_valid` rejects the principal that owns the id. The release
+    /// is not written to the log until the id's state next changes.
     pub fn release_if_owner_invalid(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {
-        if let Some(stored) = self.by_id.get_mut(key).filter(|stored| !is_valid(&stored.owner)) {
+        if let Some(stored) = self.transactions_by_key.get_mut(key).filter(|stored| !is_valid(&stored.owner))
+        {
             stored.owner.clear();
         }
     }
 
-    /// Handles a request. The response may be sent only after [the rows](Self::take_rows) are in the log.
+    /// Handles a transaction request. The caller must send the response only after the state rows from
+    /// [`Self::take_rows`] are in the shard's log.
     pub fn handle_request(
         &mut self,
         tenant: TenantId,
@@ -159,33 +162,38 @@ impl Transactions {
         init: &Init,
         now: Now,
     ) -> Result<TransactionProducer, Refusal> {
-        let max_timeout_ms = if init.max_timeout_ms == 0 { MAX_TIMEOUT_MS } else { init.max_timeout_ms };
+        let max_timeout_ms =
+            if init.max_timeout_ms == 0 { DEFAULT_MAX_TIMEOUT_MS } else { init.max_timeout_ms };
         if !(1..=max_timeout_ms).contains(&init.timeout_ms) {
             return Err(Refusal::TimeoutTooLong);
         }
         let mut next_producer = TransactionProducer { id: init.unused_producer, epoch: 0 };
-        let existing = self.by_id.get(&key).cloned();
-        if let Some(existing) = existing.clone() {
-            if !is_authorized(request, &existing) {
+        let existing_transaction = self.transactions_by_key.get(&key).cloned();
+        if let Some(existing_transaction) = existing_transaction.clone() {
+            if !is_authorized(request, &existing_transaction) {
                 return Err(Refusal::NotOwner);
             }
-            let is_previous_producer = request.producer.is_some() && request.producer == existing.before;
-            if request.producer.is_some() && request.producer != existing.producer && !is_previous_producer {
+            let is_previous_producer =
+                request.producer.is_some() && request.producer == existing_transaction.before;
+            if request.producer.is_some()
+                && request.producer != existing_transaction.producer
+                && !is_previous_producer
+            {
                 return Err(Refusal::Fenced);
             }
-            let current_producer = existing.producer.unwrap_or_default();
-            match existing.state() {
+            let current_producer = existing_transaction.producer.unwrap_or_default();
+            match existing_transaction.state() {
                 // The producer missed the response and is retrying.
-                _ if is_previous_producer && !existing.fences => return Ok(current_producer),
+                _ if is_previous_producer && !existing_transaction.fences => return Ok(current_producer),
                 State::Open => {
-                    self.fence(key, existing, request.producer, FenceCause::Replaced, now);
+                    self.fence(key, existing_transaction, request.producer, FenceCause::Replaced, now);
                     return Err(Refusal::Ending);
                 }
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
                 State::Unspecified | State::Committed | State::Aborted => {}
             }
-            // Keep the producer id and bump its epoch only if a further epoch remains, which a forced abort would
-            // need.
+            // Keep the producer id and bump its epoch, unless the epochs are almost used up. One epoch must stay
+            // available after the bump, because a forced abort bumps the epoch again.
             if current_producer.epoch + 1 < i32::from(i16::MAX) {
                 next_producer = TransactionProducer { epoch: current_producer.epoch + 1, ..current_producer };
             }
@@ -194,19 +202,19 @@ impl Transactions {
         }
         // If an administrator terminates another principal's transaction, leave the transactional id without an owner,
         // so that the original producer is not locked out.
-        let releases_ownership = existing
-            .as_ref()
-            .is_some_and(|existing| !existing.owner.is_empty() && existing.owner != request.principal);
-        let stored = StoredTransaction {
+        let releases_ownership = existing_transaction.as_ref().is_some_and(|existing_transaction| {
+            !existing_transaction.owner.is_empty() && existing_transaction.owner != request.principal
+        });
+        let stored_transaction = StoredTransaction {
             id: key.1.clone(),
             owner: if releases_ownership { String::new() } else { request.principal.clone() },
             producer: Some(next_producer),
             before: request.producer,
             timeout_ms: init.timeout_ms,
-            number: existing.map_or(0, |existing| existing.number),
+            number: existing_transaction.map_or(0, |existing_transaction| existing_transaction.number),
             ..StoredTransaction::default()
         };
-        self.update(key, stored, now);
+        self.update(key, stored_transaction, now);
         Ok(next_producer)
     }
 
@@ -217,7 +225,11 @@ impl Transactions {
         request: &TransactionRequest,
     ) -> Result<StoredTransaction, Refusal> {
         let id = |producer: Option<TransactionProducer>| producer.map(|producer| producer.id);
-        match self.by_id.get(key).filter(|existing| id(existing.producer) == id(request.producer)) {
+        match self
+            .transactions_by_key
+            .get(key)
+            .filter(|existing| id(existing.producer) == id(request.producer))
+        {
             None => Err(Refusal::UnknownProducer),
             Some(existing) if !is_authorized(request, existing) => Err(Refusal::NotOwner),
             Some(existing) if existing.producer != request.producer || existing.fences => {
@@ -236,11 +248,12 @@ impl Transactions {
     ) -> Result<(), Refusal> {
         match stored.state() {
             State::Committing | State::Aborting => return Err(Refusal::Ending),
-            // Offsets are only sent within an open transaction, so these arrived late and must not start a new one.
+            // A producer sends consumer offsets only within an open transaction. These offsets therefore arrived late,
+            // and must not start a new transaction.
             State::Unspecified | State::Committed | State::Aborted if !add.positions.is_empty() => {
                 return Err(Refusal::WrongState);
             }
-            State::Unspecified | State::Committed | State::Aborted => begin(&mut stored, now),
+            State::Unspecified | State::Committed | State::Aborted => begin_transaction(&mut stored, now),
             State::Open => {}
         }
         let sort_key = |lane: &v1::Lane| (lane.stream_id, lane.partition);
@@ -255,7 +268,7 @@ impl Transactions {
         }
         if stored.encoded_len() > MAX_ROW_BYTES
             || total_bytes > MAX_OPEN_TRANSACTION_BYTES
-            || tenant_bytes > MAX_TENANT_OPEN_BYTES
+            || tenant_bytes > MAX_TENANT_TRANSACTION_BYTES
         {
             return Err(Refusal::TooMuch);
         }
@@ -302,9 +315,9 @@ impl Transactions {
         self.update(key, stored, now);
     }
 
-    /// Aborts a batch that arrived after its transaction's commit or abort marker and would block the lane's readers
-    /// forever. The batch must be reported twice, because a first report may have been made just before the marker was
-    /// written.
+    /// Handles a report of a batch that arrived after its transaction's commit or abort marker, and would therefore
+    /// block the lane's readers forever. The batch is aborted only when it is reported a second time, because the first
+    /// report may have been made just before the marker was written.
     fn on_lingering_batch(
         &mut self,
         tenant: TenantId,
@@ -313,13 +326,15 @@ impl Transactions {
         now: Now,
     ) {
         let Some(lane) = lingering.lane else { return };
-        let has_producer =
-            |stored: &&StoredTransaction| stored.producer.is_some_and(|existing| existing.id == producer.id);
-        let existing = self.tenant_transactions(tenant).find(has_producer).cloned();
-        let will_get_marker = |existing: &StoredTransaction| {
-            existing.lanes.contains(&lane) || self.is_ending(&(tenant, existing.id.clone()))
+        let has_same_producer = |stored: &&StoredTransaction| {
+            stored.producer.is_some_and(|existing_transaction| existing_transaction.id == producer.id)
         };
-        if existing.as_ref().is_some_and(will_get_marker) {
+        let existing_transaction = self.tenant_transactions(tenant).find(has_same_producer).cloned();
+        let will_get_marker = |existing_transaction: &StoredTransaction| {
+            existing_transaction.lanes.contains(&lane)
+                || self.is_ending(&(tenant, existing_transaction.id.clone()))
+        };
+        if existing_transaction.as_ref().is_some_and(will_get_marker) {
             return;
         }
         let batch_key = (producer.id, lane.stream_id, lane.partition, lingering.first);
@@ -330,7 +345,7 @@ impl Transactions {
             self.lingering_batches.insert(batch_key);
             return;
         }
-        let Some(mut stored) = existing else {
+        let Some(mut stored) = existing_transaction else {
             self.fenced_producers.push(FencedProducer {
                 key: (tenant, String::new()),
                 producer,
@@ -346,7 +361,7 @@ impl Transactions {
             return;
         };
         if stored.state() != State::Open {
-            begin(&mut stored, now);
+            begin_transaction(&mut stored, now);
         }
         stored.lanes.push(lane);
         let previous_producer = if stored.fences { stored.before } else { stored.producer };
@@ -354,7 +369,7 @@ impl Transactions {
     }
 
     fn tenant_transactions(&self, tenant: TenantId) -> impl Iterator<Item = &StoredTransaction> {
-        let entries = self.by_id.range((tenant, String::new())..);
+        let entries = self.transactions_by_key.range((tenant, String::new())..);
         entries.take_while(move |((key_tenant, _), _)| *key_tenant == tenant).map(|(_, stored)| stored)
     }
 
@@ -364,23 +379,25 @@ impl Transactions {
             .keys()
             .chain(self.ending_transactions.keys())
             .filter(|key| key.0 == tenant);
-        let positions = keys.filter_map(|key| self.by_id.get(key)).flat_map(|stored| &stored.positions);
+        let positions =
+            keys.filter_map(|key| self.transactions_by_key.get(key)).flat_map(|stored| &stored.positions);
         let lanes =
             positions.filter(|positions| positions.group == group).flat_map(|positions| &positions.lanes);
         lanes.filter_map(|position| position.lane).collect()
     }
 
-    /// Lists transactions, unfinished ones first, because the response may not fit all of them.
+    /// Lists transactions. Unfinished transactions come first, because the response may be too small for the whole
+    /// list.
     fn list(&self, tenant: TenantId, request: &TransactionRequest, ids: &[String]) -> Vec<StoredTransaction> {
         let mut transactions: Vec<&StoredTransaction> = match ids {
             [] => self.tenant_transactions(tenant).collect(),
-            ids => ids.iter().filter_map(|id| self.by_id.get(&(tenant, id.clone()))).collect(),
+            ids => ids.iter().filter_map(|id| self.transactions_by_key.get(&(tenant, id.clone()))).collect(),
         };
         transactions.retain(|stored| is_authorized(request, stored));
         transactions.sort_by_key(|stored| {
             !matches!(stored.state(), State::Open | State::Committing | State::Aborting)
         });
-        let summary = |stored: &StoredTransaction| {
+        let summarise = |stored: &StoredTransaction| {
             let lanes = if ids.is_empty() { Vec::new() } else { stored.lanes.clone() };
             StoredTransaction {
                 lanes,
@@ -391,47 +408,53 @@ impl Transactions {
             }
         };
         let mut response_bytes = 0;
-        let fits_in_response = |summary: &StoredTransaction| {
-            response_bytes += summary.encoded_len();
-            response_bytes <= MAX_LIST_BYTES
+        let fits_in_response = |transaction: &StoredTransaction| {
+            response_bytes += transaction.encoded_len();
+            response_bytes <= MAX_LIST_RESPONSE_BYTES
         };
-        transactions.into_iter().map(summary).take_while(fits_in_response).collect()
+        transactions.into_iter().map(summarise).take_while(fits_in_response).collect()
     }
 
     /// Aborts timed-out transactions and deletes expired ids.
     pub fn tick(&mut self, now: Now) {
-        let timed_out = self
+        let timed_out_keys = self
             .open_transactions
             .iter()
             .filter(|(_, (deadline, _))| *deadline <= now.instant)
             .map(|(key, _)| key.clone());
-        for key in timed_out.collect::<Vec<TransactionKey>>() {
-            if let Some(stored) = self.by_id.get(&key).cloned() {
+        for key in timed_out_keys.collect::<Vec<TransactionKey>>() {
+            if let Some(stored) = self.transactions_by_key.get(&key).cloned() {
                 let previous_producer = stored.producer;
                 self.fence(key, stored, previous_producer, FenceCause::TimedOut, now);
             }
         }
-        let expired = self.idle_ids.iter().flat_map(|(tenant, ids)| {
-            let expired_ids =
-                ids.iter().take_while(|(last_used, _)| last_used.saturating_add(ID_EXPIRY_MS) <= now.time.0);
+        let expired_keys = self.idle_transactional_ids.iter().flat_map(|(tenant, ids)| {
+            let expired_ids = ids.iter().take_while(|(last_used, _)| {
+                last_used.saturating_add(TRANSACTIONAL_ID_EXPIRY_MS) <= now.wall_time.0
+            });
             expired_ids.map(|(_, id)| (*tenant, id.clone()))
         });
-        expired.collect::<Vec<TransactionKey>>().into_iter().for_each(|key| self.delete(&key));
+        expired_keys.collect::<Vec<TransactionKey>>().into_iter().for_each(|key| self.delete(&key));
     }
 
-    /// Returns each decided transaction once. Notify its lanes and groups only after the rows are in the log.
-    pub fn take_decided(&mut self) -> Vec<(Option<TransactionKey>, StoredTransaction)> {
-        let newly_decided = self
+    /// Returns the transactions whose commit or abort was decided since the last call. The caller must notify a
+    /// transaction's lanes and groups only after the state rows that record the decision are in the log.
+    pub fn take_decided_transactions(&mut self) -> Vec<(Option<TransactionKey>, StoredTransaction)> {
+        let newly_decided_keys = self
             .ending_transactions
             .iter_mut()
             .filter_map(|(key, is_claimed)| (!std::mem::replace(is_claimed, true)).then_some(key));
-        let decided = newly_decided.filter_map(|key| Some((Some(key.clone()), self.by_id.get(key)?.clone())));
-        decided.chain(self.orphan_aborts.drain(..).map(|orphan| (None, orphan))).collect()
+        let decided_transactions = newly_decided_keys
+            .filter_map(|key| Some((Some(key.clone()), self.transactions_by_key.get(key)?.clone())));
+        decided_transactions.chain(self.orphan_aborts.drain(..).map(|orphan| (None, orphan))).collect()
     }
 
     /// Records that all lanes and groups of a transaction have applied its decision.
     pub fn on_completed(&mut self, key: TransactionKey, now: Now) {
-        let Some(mut stored) = self.by_id.get(&key).filter(|_| self.is_ending(&key)).cloned() else { return };
+        let Some(mut stored) = self.transactions_by_key.get(&key).filter(|_| self.is_ending(&key)).cloned()
+        else {
+            return;
+        };
         stored.set_state(if stored.state() == State::Committing { State::Committed } else { State::Aborted });
         (stored.lanes, stored.positions) = Default::default();
         self.update(key, stored, now);
@@ -443,18 +466,24 @@ impl Transactions {
     }
 
     /// Returns the producers that were fenced since the last call.
-    pub fn take_fenced(&mut self) -> Vec<FencedProducer> {
+    pub fn take_fenced_producers(&mut self) -> Vec<FencedProducer> {
         std::mem::take(&mut self.fenced_producers)
     }
 
     /// Evicts an idle transactional id if the tenant is at its limit. Prefers the principal's own oldest id, so that
     /// one principal cannot evict all ids of the others.
     fn evict_if_full(&mut self, tenant: TenantId, principal: &str) {
-        let Some(ids) = self.idle_ids.get(&tenant).filter(|ids| ids.len() >= MAX_IDLE_IDS) else { return };
-        let oldest_owned = ids.iter().find(|(_, id)| {
-            self.by_id.get(&(tenant, id.clone())).is_some_and(|stored| stored.owner == principal)
+        let Some(ids) =
+            self.idle_transactional_ids.get(&tenant).filter(|ids| ids.len() >= MAX_IDLE_TRANSACTIONAL_IDS)
+        else {
+            return;
+        };
+        let oldest_id_of_principal = ids.iter().find(|(_, id)| {
+            self.transactions_by_key
+                .get(&(tenant, id.clone()))
+                .is_some_and(|stored| stored.owner == principal)
         });
-        if let Some((_, id)) = oldest_owned.or(ids.first()).cloned() {
+        if let Some((_, id)) = oldest_id_of_principal.or(ids.first()).cloned() {
             self.delete(&(tenant, id));
         }
     }
@@ -465,8 +494,8 @@ impl Transactions {
     }
 
     fn update(&mut self, key: TransactionKey, mut stored: StoredTransaction, now: Now) {
-        stored.changed_ms = now.time.0;
-        self.pending_rows.push(row(row_key(&key), &stored));
+        stored.changed_ms = now.wall_time.0;
+        self.pending_rows.push(encode_row(row_key(&key), &stored));
         self.insert(key, stored, now);
     }
 
@@ -477,15 +506,20 @@ impl Transactions {
             State::Open => drop(self.open_transactions.insert(key.clone(), (deadline, stored.encoded_len()))),
             State::Committing | State::Aborting => drop(self.ending_transactions.insert(key.clone(), false)),
             State::Unspecified | State::Committed | State::Aborted => {
-                self.idle_ids.entry(key.0).or_default().insert((stored.changed_ms, key.1.clone()));
+                self.idle_transactional_ids
+                    .entry(key.0)
+                    .or_default()
+                    .insert((stored.changed_ms, key.1.clone()));
             }
         }
-        self.by_id.insert(key, stored);
+        self.transactions_by_key.insert(key, stored);
     }
 
     /// Removes an id from all indexes. Returns the deadline of its open transaction, if any.
     fn remove(&mut self, key: &TransactionKey) -> Option<Instant> {
-        if let (Some(existing), Some(idle)) = (self.by_id.remove(key), self.idle_ids.get_mut(&key.0)) {
+        if let (Some(existing), Some(idle)) =
+            (self.transactions_by_key.remove(key), self.idle_transactional_ids.get_mut(&key.0))
+        {
             idle.remove(&(existing.changed_ms, existing.id));
         }
         self.ending_transactions.remove(key);
@@ -501,12 +535,13 @@ fn is_authorized(request: &TransactionRequest, stored: &StoredTransaction) -> bo
     request.is_privileged || stored.owner.is_empty() || stored.owner == request.principal
 }
 
-fn begin(stored: &mut StoredTransaction, now: Now) {
+fn begin_transaction(stored: &mut StoredTransaction, now: Now) {
     stored.set_state(State::Open);
-    (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.time.0);
+    (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.wall_time.0);
 }
 
-/// Merges positions into a transaction. A lane's newest position wins.
+/// Merges a consumer group's `new_positions` into the positions that a transaction will commit. A new position replaces
+/// any earlier position for the same lane.
 fn merge_positions(merged: &mut Vec<v1::TransactionPositions>, new_positions: &v1::TransactionPositions) {
     let stream =
         |entry: &v1::TransactionPositions| entry.lanes.first().and_then(|first| Some(first.lane?.stream_id));

@@ -5,7 +5,7 @@ use meridian_types::Timestamp;
 use super::*;
 
 const TENANT: TenantId = TenantId(3);
-const TIMEOUT_MS: u32 = 60_000;
+const TRANSACTION_TIMEOUT_MS: u32 = 60_000;
 
 struct TestCoordinator {
     transactions: Transactions,
@@ -30,13 +30,13 @@ fn add_position(partition: u32, next: u64) -> Ask {
     })
 }
 
-fn add_lane(partition: u32) -> Ask {
+fn add_lane_request(partition: u32) -> Ask {
     Ask::Add(Add { lanes: vec![lane(partition)], positions: Vec::new() })
 }
 
 impl TestCoordinator {
     fn new() -> Self {
-        let now = Now { instant: Instant::now(), time: Timestamp(1_000) };
+        let now = Now { instant: Instant::now(), wall_time: Timestamp(1_000) };
         Self { transactions: Transactions::default(), log: BTreeMap::new(), now, last_producer_id: 0 }
     }
 
@@ -67,19 +67,26 @@ impl TestCoordinator {
         previous: Option<TransactionProducer>,
     ) -> Result<TransactionProducer, Refusal> {
         self.last_producer_id += 1;
-        let init = Init { timeout_ms: TIMEOUT_MS, unused_producer: self.last_producer_id, max_timeout_ms: 0 };
+        let init = Init {
+            timeout_ms: TRANSACTION_TIMEOUT_MS,
+            unused_producer: self.last_producer_id,
+            max_timeout_ms: 0,
+        };
         let response = self.request_as(principal, previous, Ask::Init(init));
         response.producer.ok_or(response.refusal())
     }
 
-    fn init(&mut self, previous: Option<TransactionProducer>) -> Result<TransactionProducer, Refusal> {
+    fn init_producer(
+        &mut self,
+        previous: Option<TransactionProducer>,
+    ) -> Result<TransactionProducer, Refusal> {
         self.init_as("me", previous)
     }
 
     /// Completes the only decided transaction and returns it.
-    fn complete_decided(&mut self) -> StoredTransaction {
-        let [(key, stored)] = <[_; 1]>::try_from(self.transactions.take_decided()).unwrap();
-        assert_eq!(self.transactions.take_decided(), [], "each once");
+    fn complete_decided_transaction(&mut self) -> StoredTransaction {
+        let [(key, stored)] = <[_; 1]>::try_from(self.transactions.take_decided_transactions()).unwrap();
+        assert_eq!(self.transactions.take_decided_transactions(), [], "each once");
         key.into_iter().for_each(|key| self.transactions.on_completed(key, self.now));
         self.persist();
         stored
@@ -88,7 +95,7 @@ impl TestCoordinator {
     fn advance(&mut self, millis: u64) {
         self.now = Now {
             instant: self.now.instant + Duration::from_millis(millis),
-            time: Timestamp(self.now.time.0 + millis),
+            wall_time: Timestamp(self.now.wall_time.0 + millis),
         };
         self.transactions.tick(self.now);
         self.persist();
@@ -97,7 +104,7 @@ impl TestCoordinator {
     fn fail_over(&mut self) {
         self.transactions = Transactions::default();
         for (key, value) in self.log.clone() {
-            self.transactions.restore(&StateRow { key, value }, self.now);
+            self.transactions.restore_row(&StateRow { key, value }, self.now);
         }
     }
 
@@ -111,22 +118,27 @@ const NO_ERROR: Refusal = Refusal::Unspecified;
 #[test]
 fn next_coordinator_completes_decided_transaction() {
     let mut coordinator = TestCoordinator::new();
-    let producer = coordinator.init(None).unwrap();
+    let producer = coordinator.init_producer(None).unwrap();
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::WrongState, "none has begun");
-    for operation in
-        [add_lane(1), add_lane(0), add_lane(1), add_position(0, 5), add_position(2, 1), add_position(0, 7)]
-    {
+    for operation in [
+        add_lane_request(1),
+        add_lane_request(0),
+        add_lane_request(1),
+        add_position(0, 5),
+        add_position(2, 1),
+        add_position(0, 7),
+    ] {
         assert_eq!(coordinator.request(producer, operation), NO_ERROR);
     }
     coordinator.fail_over();
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), NO_ERROR);
-    assert_eq!(coordinator.transactions.take_decided().len(), 1);
+    assert_eq!(coordinator.transactions.take_decided_transactions().len(), 1);
     coordinator.fail_over();
     assert_eq!(coordinator.request(producer, Ask::Commit(false)), Refusal::WrongState);
-    assert_eq!(coordinator.request(producer, add_lane(0)), Refusal::Ending);
-    coordinator.advance(u64::from(TIMEOUT_MS) * 2);
+    assert_eq!(coordinator.request(producer, add_lane_request(0)), Refusal::Ending);
+    coordinator.advance(u64::from(TRANSACTION_TIMEOUT_MS) * 2);
     assert_eq!(coordinator.pending_commit_lanes(), [lane(2), lane(0)]);
-    let ended_transaction = coordinator.complete_decided();
+    let ended_transaction = coordinator.complete_decided_transaction();
     assert_eq!(
         (ended_transaction.state(), ended_transaction.number, &ended_transaction.lanes[..]),
         (State::Committing, 1, &[lane(0), lane(1)][..])
@@ -142,10 +154,13 @@ fn next_coordinator_completes_decided_transaction() {
     );
     assert_eq!(coordinator.request(producer, add_position(0, 9)), Refusal::WrongState, "these are late");
     assert_eq!(
-        [coordinator.request(producer, add_lane(3)), coordinator.request(producer, Ask::Commit(false))],
+        [
+            coordinator.request(producer, add_lane_request(3)),
+            coordinator.request(producer, Ask::Commit(false))
+        ],
         [NO_ERROR; 2]
     );
-    let ended_transaction = coordinator.complete_decided();
+    let ended_transaction = coordinator.complete_decided_transaction();
     assert_eq!(
         (
             ended_transaction.state(),
@@ -160,31 +175,34 @@ fn next_coordinator_completes_decided_transaction() {
 #[test]
 fn new_producer_fences_old_one_and_aborts_its_transaction() {
     let mut coordinator = TestCoordinator::new();
-    let old_producer = coordinator.init(None).unwrap();
-    coordinator.request(old_producer, add_lane(0));
-    assert_eq!(coordinator.init(None), Err(Refusal::Ending));
+    let old_producer = coordinator.init_producer(None).unwrap();
+    coordinator.request(old_producer, add_lane_request(0));
+    assert_eq!(coordinator.init_producer(None), Err(Refusal::Ending));
     assert_eq!(
-        coordinator.transactions.take_fenced(),
+        coordinator.transactions.take_fenced_producers(),
         [FencedProducer { key: transaction_key(), producer: old_producer, cause: FenceCause::Replaced }]
     );
     assert_eq!(coordinator.request(old_producer, Ask::Commit(true)), Refusal::Fenced);
-    let ended_transaction = coordinator.complete_decided();
+    let ended_transaction = coordinator.complete_decided_transaction();
     assert_eq!(
         (ended_transaction.state(), ended_transaction.fences, ended_transaction.producer.unwrap().epoch),
         (State::Aborting, true, 1)
     );
-    let new_producer = coordinator.init(None).unwrap();
+    let new_producer = coordinator.init_producer(None).unwrap();
     assert_eq!(
         (new_producer.id, new_producer.epoch),
         (old_producer.id, 2),
         "the marker was the first batch of epoch 1"
     );
     assert_eq!(
-        (coordinator.init(Some(old_producer)), coordinator.request(old_producer, add_lane(0))),
+        (
+            coordinator.init_producer(Some(old_producer)),
+            coordinator.request(old_producer, add_lane_request(0))
+        ),
         (Err(Refusal::Fenced), Refusal::Fenced)
     );
     assert_eq!(
-        coordinator.request(TransactionProducer { id: 99, ..new_producer }, add_lane(0)),
+        coordinator.request(TransactionProducer { id: 99, ..new_producer }, add_lane_request(0)),
         Refusal::UnknownProducer
     );
 }
@@ -192,36 +210,43 @@ fn new_producer_fences_old_one_and_aborts_its_transaction() {
 #[test]
 fn aborts_on_timeout_and_allows_reinit() {
     let mut coordinator = TestCoordinator::new();
-    let producer = coordinator.init(None).unwrap();
-    coordinator.request(producer, add_lane(0));
-    coordinator.advance(u64::from(TIMEOUT_MS) - 1);
-    coordinator.request(producer, add_lane(1));
-    assert_eq!(coordinator.transactions.take_decided(), []);
+    let producer = coordinator.init_producer(None).unwrap();
+    coordinator.request(producer, add_lane_request(0));
+    coordinator.advance(u64::from(TRANSACTION_TIMEOUT_MS) - 1);
+    coordinator.request(producer, add_lane_request(1));
+    assert_eq!(coordinator.transactions.take_decided_transactions(), []);
     coordinator.advance(1);
     assert_eq!(
-        coordinator.transactions.take_fenced(),
+        coordinator.transactions.take_fenced_producers(),
         [FencedProducer { key: transaction_key(), producer, cause: FenceCause::TimedOut }]
     );
-    assert_eq!(coordinator.complete_decided().state(), State::Aborting, "its time counts from its beginning");
-    assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Fenced);
-    let next_producer = coordinator.init(Some(producer)).unwrap();
     assert_eq!(
-        (next_producer.epoch, coordinator.init(Some(producer))),
+        coordinator.complete_decided_transaction().state(),
+        State::Aborting,
+        "its time counts from its beginning"
+    );
+    assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Fenced);
+    let next_producer = coordinator.init_producer(Some(producer)).unwrap();
+    assert_eq!(
+        (next_producer.epoch, coordinator.init_producer(Some(producer))),
         (2, Ok(next_producer)),
         "who asks again gets the same"
     );
-    coordinator.advance(ID_EXPIRY_MS);
+    coordinator.advance(TRANSACTIONAL_ID_EXPIRY_MS);
     coordinator.fail_over();
     assert!(coordinator.transactions.is_empty());
-    assert_eq!(coordinator.request(next_producer, add_lane(0)), Refusal::UnknownProducer);
+    assert_eq!(coordinator.request(next_producer, add_lane_request(0)), Refusal::UnknownProducer);
 }
 
 #[test]
 fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
     let mut coordinator = TestCoordinator::new();
-    let first_producer = coordinator.init(None).unwrap();
+    let first_producer = coordinator.init_producer(None).unwrap();
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
-    assert_eq!(coordinator.request_as("you", Some(first_producer), add_lane(0)).refusal(), Refusal::NotOwner);
+    assert_eq!(
+        coordinator.request_as("you", Some(first_producer), add_lane_request(0)).refusal(),
+        Refusal::NotOwner
+    );
     let list_request = || Ask::List(Default::default());
     assert_eq!(
         [
@@ -234,22 +259,26 @@ fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
         .map(|_| coordinator.init_as("root", None).unwrap())
         .take_while(|producer| producer.id == first_producer.id);
     assert_eq!(epochs.last().unwrap().epoch, i32::from(i16::MAX) - 1);
-    let init = Init { timeout_ms: MAX_TIMEOUT_MS + 1, unused_producer: 1, max_timeout_ms: 0 };
-    assert_eq!(coordinator.request_as("root", None, Ask::Init(init)).refusal(), Refusal::TimeoutTooLong);
+    let overlong_timeout_init =
+        Init { timeout_ms: DEFAULT_MAX_TIMEOUT_MS + 1, unused_producer: 1, max_timeout_ms: 0 };
+    assert_eq!(
+        coordinator.request_as("root", None, Ask::Init(overlong_timeout_init)).refusal(),
+        Refusal::TimeoutTooLong
+    );
 }
 
 #[test]
 fn aborts_lingering_batch_on_second_report() {
     let mut coordinator = TestCoordinator::new();
-    let producer = coordinator.init(None).unwrap();
+    let producer = coordinator.init_producer(None).unwrap();
     let lingering_report = |partition| Ask::Lingering(Lingering { lane: Some(lane(partition)), first: 7 });
-    coordinator.request(producer, add_lane(0));
+    coordinator.request(producer, add_lane_request(0));
     for operation in [lingering_report(0), lingering_report(0), lingering_report(1)] {
         coordinator.request(producer, operation);
-        assert_eq!(coordinator.transactions.take_decided(), []);
+        assert_eq!(coordinator.transactions.take_decided_transactions(), []);
     }
     coordinator.request(producer, lingering_report(1));
-    let ended_transaction = coordinator.complete_decided();
+    let ended_transaction = coordinator.complete_decided_transaction();
     assert_eq!(
         (ended_transaction.state(), ended_transaction.fences, ended_transaction.lanes),
         (State::Aborting, true, vec![lane(0), lane(1)])
@@ -258,26 +287,33 @@ fn aborts_lingering_batch_on_second_report() {
     [lingering_report(2), lingering_report(2)]
         .into_iter()
         .for_each(|operation| assert_eq!(coordinator.request(unknown_producer, operation), NO_ERROR));
-    let ended_transaction = coordinator.complete_decided();
+    let ended_transaction = coordinator.complete_decided_transaction();
     assert_eq!(
         (ended_transaction.producer, ended_transaction.number, ended_transaction.lanes),
         (Some(unknown_producer), 0, vec![lane(2)])
     );
-    let fenced: Vec<_> =
-        coordinator.transactions.take_fenced().iter().map(|report| (report.producer, report.cause)).collect();
-    assert_eq!(fenced, [(producer, FenceCause::Lingering), (unknown_producer, FenceCause::Lingering)]);
+    let fenced_producers: Vec<_> = coordinator
+        .transactions
+        .take_fenced_producers()
+        .iter()
+        .map(|report| (report.producer, report.cause))
+        .collect();
+    assert_eq!(
+        fenced_producers,
+        [(producer, FenceCause::Lingering), (unknown_producer, FenceCause::Lingering)]
+    );
 }
 
 #[test]
 fn releases_id_for_admin_or_invalid_owner() {
     let mut coordinator = TestCoordinator::new();
-    coordinator.init(None).unwrap();
+    coordinator.init_producer(None).unwrap();
     coordinator.transactions.release_if_owner_invalid(&transaction_key(), |owner| owner == "me");
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
     coordinator.transactions.release_if_owner_invalid(&transaction_key(), |_| false);
     coordinator.init_as("you", None).unwrap();
-    assert_eq!(coordinator.init(None), Err(Refusal::NotOwner));
+    assert_eq!(coordinator.init_producer(None), Err(Refusal::NotOwner));
     coordinator.init_as("root", None).unwrap();
-    coordinator.init(None).unwrap();
+    coordinator.init_producer(None).unwrap();
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
 }

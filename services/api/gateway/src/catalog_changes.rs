@@ -15,11 +15,11 @@ use meridian_transport::metrics::QuotaLabel;
 
 /// Timeout for a catalog proposal. It is shorter than client timeouts, so that clients receive the reason for a
 /// failure.
-pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+pub const CATALOG_PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for nodes to confirm it, if the request has no `timeout_ms`.
 pub const DEFAULT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum time that nodes get to confirm a catalog change after a slow proposal, unless the call's gRPC deadline comes
-/// first.
+/// Minimum time to wait for nodes to confirm a catalog change, even if the proposal itself was slow. An earlier gRPC
+/// deadline of the call takes precedence.
 const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
@@ -29,16 +29,21 @@ impl Gateway {
     /// Fails if the catalog rejects the change or has no reachable leader.
     pub async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
         Ok(self
-            .commit_change_with_limits(change, PROPOSE_TIMEOUT, Instant::now() + DEFAULT_PROPAGATION_TIMEOUT)
+            .commit_change_with_limits(
+                change,
+                CATALOG_PROPOSE_TIMEOUT,
+                Instant::now() + DEFAULT_PROPAGATION_TIMEOUT,
+            )
             .await?
             .0)
     }
 
-    /// Like [`Gateway::commit_change`], with `timeout` for the proposal and `confirm_deadline` for the confirmations.
-    /// Also returns the other nodes that have not confirmed.
+    /// Like [`Gateway::commit_change`], but waits at most `timeout` for the proposal to commit, and until
+    /// `confirm_deadline` for the other nodes to confirm that they have applied the change. Also returns the nodes that
+    /// have not confirmed.
     ///
     /// # Errors
-    /// See [`Gateway::commit_change`].
+    /// The same as for [`Gateway::commit_change`].
     pub async fn commit_change_with_limits(
         &self,
         change: Change,
@@ -47,7 +52,7 @@ impl Gateway {
     ) -> Result<(Outcome, BTreeSet<NodeId>), ApiError> {
         let catalog = self.catalog();
         let nodes_before_change: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
-        let adds_lanes = matches!(change, Change::CreateStream(_) | Change::UpdateStream(_));
+        let may_add_lanes = matches!(change, Change::CreateStream(_) | Change::UpdateStream(_));
         let (outcome, entry_count) = self.propose_with_entry_count(change, timeout).await?;
         let committed_at = Instant::now();
         let confirm_deadline = confirm_deadline.max(committed_at + MIN_PROPAGATION_TIMEOUT);
@@ -63,7 +68,7 @@ impl Gateway {
         let mut unconfirmed_nodes =
             catalog.wait_for_propagation(entry_count, nodes, confirm_deadline.into_std()).await;
         unconfirmed_nodes.remove(&self.local_node().node);
-        if adds_lanes && !unconfirmed_nodes.is_empty() {
+        if may_add_lanes && !unconfirmed_nodes.is_empty() {
             // Wait for the catalog's read leases to expire. Until then, a node behind a new network partition trusts
             // its old catalog, and reports the added stream partitions as not found.
             tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.lease_duration())).await;
@@ -74,9 +79,9 @@ impl Gateway {
     /// Changes the catalog. Other nodes may not have applied the change when this returns.
     ///
     /// # Errors
-    /// See [`Gateway::commit_change`].
+    /// Fails if the catalog rejects the change or has no reachable leader.
     pub async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
-        Ok(self.propose_with_entry_count(change, PROPOSE_TIMEOUT).await?.0)
+        Ok(self.propose_with_entry_count(change, CATALOG_PROPOSE_TIMEOUT).await?.0)
     }
 
     async fn propose_with_entry_count(
@@ -100,18 +105,21 @@ impl Gateway {
     /// Counts a rejection by the stream or partition quota. The catalog enforces these two quotas but has no metrics.
     fn count_quota_rejection(&self, rejection: &CatalogError) {
         let quota_name = rejection.details.get("quota").map(String::as_str);
-        let quota = ["streams", "partitions"].into_iter().find(|quota| quota_name == Some(quota));
-        if let Some((subject, quota)) = rejection.details.get("subject").cloned().zip(quota) {
-            self.metrics().quota_limited.get_or_create(&QuotaLabel { subject, quota }).inc();
+        let quota_label =
+            ["streams", "partitions"].into_iter().find(|quota_label| quota_name == Some(quota_label));
+        if let Some((subject, quota_label)) = rejection.details.get("subject").cloned().zip(quota_label) {
+            self.metrics().quota_limited.get_or_create(&QuotaLabel { subject, quota: quota_label }).inc();
         }
     }
 
-    /// Raises the feature level for a data-path request, which must not wait for an election.
+    /// Raises the feature level for a data-path request. Unlike [`Gateway::raise_feature_level`], never waits for the
+    /// catalog to elect a leader.
     ///
     /// # Errors
-    /// See [`Gateway::raise_feature_level`]. Fails immediately if the level is too low and the catalog has no leader.
+    /// Fails if a node does not support the level. Fails immediately if the current level is too low and the catalog
+    /// has no leader.
     pub async fn require_feature_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
-        if !self.catalog().state().has_level(level) && self.catalog().leader().is_none() {
+        if !self.catalog().state().has_feature_level(level) && self.catalog().leader().is_none() {
             let level = level.number();
             let message = format!(
                 "this request requires feature level {level}, and the cluster cannot move to that level \
@@ -148,6 +156,6 @@ impl Gateway {
 
     /// Returns whether the cluster's feature level allows transactions.
     pub fn transactions_enabled(&self) -> bool {
-        self.catalog().state().has_level(FeatureLevel::Transactions)
+        self.catalog().state().has_feature_level(FeatureLevel::Transactions)
     }
 }

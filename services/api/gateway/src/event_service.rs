@@ -12,12 +12,12 @@ use crate::gateway::Gateway;
 use crate::publish::batch_stream::serve_batch_stream;
 use crate::publish::events::MAX_UNBUDGETED_DECODE_BYTES;
 use crate::publish::events::publish_events;
-use crate::subscribe::latest::latest_with_open_transactions;
+use crate::subscribe::latest::latest_cursor_and_transactions;
 use crate::subscribe::subscription::{DeliveryOrder, SubscriptionOutput, open, open_with_auto_credit};
 use meridian_transport::exchange::ResetHandle;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
-use meridian_transport::response_stream::{chain_status, reset_unless_read, response_stream};
+use meridian_transport::response_stream::{append_final_status, reset_unless_read, response_stream};
 
 /// Maximum number of unread responses on a `PublishBatches` stream. No more batches are read at this limit.
 const MAX_UNREAD_RESPONSES: usize = 1024;
@@ -25,27 +25,28 @@ const MAX_UNREAD_RESPONSES: usize = 1024;
 /// Implements EventService.
 pub struct EventApi {
     gateway: Gateway,
-    round_robin: Arc<AtomicU32>,
+    round_robin_counter: Arc<AtomicU32>,
 }
 
 impl EventApi {
     /// Creates the service. `round_robin` picks partitions for events without a key, and is shared by all calls on this
     /// node.
-    pub fn new(gateway: Gateway, round_robin: Arc<AtomicU32>) -> Self {
-        Self { gateway, round_robin }
+    pub fn new(gateway: Gateway, round_robin_counter: Arc<AtomicU32>) -> Self {
+        Self { gateway, round_robin_counter }
     }
 
-    fn reject(&self, error: ApiError) -> Status {
+    fn record_rejection(&self, error: ApiError) -> Status {
         self.gateway.record_rejection(&error);
         error.into()
     }
 
-    /// Builds a streaming response whose messages bypass tonic, which adds only the final status.
+    /// Builds the streaming response of a subscription. The messages travel in the response's extensions and bypass
+    /// tonic, which sends only the final status.
     fn subscription_response(
         &self,
         subscription: Result<SubscriptionOutput, ApiError>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let (messages, final_status) = subscription.map_err(|error| self.reject(error))?;
+        let (messages, final_status) = subscription.map_err(|error| self.record_rejection(error))?;
         let mut response = Response::new(final_status.map(Err).boxed());
         response.extensions_mut().insert(ResponseMessages::new(messages));
         Ok(response)
@@ -69,16 +70,16 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<v1::PublishRequest>,
     ) -> Result<Response<v1::PublishResponse>, Status> {
-        let stream_reset = reset_handle(&request);
+        let stream_reset_handle = reset_handle(&request);
         let message = RequestMessages::from_extensions(request.extensions()).pop_message();
-        let message = message.map_err(|error| self.reject(error))?;
-        let next_keyless_partition = || self.round_robin.fetch_add(1, Ordering::Relaxed);
+        let message = message.map_err(|error| self.record_rejection(error))?;
+        let next_keyless_partition = || self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         let publish_result = publish_events(&self.gateway, message, next_keyless_partition).await;
-        let (body, permit) = publish_result.map_err(|error| self.reject(error))?;
+        let (body, permit) = publish_result.map_err(|error| self.record_rejection(error))?;
         let mut response = Response::new(body);
         if permit.bytes() > MAX_UNBUDGETED_DECODE_BYTES {
             let reset_if_unread =
-                reset_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset);
+                reset_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset_handle);
             response.extensions_mut().insert(ResponseMemory::new(permit, reset_if_unread));
         }
         Ok(response)
@@ -88,14 +89,14 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<Streaming<v1::PublishBatchesRequest>>,
     ) -> Result<Response<Self::PublishBatchesStream>, Status> {
-        self.gateway.check_ready().map_err(|error| self.reject(error))?;
+        self.gateway.check_ready().map_err(|error| self.record_rejection(error))?;
         let (sender, queued_responses, final_status) = response_stream(
             MAX_UNREAD_RESPONSES,
             reset_handle(&request),
             self.gateway.config().slow_reader_timeout,
         );
         tokio::spawn(serve_batch_stream(self.gateway.clone(), RequestStream::new(request), sender));
-        Ok(Response::new(Box::pin(chain_status(queued_responses, final_status))))
+        Ok(Response::new(Box::pin(append_final_status(queued_responses, final_status))))
     }
 
     async fn init_producer(
@@ -103,8 +104,8 @@ impl v1::event_service_server::EventService for EventApi {
         request: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
         let admission = self.gateway.admit_tenant(&request.get_ref().tenant);
-        admission.and_then(|_| self.gateway.check_ready()).map_err(|error| self.reject(error))?;
-        let id = self.gateway.producer_ids().next().map_err(|error| self.reject(error))?;
+        admission.and_then(|_| self.gateway.check_ready()).map_err(|error| self.record_rejection(error))?;
+        let id = self.gateway.producer_ids().allocate_id().map_err(|error| self.record_rejection(error))?;
         Ok(Response::new(v1::InitProducerResponse { id: id.0, epoch: 0 }))
     }
 
@@ -112,9 +113,9 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let stream_reset = reset_handle(&request);
+        let stream_reset_handle = reset_handle(&request);
         self.subscription_response(
-            open(self.gateway.clone(), RequestStream::new(request), stream_reset).await,
+            open(self.gateway.clone(), RequestStream::new(request), stream_reset_handle).await,
         )
     }
 
@@ -122,13 +123,13 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<v1::SubscribeStart>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let stream_reset = reset_handle(&request);
+        let stream_reset_handle = reset_handle(&request);
         self.subscription_response(
             open_with_auto_credit(
                 self.gateway.clone(),
                 request.into_inner(),
                 DeliveryOrder::ByKey,
-                stream_reset,
+                stream_reset_handle,
             )
             .await,
         )
@@ -142,7 +143,7 @@ impl v1::event_service_server::EventService for EventApi {
         let result = async {
             gateway.check_ready()?;
             let (_, row) = gateway.stream(request.get_ref().stream.as_ref()).await?;
-            let (cursor, open_positions) = latest_with_open_transactions(gateway, &row).await?;
+            let (cursor, open_positions) = latest_cursor_and_transactions(gateway, &row).await?;
             let open_positions = open_positions.into_iter().map(|(lane, first_offset)| v1::Position {
                 lane: Some(lane.into()),
                 offset: first_offset.0,
@@ -156,13 +157,13 @@ impl v1::event_service_server::EventService for EventApi {
                 open_transactions: open_positions.collect(),
             })
         };
-        gateway.respond(result.await)
+        gateway.to_grpc_response(result.await)
     }
 
     async fn await_durable(
         &self,
         request: Request<v1::AwaitDurableRequest>,
     ) -> Result<Response<v1::AwaitDurableResponse>, Status> {
-        self.gateway.respond(self.gateway.await_durable(request.into_inner()).await)
+        self.gateway.to_grpc_response(self.gateway.await_durable(request.into_inner()).await)
     }
 }

@@ -21,7 +21,7 @@ use crate::gateway::caller::SessionCredential;
 use meridian_transport::call_limits::CallKind;
 use meridian_transport::connections::Connection;
 use meridian_transport::exchange::ResetHandle;
-use meridian_transport::metering::Metering;
+use meridian_transport::metering::MeteringService;
 use meridian_transport::revocable_body::RevocableBody;
 
 /// Connection-level headers and cookies, which are removed because the request may be forwarded to another node.
@@ -30,7 +30,7 @@ const STRIPPED_HEADERS: [&str; 6] =
 
 /// Handles gRPC-Web requests from browsers.
 #[derive(Clone)]
-pub struct GrpcWebHandler(GrpcWebService<Metering<Routes>>);
+pub struct GrpcWebHandler(GrpcWebService<MeteringService<Routes>>);
 
 impl GrpcWebHandler {
     /// Wraps `routes` with metering and gRPC-Web translation.
@@ -49,7 +49,7 @@ impl GrpcWebHandler {
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>> + Display,
     {
-        if !CallKind::from_path(request.uri().path()).has_one_message() {
+        if !CallKind::from_path(request.uri().path()).has_single_request_message() {
             return Self::error_response(Status::unimplemented(
                 "gRPC-Web does not support client-streaming calls: use EventService.Read or Publish, or \
                  connect to the client listener",
@@ -57,15 +57,15 @@ impl GrpcWebHandler {
         }
         STRIPPED_HEADERS.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));
         *request.version_mut() = Version::HTTP_2;
-        let reset = ResetHandle::default();
+        let reset_handle = ResetHandle::default();
         let extensions = request.extensions_mut();
         extensions.insert(Connection::from_address(remote_addr));
-        extensions.insert(reset.clone());
+        extensions.insert(reset_handle.clone());
         if let Some(api_key_id) = api_key_id {
             extensions.insert(SessionCredential::Key(api_key_id));
         }
         let Ok(response) = self.0.clone().call(request).await;
-        response.map(|body| Body::new(RevocableBody::new(body, reset)))
+        response.map(|body| Body::new(RevocableBody::new(body, reset_handle)))
     }
 
     /// Encodes an error status as a gRPC-Web response.

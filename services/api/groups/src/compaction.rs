@@ -11,7 +11,7 @@ use meridian_types::ShardId;
 use meridian_wire::ApiError;
 use tokio::time::MissedTickBehavior;
 
-use super::errors::{not_leader, not_persisted};
+use super::errors::{commit_error_to_api, not_leader_error};
 use super::lookup::wait_applied;
 use crate::manager::GroupManager;
 use meridian_reads::state_rows::StateRowQuery;
@@ -42,7 +42,7 @@ pub async fn run_group_compaction(manager: GroupManager) {
 }
 
 async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader()) };
+    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader_error()) };
     wait_applied(&leader).await?;
     // Rows written after this point survive the compaction.
     let cutoff_seq = leader.progress().applied;
@@ -50,23 +50,23 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
     if !compaction_plan.should_compact() {
         return Ok(());
     }
-    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
+    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
     let writer = &coordinator.row_writer;
     let mut after_key = None;
     loop {
         let rewrite = writer.begin_rewrite();
-        rewrite.until_readable().await.map_err(not_persisted)?;
+        rewrite.wait_until_readable().await.map_err(commit_error_to_api)?;
         wait_applied(&leader).await?;
         let mut rows = read_row_page(manager, shard, after_key).await?;
         after_key = next_page_key(&rows);
         rows.retain(|row| compaction_plan.retains(row));
-        writer.wait_committed(rewrite.enqueue(rows)).await.map_err(not_persisted)?;
+        writer.wait_committed(rewrite.enqueue(rows)).await.map_err(commit_error_to_api)?;
         if after_key.is_none() {
             break;
         }
     }
     let write_ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff_seq)]);
-    writer.wait_committed(write_ticket).await.map_err(not_persisted)?;
+    writer.wait_committed(write_ticket).await.map_err(commit_error_to_api)?;
     tracing::info!(%shard, "removed the stored state of deleted groups from the log");
     Ok(())
 }

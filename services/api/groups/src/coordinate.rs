@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_coordination::group::{Group, Heartbeat, LogTime, Now};
+use meridian_coordination::group::{Group, GroupClocks, Heartbeat, Now};
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{Settings, millis, resolve};
+use meridian_coordination::queue_settings::{Settings, resolve_settings, saturating_millis};
 use meridian_coordination::stored::GroupId;
 use meridian_region::Route;
 use meridian_shard::ShardHandle;
@@ -28,7 +28,8 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use super::errors::{
-    RETRY_AFTER, group_not_found, invalid, not_a_consumer_group, not_a_queue, not_leader, not_persisted,
+    CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found, invalid_argument, not_a_queue_error,
+    not_consumer_group_error, not_leader_error,
 };
 use super::lookup::wait_applied;
 use super::queue::handle::QueueHandle;
@@ -41,14 +42,15 @@ use crate::runtime::row_writer::{CommitError, WriteTicket};
 
 /// Maximum number of members per group. Every membership change writes the full member list to the log.
 const MAX_GROUP_MEMBERS: usize = 1000;
-/// Longest long poll for a global group. It is short because other regions are checked only between responses.
+/// The maximum duration of a long poll for a global group. It is short because the coordinator checks the group's
+/// status in other regions only between polls.
 const MAX_GLOBAL_POLL_WAIT: Duration = Duration::from_secs(1);
 
 /// The context of one request to a group on its coordinator.
 struct GroupCall<'a> {
     manager: &'a GroupManager,
     coordinator: Arc<Coordinator>,
-    cell: Arc<GroupCell>,
+    group_cell: Arc<GroupCell>,
     id: GroupId,
     start_cursor: Cursor,
     stream_name: StreamName,
@@ -58,7 +60,8 @@ struct GroupCall<'a> {
 
 /// The result of applying a member's heartbeat.
 enum HeartbeatOutcome {
-    /// The group is active in the named region. The name is empty if a member leaves a group that does not exist.
+    /// This region is on standby, because the group is active in the named region. Also returned, with an empty name,
+    /// when a member leaves a group that does not exist.
     Standby(String),
     /// The group is active in this region. `is_new` is set if the member has just joined.
     Active { is_new: bool, is_global: bool },
@@ -74,7 +77,7 @@ fn active_elsewhere_error(region: &str) -> ApiError {
 
 impl GroupManager {
     pub(crate) fn now(&self) -> Now {
-        Now { instant: Instant::now(), time: self.clock().now() }
+        Now { instant: Instant::now(), wall_time: self.clock().now() }
     }
 
     /// Handles a request as the group's coordinator.
@@ -87,15 +90,15 @@ impl GroupManager {
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
         let Route::Local(leader) = self.region().route(self.shard_of_group(&id)) else {
-            return Err(not_leader());
+            return Err(not_leader_error());
         };
-        let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
+        let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
         let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation > 0);
         let is_leaving =
             matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
         let is_read_only = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
         if coordinator.row_writer.is_backlogged() && !is_known_member && !is_read_only {
-            return Err(not_persisted(CommitError::TimedOut));
+            return Err(commit_error_to_api(CommitError::TimedOut));
         }
         if let Some(Ask::Transaction(call)) = &request.ask {
             return Box::pin(self.coordinate_transactions(&coordinator, id.tenant, call))
@@ -109,7 +112,7 @@ impl GroupManager {
         }
         if matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation == 0 && !heartbeat_request.leaves)
         {
-            coordinator.memory.check_group_capacity()?;
+            coordinator.memory_budget.check_group_capacity()?;
         }
         let state = self.catalog().state();
         let stream_name = state.stream(id.stream).ok_or_else(|| {
@@ -118,27 +121,27 @@ impl GroupManager {
                 "cannot find the group's stream: either the stream was deleted, or it was just created \
                  and the group coordinator has not learned of it yet",
             )
-            .retry_after(RETRY_AFTER)
+            .retry_after(CLIENT_RETRY_DELAY)
         })?;
         let start_cursor = match &request.start[..] {
             [] => Cursor::start(id.stream),
             bytes => Cursor::from_bytes(bytes)
                 .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?,
         };
-        let (cell, partition_count) = (coordinator.group_cell(&id), stream_name.settings.partitions);
+        let (group_cell, partition_count) = (coordinator.group_cell(&id), stream_name.settings.partitions);
         let (stream_name, previous_partition_counts) =
             (stream_name.name.clone(), stream_name.past_partition_counts.clone());
         let call = GroupCall {
             manager: self,
             coordinator,
-            cell,
+            group_cell,
             id,
             start_cursor,
             stream_name,
             partition_count,
             previous_partition_counts,
         };
-        call.cell.state.get_or_try_init(|| call.load(&leader)).await?;
+        call.group_cell.state.get_or_try_init(|| call.load_group_state(&leader)).await?;
         // A leaving member neither waits for unreachable regions nor triggers a takeover.
         if !is_leaving && !call.renew_standby(request.works_in)? {
             call.check_failover(is_read_only).await?;
@@ -163,9 +166,9 @@ impl GroupManager {
             call.queue_handle()?.start_tasks(false)?;
             match operation {
                 Ask::Heartbeat(_) | Ask::Commit(_) => {
-                    return Err(not_a_consumer_group(&call.id, Reason::InvalidArgument));
+                    return Err(not_consumer_group_error(&call.id, Reason::InvalidArgument));
                 }
-                Ask::Create(_) => return Err(not_a_consumer_group(&call.id, Reason::GroupExists)),
+                Ask::Create(_) => return Err(not_consumer_group_error(&call.id, Reason::GroupExists)),
                 _ => {}
             }
         }
@@ -174,12 +177,13 @@ impl GroupManager {
             Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
             Ask::CommitOfTransaction(commit) => call.commit_transactional(&commit).await.map(Answer::Commit),
             Ask::Transaction(_) | Ask::KafkaMembership(_) => {
-                Err(invalid("invalid request: this operation must not specify a stream"))
+                Err(invalid_argument("invalid request: this operation must not specify a stream"))
             }
             Ask::Create(create) => call.create(&create).await.map(Answer::Group),
-            Ask::Update(update) => Box::pin(call.update(&update)).await.map(Answer::Updated),
-            // A query from another region has no stream set, and must not trigger further remote queries.
-            Ask::Get(get) => call.get(get.stream.is_some()).await.map(Answer::Group),
+            Ask::Update(update) => Box::pin(call.update_group(&update)).await.map(Answer::Updated),
+            // Query other regions only if `stream` is set. A query from another region leaves `stream` unset, and must
+            // not trigger further remote queries.
+            Ask::Get(get) => call.describe_group(get.stream.is_some()).await.map(Answer::Group),
             Ask::Reset(reset) => call
                 .reset(reset.dry_run)
                 .await
@@ -205,8 +209,8 @@ impl GroupManager {
 
 impl GroupCall<'_> {
     /// Loads the group's state from the logs.
-    async fn load(&self, leader: &ShardHandle) -> Result<Mutex<GroupState>, ApiError> {
-        self.coordinator.memory.check_group_capacity()?;
+    async fn load_group_state(&self, leader: &ShardHandle) -> Result<Mutex<GroupState>, ApiError> {
+        self.coordinator.memory_budget.check_group_capacity()?;
         wait_applied(leader).await?;
         let (manager, local_region) = (self.manager, self.manager.host().local_origin().region);
         let group_record = manager.find_group(&self.id).await?;
@@ -225,7 +229,7 @@ impl GroupCall<'_> {
         let mut region_votes = BTreeMap::new();
         if group_record.stored_group.scope == i32::from(v1::GroupScope::Global) {
             let statuses = manager.query_group_statuses(&self.id, false).await;
-            // Another region may have taken the group over while this one was down.
+            // Another region may have taken over the group while this region was down.
             if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
                 return Ok(Mutex::new(GroupState::new(
                     None,
@@ -235,7 +239,7 @@ impl GroupCall<'_> {
             }
             region_votes = failover::region_votes(&statuses, &manager.local_node().region.to_string());
         }
-        let positions = manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
+        let positions = manager.scan_state_rows(self.id.positions_prefix(), group_record.shard).await?;
         let group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
         if group.is_none() && !group_record.stored_group.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
@@ -250,16 +254,16 @@ impl GroupCall<'_> {
         state.queue_state = queue_state;
         if let Some(group) = &mut state.group {
             let (now, last_hlc) = (manager.now(), |partition| self.latest_hlc(partition));
-            group.on_region_votes(&region_votes, LogTime { now, last_hlc: &last_hlc });
+            group.on_region_votes(&region_votes, GroupClocks { now, last_hlc: &last_hlc });
             self.apply_partition_increase(group);
             group.resume(self.partition_count, now);
-            // Write the group's main record last. Once that record is in this shard's log, the group's other records
-            // are looked up only in this log.
+            // Write the group's main record last, because once this shard's log has the main record, the group's other
+            // records are looked up only in this log.
             self.coordinator.persist_queue(&self.id, &mut state);
             if group_record.shard == leader.id {
-                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             } else {
-                self.persist_with_positions(&mut state);
+                self.persist_group_and_positions(&mut state);
             }
         }
         Ok(Mutex::new(state))
@@ -268,27 +272,29 @@ impl GroupCall<'_> {
     /// Loads the group's work queue, or returns `None` for a plain consumer group.
     async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<QueueState>, ApiError> {
         let Some(settings) = group.queue.clone() else { return Ok(None) };
-        let initial_state = (settings, group.term, group.start.clone());
+        let initial_state = (settings, group.term, group.start_cursor.clone());
         let mut queue =
-            restore_queue(self.manager, initial_state, &self.id, shard, &self.coordinator.memory).await?;
+            restore_queue(self.manager, initial_state, &self.id, shard, &self.coordinator.memory_budget)
+                .await?;
         if shard != self.manager.shard_of_group(&self.id) {
             queue.mark_all_dirty();
         }
         Ok(Some(QueueState::new(queue)))
     }
 
-    /// Writes the group and all its positions to this shard's log, after they were loaded from another log.
-    fn persist_with_positions(&self, state: &mut GroupState) {
+    /// Writes the group and all its positions to this shard's log. Used when the group was loaded from another shard's
+    /// log.
+    fn persist_group_and_positions(&self, state: &mut GroupState) {
         let Some(group) = &state.group else { return };
         let positions =
             group.positions.keys().filter_map(|partition| group.positions_row(&self.id, *partition));
         let positions: Vec<_> = positions.collect();
         self.coordinator.row_writer.enqueue(positions);
-        self.coordinator.persist_group(&self.id, state, &self.cell);
+        self.coordinator.persist_group(&self.id, state, &self.group_cell);
     }
 
     fn state(&self) -> Result<parking_lot::MutexGuard<'_, GroupState>, ApiError> {
-        let mut state = self.cell.lock().ok_or_else(not_leader)?;
+        let mut state = self.group_cell.lock().ok_or_else(not_leader_error)?;
         state.partition_count = self.partition_count;
         if let Some(group) = &mut state.group {
             self.apply_partition_increase(group);
@@ -317,7 +323,7 @@ impl GroupCall<'_> {
             tokio::spawn(colocation::run_colocation_watch(
                 manager,
                 self.coordinator.clone(),
-                self.cell.clone(),
+                self.group_cell.clone(),
                 self.id.clone(),
             ));
         }
@@ -327,8 +333,8 @@ impl GroupCall<'_> {
         self.coordinator.latest_hlcs.get(self.id.stream, partition)
     }
 
-    async fn until_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
-        self.coordinator.row_writer.wait_committed(ticket).await.map_err(not_persisted)
+    async fn wait_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
+        self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)
     }
 
     /// Returns the group, creating it if necessary, and whether it already existed.
@@ -339,7 +345,7 @@ impl GroupCall<'_> {
         reason: Reason,
     ) -> Result<(&'a mut Group, bool), ApiError> {
         let is_global = scope == v1::GroupScope::Global;
-        let existed = state.group.is_some();
+        let group_existed = state.group.is_some();
         let (term, now) = (state.term + 1, self.manager.clock().now());
         let group =
             state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start_cursor.clone()));
@@ -358,7 +364,7 @@ impl GroupCall<'_> {
             );
             return Err(ApiError::new(reason, message));
         }
-        Ok((group, existed))
+        Ok((group, group_existed))
     }
 
     fn apply_heartbeat(
@@ -373,16 +379,17 @@ impl GroupCall<'_> {
                 "member {} has left the group: use a new random UUID each time a member joins",
                 heartbeat.member
             );
-            return Err(invalid(message));
+            return Err(invalid_argument(message));
         }
-        if let Some(region) = self.active_elsewhere(&state) {
+        if let Some(region) = self.remote_active_region_name(&state) {
             return Ok(HeartbeatOutcome::Standby(region));
         }
         if state.group.is_none() && heartbeat.is_leaving {
             return Ok(HeartbeatOutcome::Standby(String::new()));
         }
         if state.group.is_none() && heartbeat.generation > 0 {
-            // The group was deleted while it had members. The caller decides where a new group starts.
+            // The member belonged to a group that has been deleted. Do not recreate the group here, because the client
+            // must choose the new group's start position.
             return Err(group_not_found(&self.id));
         }
         let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
@@ -396,7 +403,7 @@ impl GroupCall<'_> {
         let is_global = group.is_global;
         let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
         let outcome = group
-            .on_heartbeat(heartbeat, self.partition_count, LogTime { now, last_hlc: &last_hlc })
+            .on_heartbeat(heartbeat, self.partition_count, GroupClocks { now, last_hlc: &last_hlc })
             .map_err(|fenced| {
                 let message = format!(
                     "this member was fenced by another process with the same instance id ({}); to run both \
@@ -406,15 +413,15 @@ impl GroupCall<'_> {
                 ApiError::new(Reason::GroupMemberFenced, message)
             })?;
         self.watch_colocation(group);
-        if outcome.changed || !existed {
-            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+        if outcome.has_group_changed || !existed {
+            self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         }
         Ok(HeartbeatOutcome::Active { is_new: outcome.is_new_member, is_global })
     }
 
     async fn heartbeat(&self, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
         let known_generation = request.generation;
-        let (scope, mut group_changed) = (request.scope(), self.cell.membership_changed.subscribe());
+        let (scope, mut group_changed) = (request.scope(), self.group_cell.membership_changed.subscribe());
         let (heartbeat, wait) = parse_heartbeat(request);
         let (member, is_leaving, timeout) =
             (heartbeat.member.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
@@ -428,7 +435,7 @@ impl GroupCall<'_> {
             }
             HeartbeatOutcome::Active { is_new, is_global } => (is_new, is_global),
         };
-        let must_respond = known_generation == 0 || is_leaving || is_new;
+        let must_respond_immediately = known_generation == 0 || is_leaving || is_new;
         let deadline =
             tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_POLL_WAIT) } else { wait };
         let mut catalog = self.manager.catalog().watch_applied();
@@ -438,11 +445,12 @@ impl GroupCall<'_> {
             catalog.borrow_and_update();
             let (response, ticket) = {
                 let state = self.state()?;
-                if let Some(region) = self.active_elsewhere(&state) {
+                if let Some(region) = self.remote_active_region_name(&state) {
                     return Ok(self.standby_response(region, timeout));
                 }
                 let Some(group) = &state.group else { return Err(group_not_found(&self.id)) };
-                let has_update = must_respond || !group.is_assignment_current(&member, known_generation);
+                let has_update =
+                    must_respond_immediately || !group.is_assignment_current(&member, known_generation);
                 let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
                 (
                     (has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)),
@@ -450,10 +458,11 @@ impl GroupCall<'_> {
                 )
             };
             if let Some(response) = response {
-                // Never return an assignment that a new coordinator might not know, or might have changed.
-                self.until_committed(ticket).await?;
+                // Before returning the assignment, wait until it is committed and confirm leadership. Otherwise a new
+                // coordinator might not know the assignment, or might have changed it.
+                self.wait_committed(ticket).await?;
                 if !response.partitions.is_empty() {
-                    self.coordinator.confirm_leadership().await.map_err(not_persisted)?;
+                    self.coordinator.confirm_leadership().await.map_err(commit_error_to_api)?;
                 }
                 return Ok(response);
             }
@@ -462,13 +471,13 @@ impl GroupCall<'_> {
                 Ok(()) = catalog.changed() => {}
             }
             if self.coordinator.row_writer.has_failed() {
-                return Err(not_leader());
+                return Err(not_leader_error());
             }
         }
     }
 
-    /// Whether the stream has gained partitions since the request arrived. The member's subscription then waits for its
-    /// next heartbeat.
+    /// Returns whether the stream has gained partitions since the heartbeat request arrived. If so, the request stops
+    /// waiting for an assignment change, because the member's subscription waits for the member's next heartbeat.
     fn has_new_partitions(&self) -> bool {
         let catalog = self.manager.catalog().state();
         catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partition_count)
@@ -495,7 +504,7 @@ impl GroupCall<'_> {
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
             repeated_before_hlc: assignment.redelivered_before.0,
-            repeated_region: assignment.redelivered_region.map_or(0, |region| u32::from(region.0)),
+            repeated_region: assignment.redelivery_origin_region.map_or(0, |region| u32::from(region.0)),
         });
         v1::HeartbeatResponse {
             stream_id: self.id.stream.0,
@@ -513,20 +522,20 @@ impl GroupCall<'_> {
     async fn create(&self, request: &v1::CreateGroupRequest) -> Result<v1::CreateGroupResponse, ApiError> {
         let (response, ticket) = {
             let mut state = self.state()?;
-            if let Some(region) = self.active_elsewhere(&state) {
+            if let Some(region) = self.remote_active_region_name(&state) {
                 return Err(active_elsewhere_error(&region));
             }
             let (_, existed) = self.get_or_create_group(&mut state, request.scope(), Reason::GroupExists)?;
             if !existed {
-                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             (v1::CreateGroupResponse { group: self.describe(&state), existed }, state.last_write_ticket)
         };
-        self.until_committed(ticket).await?;
+        self.wait_committed(ticket).await?;
         Ok(response)
     }
 
-    async fn get(&self, may_query_remote: bool) -> Result<v1::CreateGroupResponse, ApiError> {
+    async fn describe_group(&self, may_query_remote: bool) -> Result<v1::CreateGroupResponse, ApiError> {
         if may_query_remote && let Ok(queue_handle) = self.queue_handle() {
             Box::pin(queue_handle.refresh_counts()).await;
         }
@@ -534,7 +543,7 @@ impl GroupCall<'_> {
             let state = self.state()?;
             (self.describe(&state), state.last_write_ticket, state.active_region, state.term)
         };
-        self.until_committed(ticket).await?;
+        self.wait_committed(ticket).await?;
         if let ActiveRegion::Remote(region, _) = active_region
             && may_query_remote
         {
@@ -563,7 +572,7 @@ impl GroupCall<'_> {
         let Ok(Some(group_record)) = self.manager.find_group(&self.id).await else { return group };
         let rows = self
             .manager
-            .scan_prefix(self.id.positions_prefix(), group_record.shard)
+            .scan_state_rows(self.id.positions_prefix(), group_record.shard)
             .await
             .unwrap_or_default();
         let Some(stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
@@ -586,71 +595,75 @@ impl GroupCall<'_> {
     /// Returns a handle to the work queue. Fails if the group is missing, not a queue, or active in another region.
     fn queue_handle(&self) -> Result<QueueHandle, ApiError> {
         let state = self.state()?;
-        if let Some(region) = self.active_elsewhere(&state) {
+        if let Some(region) = self.remote_active_region_name(&state) {
             return Err(active_elsewhere_error(&region));
         }
         let group = state.group.as_ref().ok_or_else(|| group_not_found(&self.id))?;
-        let queue_state = state.queue_state.as_ref().ok_or_else(|| not_a_queue(&self.id))?;
+        let queue_state = state.queue_state.as_ref().ok_or_else(|| not_a_queue_error(&self.id))?;
         Ok(QueueHandle {
             manager: self.manager.with_node_identity(),
             coordinator: self.coordinator.clone(),
-            group_cell: self.cell.clone(),
+            group_cell: self.group_cell.clone(),
             id: self.id.clone(),
             ownership_term: queue_state.queue.term,
             created_at: group.created_at,
         })
     }
 
-    /// Creates a work queue or updates its settings. With `None`, an existing queue keeps its settings.
+    /// Creates a work queue or updates its settings. If `requested_settings` is `None`, an existing queue keeps its
+    /// settings.
     async fn put_queue(
         &self,
         requested_settings: Option<v1::QueueSettings>,
     ) -> Result<v1::PutQueueResponse, ApiError> {
-        let is_change = requested_settings.is_some();
-        let settings = resolve(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
-            .map_err(invalid)?;
-        let is_new = self.state()?.group.is_none();
-        let start = if is_new {
-            Box::pin(self.manager.queue_start(&self.start_cursor)).await?
+        let has_requested_settings = requested_settings.is_some();
+        let settings =
+            resolve_settings(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
+                .map_err(invalid_argument)?;
+        let is_new_group = self.state()?.group.is_none();
+        let group_start = if is_new_group {
+            Box::pin(self.manager.resolve_queue_start(&self.start_cursor)).await?
         } else {
             self.start_cursor.clone()
         };
         let (existed, ticket) = {
-            let mut guard = self.state()?;
-            let state = &mut *guard;
-            if let Some(region) = self.active_elsewhere(state) {
+            let mut state_guard = self.state()?;
+            let state = &mut *state_guard;
+            if let Some(region) = self.remote_active_region_name(state) {
                 return Err(active_elsewhere_error(&region));
             }
             if state.group.is_some() && state.queue_state.is_none() {
-                return Err(not_a_queue(&self.id));
+                return Err(not_a_queue_error(&self.id));
             }
-            if let Some(queue_state) = state.queue_state.as_ref().filter(|_| !is_change) {
+            if let Some(queue_state) = state.queue_state.as_ref().filter(|_| !has_requested_settings) {
                 let settings = Some(queue_state.queue.settings.to_message());
                 return Ok(v1::PutQueueResponse { settings, existed: true });
             }
             let (group, existed) =
                 self.get_or_create_group(state, v1::GroupScope::Unspecified, Reason::InvalidArgument)?;
             if !existed {
-                group.start = start;
+                group.start_cursor = group_start;
             }
             let queue_settings = Settings::from_message(&settings);
-            let (term, start) = (group.term, group.start.clone());
+            let (term, group_start) = (group.term, group.start_cursor.clone());
             group.queue = Some(queue_settings.clone());
             match &mut state.queue_state {
                 Some(queue_state) => queue_state.queue.set_settings(queue_settings),
-                None => state.queue_state = Some(QueueState::new(Queue::new(queue_settings, term, start))),
+                None => {
+                    state.queue_state = Some(QueueState::new(Queue::new(queue_settings, term, group_start)))
+                }
             }
-            self.coordinator.persist_group(&self.id, state, &self.cell);
+            self.coordinator.persist_group(&self.id, state, &self.group_cell);
             (existed, state.last_write_ticket)
         };
-        self.cell.event_available.notify_one();
-        self.until_committed(ticket).await?;
+        self.group_cell.event_available.notify_one();
+        self.wait_committed(ticket).await?;
         Ok(v1::PutQueueResponse { settings: Some(settings), existed })
     }
 
     /// Builds the API description of the group from the coordinator's state.
     fn describe(&self, state: &GroupState) -> Option<v1::Group> {
-        if let Some(active_region) = self.active_elsewhere(state) {
+        if let Some(active_region) = self.remote_active_region_name(state) {
             let scope = v1::GroupScope::Global.into();
             return Some(v1::Group { scope, active_region, ..v1::Group::default() });
         }
@@ -660,9 +673,9 @@ impl GroupCall<'_> {
         };
         let members = group.members.iter().map(|(id, member)| v1::GroupMember {
             member: id.to_string(),
-            instance: member.instance.clone(),
-            host: member.host.clone(),
-            silent_ms: millis(member.last_heartbeat.elapsed()),
+            instance: member.instance_name.clone(),
+            host: member.client_host.clone(),
+            silent_ms: saturating_millis(member.last_heartbeat.elapsed()),
             partitions: partition_count(id) as u32,
         });
         let partitions = (0..).zip(&group.ownership).map(|(partition, ownership)| v1::GroupPartition {
@@ -693,10 +706,10 @@ impl GroupCall<'_> {
 /// Adds a work queue's fields to a group description, overriding those that differ for queues.
 fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
     let members = queue::workers_as_members(queue, group.scope() == v1::GroupScope::Global);
-    // Report each partition's number of finished events after the cursor. The requesting node subtracts them from the
-    // queue's lag.
+    // Use each partition's `lag` field to report how many events after the cursor are already settled. The requesting
+    // node subtracts that number from the queue's lag.
     let settled_counts =
-        queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
+        queue.settled_counts_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
             partition: partition.0,
             lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
             ..v1::GroupPartition::default()
@@ -707,29 +720,33 @@ fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -
         cursor: queue.next_offsets().to_bytes().into(),
         queue: Some(queue.settings.to_message()),
         queue_counts: Some(queue.counts(|stream| manager.catalog().state().is_deleted(stream))),
-        queue_idle_ms: millis(queue.idle_time(manager.now())),
+        queue_idle_ms: saturating_millis(queue.idle_time(manager.now())),
         ..group
     }
 }
 
-/// Returns the heartbeat interval for members. It is short for global groups, so that members learn quickly when
-/// another region may be active too.
+/// Returns the heartbeat interval for members. The interval is shorter for global groups, so that members learn quickly
+/// when the group may also be active in another region.
 fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
-    millis(if is_global { MAX_GLOBAL_POLL_WAIT.min(session_timeout / 3) } else { session_timeout / 3 })
+    saturating_millis(if is_global {
+        MAX_GLOBAL_POLL_WAIT.min(session_timeout / 3)
+    } else {
+        session_timeout / 3
+    })
 }
 
 /// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.
 fn parse_heartbeat(request: v1::HeartbeatRequest) -> (Heartbeat, Duration) {
-    let wait = Duration::from_millis(request.wait_ms);
+    let requested_wait = Duration::from_millis(request.wait_ms);
     let heartbeat = Heartbeat {
         member: request.member.into(),
         instance: request.instance,
-        host: request.host,
+        client_host: request.host,
         session_timeout: Duration::from_millis(request.session_timeout_ms),
         partitions_held: request.holds.iter().map(|held| Partition(held.partition)).collect(),
         generation: request.generation,
         is_leaving: request.leaves,
     };
     let max_wait = heartbeat.session_timeout / 3;
-    (heartbeat, wait.min(max_wait))
+    (heartbeat, requested_wait.min(max_wait))
 }

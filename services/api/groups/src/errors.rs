@@ -9,16 +9,16 @@ use meridian_wire::{ApiError, Reason};
 
 use crate::runtime::row_writer::CommitError;
 
-pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(crate) fn not_leader() -> ApiError {
+pub(crate) fn not_leader_error() -> ApiError {
     let message = "this node is not the group's coordinator, or an election is in progress: try again";
-    ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER)
+    ApiError::new(Reason::NotLeader, message).retry_after(CLIENT_RETRY_DELAY)
 }
 
-pub(crate) fn not_persisted(error: CommitError) -> ApiError {
+pub(crate) fn commit_error_to_api(error: CommitError) -> ApiError {
     match error {
-        CommitError::NotLeader => not_leader(),
+        CommitError::NotLeader => not_leader_error(),
         CommitError::TimedOut => {
             let message = "the region cannot store the group's state. Check that a majority of the region's nodes is \
              running and has free disk space, then try again";
@@ -36,12 +36,12 @@ pub(crate) fn group_not_found(id: &GroupId) -> ApiError {
     ApiError::new(Reason::GroupNotFound, message).with("group", &id.name)
 }
 
-pub fn invalid(message: impl Into<String>) -> ApiError {
+pub fn invalid_argument(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
 /// Returns the error for a consumer group request on a work queue, which has no partitions to assign.
-pub(crate) fn not_a_consumer_group(id: &GroupId, reason: Reason) -> ApiError {
+pub(crate) fn not_consumer_group_error(id: &GroupId, reason: Reason) -> ApiError {
     let message = format!(
         "group {} is a work queue, not a consumer group. To process the queue, use `meridian queue work` \
          or a client library's queue worker. To use a consumer group, choose another name",
@@ -50,25 +50,27 @@ pub(crate) fn not_a_consumer_group(id: &GroupId, reason: Reason) -> ApiError {
     ApiError::new(reason, message)
 }
 
-pub(crate) fn not_a_queue(id: &GroupId) -> ApiError {
+pub(crate) fn not_a_queue_error(id: &GroupId) -> ApiError {
     let message = format!(
         "group {} is a consumer group, not a work queue; give the queue another name, or delete the group",
         id.name
     );
-    invalid(message)
+    invalid_argument(message)
 }
 
-/// Validates the name of a group or queue, by the same rules as other names.
+/// Validates the name of a group or queue, by the same rules as stream names.
 ///
 /// # Errors
-/// BAD_NAME. The message includes the name that a Kafka group with this id has in Meridian.
+/// BAD_NAME if the name is invalid. In case `name` is a Kafka group id, the message suggests that group's Meridian
+/// name.
 pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
     StreamName::new(name).map_err(|mut error| {
         let (NameError::Empty { kind }
         | NameError::TooLong { kind, .. }
         | NameError::Character { kind, .. }
         | NameError::Start { kind, .. }) = &mut error;
-        // Relabel the error, or its message would refer to a stream and treat the part before a slash as a tenant.
+        // Mark the error as being about a group name. Otherwise its message would refer to a stream, and would treat
+        // the part of the name before a slash as a tenant.
         *kind = "group";
         let message = match group_ids::group_name_for(name) {
             Ok(escaped_name) => {

@@ -1,8 +1,8 @@
-//! Reads the state of a group from this region's replicas and mirrors of the logs, page by page, without involving its
-//! coordinator.
+//! Reads the state of a consumer group or work queue from this region's replicas and mirrors of the logs, page by page,
+//! without involving the coordinator.
 //!
-//! The queue keeps running meanwhile. Its parts are read in the order settled events, dead letters, jobs, so that a job
-//! that moves between two pages is restored as unfinished.
+//! A queue keeps running during the export. The export reads the queue's settled events first, then its dead letters,
+//! then its jobs, so that a job whose state changes between two pages is restored as unfinished.
 
 use meridian_batch::{Limits, clear_transactional_flag, decode};
 use meridian_coordination::export;
@@ -26,7 +26,8 @@ use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::routed_read::read_in_region;
 use meridian_reads::state_rows::StateRowQuery;
 
-/// Number of a queue's state rows to read per page. A state row of settled events expands to 60 KiB at most.
+/// Number of a work queue's state rows to read for one page of the export. A row that records settled events takes at
+/// most 60 KiB when exported.
 const QUEUE_ROWS_PER_PAGE: usize = 50;
 /// Number of bytes to read from a dead-letter stream for one page of the export.
 const DEAD_LETTER_PAGE_BYTES: usize = 256 << 10;
@@ -38,7 +39,7 @@ pub async fn export_group(
     region: &RegionRow,
     page: v1::GroupStatePage,
 ) -> Result<v1::GetGroupStateResponse, ApiError> {
-    let GroupRecord { shard, stored_group } = find_in_replicas(manager, id, region).await?;
+    let GroupRecord { shard, stored_group } = find_group_in_replicas(manager, id, region).await?;
     let (mut state, term, part) = (v1::GroupState::default(), stored_group.term, page.part());
     let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
     let next_page = if stored_group.queue.is_none() {
@@ -61,10 +62,10 @@ pub async fn export_group(
                 .await?;
         Some(next_letter_page.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
-        let key_prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_prefix() };
+        let key_prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_rows_key_prefix() };
         let after_key = Some(page.after_row.to_vec()).filter(|after_key| after_key.starts_with(&key_prefix));
         if part != Part::Jobs && after_key.is_none() {
-            state.handled = export::skipped_at_start(&stored_group);
+            state.handled = export::ranges_before_start(&stored_group);
         }
         let rows = read_replica_rows(
             manager,
@@ -75,7 +76,7 @@ pub async fn export_group(
         for row in &rows {
             match part {
                 Part::Jobs => state.jobs.extend(export::decode_jobs(term, row).unwrap_or_default()),
-                _ => _ = export::add_settled(&mut state, id, term, row),
+                _ => _ = export::add_settled_events(&mut state, id, term, row),
             }
         }
         match rows.get(QUEUE_ROWS_PER_PAGE - 1) {
@@ -90,7 +91,7 @@ pub async fn export_group(
     Ok(v1::GetGroupStateResponse { state: Some(state), next_page })
 }
 
-async fn find_in_replicas(
+async fn find_group_in_replicas(
     manager: &GroupManager,
     id: &GroupId,
     region: &RegionRow,
@@ -123,26 +124,27 @@ async fn read_replica_rows(
 
 /// Returns the queue's saved state for each stream that holds its dead letters, in stream order.
 async fn read_dead_letter_records(
-    manager: &GroupManager,
+    group_manager: &GroupManager,
     id: &GroupId,
     shard: ShardId,
-    stored: &v1::StoredGroup,
+    stored_group: &v1::StoredGroup,
 ) -> Result<Vec<DeadLetterStream>, ApiError> {
     let rows = read_replica_rows(
-        manager,
+        group_manager,
         shard,
         StateRowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 },
     )
     .await?;
-    let settings = Settings::from_message(&stored.queue.clone().unwrap_or_default());
-    let mut loader = QueueLoader::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
+    let settings = Settings::from_message(&stored_group.queue.clone().unwrap_or_default());
+    let mut loader =
+        QueueLoader::new((settings, stored_group.term, Cursor::start(id.stream)), id, group_manager.now());
     rows.iter().for_each(|row| loader.load_row(row));
     let queue = loader.finish();
     let mut dead_letter_records: Vec<DeadLetterStream> =
         queue.dead_letter_streams().into_iter().map(|stream| queue.dead_letter_record(stream)).collect();
     dead_letter_records.retain(|dead_letter_record| {
         dead_letter_record.count > 0
-            && manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some()
+            && group_manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some()
     });
     // Add the default lane, because queue state saved by early releases does not list its dead-letter lanes.
     dead_letter_records.iter_mut().for_each(|dead_letter_record| {
@@ -151,7 +153,8 @@ async fn read_dead_letter_records(
     Ok(dead_letter_records)
 }
 
-/// Adds the next dead letters to `state`. Returns the next page, or `None` after the last letter.
+/// Adds the dead letters of `page` to `state`. Returns the position of the next page, or `None` if no dead letters
+/// remain.
 async fn export_dead_letters(
     manager: &GroupManager,
     id: &GroupId,
@@ -178,7 +181,7 @@ async fn export_dead_letters(
         let Some(next) = batches.last().map(LaneBatch::next_offset).filter(|next| *next > from) else {
             continue;
         };
-        let _permit = manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+        let _permit = manager.gateway().budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let (id, dead_letter_record) = (id.clone(), dead_letter_record.clone());
         let decoded_jobs = tokio::task::spawn_blocking(move || {
             dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches)
@@ -190,8 +193,8 @@ async fn export_dead_letters(
     Ok(None)
 }
 
-/// Converts this queue's dead letters in `batches` to jobs. Other queues, and a deleted queue of the same name, may
-/// share the stream.
+/// Converts this queue's dead letters in `batches` to jobs. Other dead letters are skipped: the dead-letter stream may
+/// also be used by other queues, or by a deleted queue of the same name.
 fn dead_letter_jobs(
     id: &GroupId,
     created_ms: u64,
@@ -201,11 +204,11 @@ fn dead_letter_jobs(
 ) -> Result<Vec<v1::StoredJob>, ApiError> {
     let mut jobs = Vec::new();
     for batch in batches {
-        if batch.event_count == 0 || batch.is_hidden() || Hlc(batch.hlc).time().0 < created_ms {
+        if batch.event_count == 0 || batch.is_marker_or_aborted() || Hlc(batch.hlc).time().0 < created_ms {
             continue;
         }
         let base_offset = batch.base_offset;
-        let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
+        let records = decode(clear_transactional_flag(batch.batch), &Limits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
         for (offset, record) in (base_offset.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
             let dead_letter = parse_dead_letter(&record.event.headers);

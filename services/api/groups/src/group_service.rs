@@ -7,7 +7,7 @@ use std::time::Instant;
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_access::Resource;
 use meridian_coordination::stored::{
-    GroupId, committed_ms, decode_group, named_groups_prefix, tenant_groups_prefix,
+    GroupId, commit_time_ms, decode_group, prefix_for_group_name, tenant_groups_prefix,
 };
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
@@ -20,8 +20,8 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::errors::{invalid, parse_group_name};
-use super::lag::replayed_and_skipped;
+use super::errors::{invalid_argument, parse_group_name};
+use super::lag::count_replayed_and_skipped;
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_gateway::subscribe::latest::latest_cursor;
@@ -30,7 +30,7 @@ use meridian_reads::state_rows::StateRowQuery;
 /// Maximum length of a member id, instance id or host name.
 const MAX_MEMBER_NAME_BYTES: usize = 255;
 /// Maximum size of the metadata that is committed with a position.
-const MAX_METADATA_BYTES: usize = 4096;
+const MAX_OFFSET_METADATA_BYTES: usize = 4096;
 /// Minimum and maximum session timeout.
 const SESSION_TIMEOUT_RANGE_MS: (u64, u64) = (1_000, 1_800_000);
 const DEFAULT_SESSION_TIMEOUT_MS: u64 = 10_000;
@@ -44,13 +44,13 @@ const MAX_CONCURRENT_POSITION_READS: usize = 16;
 /// Implements GroupService.
 pub struct GroupApi(pub GroupManager);
 
-/// A group's id and the catalog entry of its stream, which the caller is authorized to read.
+/// A group's ID and its stream's catalog row, resolved after the caller was authorized to access the group.
 pub struct ResolvedGroup {
     pub id: GroupId,
     pub stream_row: Arc<StreamRow>,
 }
 
-pub fn unexpected_response(response: &Answer) -> ApiError {
+pub fn unexpected_response_error(response: &Answer) -> ApiError {
     ApiError::new(
         Reason::Internal,
         format!("internal error: unexpected response from the group coordinator: {response:?}"),
@@ -101,14 +101,14 @@ impl GroupApi {
             [("member", &request.member), ("instance", &request.instance), ("host", &request.host)]
         {
             if text.len() > MAX_MEMBER_NAME_BYTES {
-                return Err(invalid(format!(
+                return Err(invalid_argument(format!(
                     "{field} is too long: {} bytes, and the limit is {MAX_MEMBER_NAME_BYTES}",
                     text.len()
                 )));
             }
         }
         if request.member.is_empty() {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "the request does not specify a member id: use a new random UUID each time a member joins",
             ));
         }
@@ -121,7 +121,7 @@ impl GroupApi {
                 "invalid value {} for session_timeout_ms: expected {min} to {max}",
                 request.session_timeout_ms
             );
-            return Err(invalid(message));
+            return Err(invalid_argument(message));
         }
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
@@ -146,19 +146,19 @@ impl GroupApi {
         };
         match response {
             Answer::Heartbeat(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
     async fn handle_commit(&self, request: v1::CommitRequest) -> Result<v1::CommitResponse, ApiError> {
         self.0.check_ready()?;
         if let Some(size) =
-            request.notes.iter().map(|note| note.note.len()).find(|len| *len > MAX_METADATA_BYTES)
+            request.notes.iter().map(|note| note.note.len()).find(|len| *len > MAX_OFFSET_METADATA_BYTES)
         {
             let message = format!(
-                "the offset metadata in `notes` is too long: {size} bytes, and the limit is {MAX_METADATA_BYTES}"
+                "the offset metadata in `notes` is too long: {size} bytes, and the limit is {MAX_OFFSET_METADATA_BYTES}"
             );
-            return Err(invalid(message).with("limit_bytes", MAX_METADATA_BYTES));
+            return Err(invalid_argument(message).with("limit_bytes", MAX_OFFSET_METADATA_BYTES));
         }
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
@@ -166,7 +166,8 @@ impl GroupApi {
         if cursor_stream.is_some_and(|cursor_stream| {
             self.0.catalog().state().deleted_predecessors(&stream_row).any(|deleted| deleted == cursor_stream)
         }) {
-            // The member does not know yet that the stream was deleted and recreated.
+            // The stream was deleted and recreated without the member noticing, so report all the member's partitions
+            // as lost.
             return Ok(v1::CommitResponse {
                 lost: request.holds.iter().map(|assignment| assignment.partition).collect(),
             });
@@ -175,7 +176,7 @@ impl GroupApi {
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Commit(request)).await? {
             Answer::Commit(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
@@ -186,10 +187,10 @@ impl GroupApi {
         self.0.check_ready()?;
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
-        let start = self.start_cursor(&stream_row, request.start.as_ref()).await?;
+        let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
-        match self.0.call_coordinator(&id, start, Ask::Create(request)).await? {
+        match self.0.call_coordinator(&id, start_cursor, Ask::Create(request)).await? {
             Answer::Group(response) => {
                 if is_global && !response.existed {
                     self.0.wait_for_group_propagation(&id).await;
@@ -197,7 +198,7 @@ impl GroupApi {
                 let group = response.group.map(|group| v1::Group { stream, group: id.name, ..group });
                 Ok(v1::CreateGroupResponse { group, ..response })
             }
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
@@ -207,11 +208,12 @@ impl GroupApi {
     ) -> Result<v1::UpdateGroupResponse, ApiError> {
         self.0.check_ready()?;
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
-        // Raise the feature level only for a real change, because raising it rules out a downgrade.
+        // Read the group first, to find out whether the request changes anything. A request that changes nothing must
+        // not raise the feature level, because that rules out a downgrade.
         let current_group =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
                 Answer::Group(response) => response.group.unwrap_or_default(),
-                other => return Err(unexpected_response(&other)),
+                other => return Err(unexpected_response_error(&other)),
             };
         let changes_scope = ![v1::GroupScope::Unspecified, current_group.scope()].contains(&request.scope());
         let new_protection =
@@ -232,7 +234,7 @@ impl GroupApi {
                 }
                 Ok(response)
             }
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
@@ -242,7 +244,7 @@ impl GroupApi {
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let group = match self.0.call_coordinator(&id, Vec::new(), Ask::Get(request.clone())).await? {
             Answer::Group(response) => response.group.unwrap_or_default(),
-            other => return Err(unexpected_response(&other)),
+            other => return Err(unexpected_response_error(&other)),
         };
         let cursor = if group.cursor.is_empty() {
             Cursor::start(stream_row.id)
@@ -254,13 +256,13 @@ impl GroupApi {
             for settled in &group.partitions {
                 let events = settled.lag.as_ref().map_or(0, |lag| lag.events);
                 if let Some(partition_lag) = by_partition.get_mut(&Partition(settled.partition)) {
-                    subtract_settled(partition_lag, events);
+                    subtract_settled_events(partition_lag, events);
                 }
-                subtract_settled(&mut lag, events);
+                subtract_settled_events(&mut lag, events);
             }
             lag.events += group.queue_counts.as_ref().map_or(0, |counts| counts.redriven);
         }
-        lag.gone_in_ms = self.0.catch_up_estimator().observe(&id, lag.events, Instant::now());
+        lag.gone_in_ms = self.0.catch_up_estimator().observe_lag(&id, lag.events, Instant::now());
         let mut stored_partitions: BTreeMap<u32, v1::GroupPartition> =
             group.partitions.into_iter().map(|partition| (partition.partition, partition)).collect();
         let partitions = (0..stream_row.settings.partitions).map(|partition| {
@@ -279,7 +281,7 @@ impl GroupApi {
         self.0.check_ready()?;
         let stream = request.stream.clone().unwrap_or_default();
         let principal = self.0.gateway().admit_tenant(&stream.tenant)?;
-        let filter = match stream.stream.as_str() {
+        let group_shard_number = match stream.stream.as_str() {
             "" => None,
             _ => Some(self.0.gateway().stream(request.stream.as_ref()).await?.1.id),
         };
@@ -298,15 +300,18 @@ impl GroupApi {
         };
         let (state, listed_region) = (self.0.catalog().state(), self.0.region_or_local(&request.region)?.id);
         let shards = state.regions().flat_map(|region| {
-            // In each region, all groups with the same name are in one shard.
-            let filter =
+            // If a group name is given, read only that name's shard: in each region, all groups with the same name are
+            // in one shard.
+            let group_shard_number =
                 name.as_ref().map(|name| shard_of_group(principal.tenant, name.as_str(), region.shard_count));
             let region_shards = region.origins().flat_map(|origin| region.shards_of(origin));
-            region_shards.filter(move |shard| filter.is_none_or(|filter| shard.no == filter))
+            region_shards.filter(move |shard| {
+                group_shard_number.is_none_or(|group_shard_number| shard.no == group_shard_number)
+            })
         });
         let key_prefix = match &name {
             None => tenant_groups_prefix(principal.tenant),
-            Some(name) => named_groups_prefix(principal.tenant, name.as_str()),
+            Some(name) => prefix_for_group_name(principal.tenant, name.as_str()),
         };
         let query = StateRowQuery { key_prefix, after_key, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
         let rows =
@@ -342,9 +347,9 @@ impl GroupApi {
         let (mut resume_key, mut locations) =
             (last_complete_key.map(|last_key| last_key.to_vec()), Vec::new());
         for (key, record) in groups {
-            let Some(id) =
-                GroupId::from_group_key(&key).filter(|id| filter.is_none_or(|filter| filter == id.stream))
-            else {
+            let Some(id) = GroupId::from_group_key(&key).filter(|id| {
+                group_shard_number.is_none_or(|group_shard_number| group_shard_number == id.stream)
+            }) else {
                 continue;
             };
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {
@@ -379,7 +384,7 @@ impl GroupApi {
         }
         let commit_times_ms = futures::stream::iter(locations).map(|(id, shard)| async move {
             let positions = self.0.position_rows(&id, shard).await?;
-            Ok::<u64, ApiError>(positions.iter().filter_map(committed_ms).max().unwrap_or_default())
+            Ok::<u64, ApiError>(positions.iter().filter_map(commit_time_ms).max().unwrap_or_default())
         });
         let commit_times_ms: Vec<u64> =
             commit_times_ms.buffered(MAX_CONCURRENT_POSITION_READS).try_collect().await?;
@@ -402,14 +407,14 @@ impl GroupApi {
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
         if request.to.as_ref().is_none_or(|to| to.from.is_none()) {
-            return Err(invalid("the request does not specify a position to reset the group to"));
+            return Err(invalid_argument("the request does not specify a position to reset the group to"));
         }
         let new_cursor = match self.start_cursor(&stream_row, request.to.as_ref()).await? {
             start if start.is_empty() => Cursor::start(stream_row.id),
             start => parse_cursor(&stream_row, &start)?,
         };
-        // Count redriven dead letters as skipped, because a reset discards them. The exception is a reset to the
-        // start, which delivers them again.
+        // Count redriven dead letters as skipped, because a reset discards them. Do not count them for a reset to the
+        // start of the stream, which delivers those events again.
         let redriven_count =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
                 Ok(Answer::Group(response)) if new_cursor.lanes().any(|(_, next)| next.0 > 0) => {
@@ -420,10 +425,10 @@ impl GroupApi {
         let old_cursor =
             match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
                 Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
-                other => return Err(unexpected_response(&other)),
+                other => return Err(unexpected_response_error(&other)),
             };
         let extents = self.0.readable_extents(&stream_row, &[&old_cursor, &new_cursor]).await?;
-        let (again, skipped) = replayed_and_skipped(&extents, &old_cursor, &new_cursor);
+        let (again, skipped) = count_replayed_and_skipped(&extents, &old_cursor, &new_cursor);
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
         Ok(v1::ResetGroupResponse {
             before: old_cursor,
@@ -441,13 +446,13 @@ impl GroupApi {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Delete(request)).await? {
             Answer::Deleted(_) => Ok(v1::DeleteGroupResponse {}),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 }
 
-/// Subtracts from `lag` the events beyond a work queue's cursor that are already settled.
-fn subtract_settled(lag: &mut v1::GroupLag, settled_events: u64) {
+/// Reduces `lag` by the events after a work queue's cursor that the queue has already finished with.
+fn subtract_settled_events(lag: &mut v1::GroupLag, settled_events: u64) {
     let events = lag.events.saturating_sub(settled_events);
     let remaining_bytes = u128::from(lag.bytes) * u128::from(events) / u128::from(lag.events.max(1));
     (lag.events, lag.bytes) = (events, u64::try_from(remaining_bytes).unwrap_or(u64::MAX));
@@ -466,7 +471,9 @@ fn parse_page_token(tenant: TenantId, token: &str) -> Result<Vec<u8>, ApiError> 
         Some(GroupId { tenant, name: name.to_owned(), stream: StreamId(stream.parse().ok()?) })
     });
     Ok(id
-        .ok_or_else(|| invalid("invalid page_token: use the token from the previous ListGroups response"))?
+        .ok_or_else(|| {
+            invalid_argument("invalid page_token: use the token from the previous ListGroups response")
+        })?
         .group_key())
 }
 
@@ -490,55 +497,55 @@ impl v1::group_service_server::GroupService for GroupApi {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-        self.0.gateway().respond(self.handle_heartbeat(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_heartbeat(request.into_inner()).await)
     }
 
     async fn commit(
         &self,
         request: Request<v1::CommitRequest>,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        self.0.gateway().respond(self.handle_commit(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_commit(request.into_inner()).await)
     }
 
     async fn create_group(
         &self,
         request: Request<v1::CreateGroupRequest>,
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
-        self.0.gateway().respond(self.handle_create(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_create(request.into_inner()).await)
     }
 
     async fn update_group(
         &self,
         request: Request<v1::UpdateGroupRequest>,
     ) -> Result<Response<v1::UpdateGroupResponse>, Status> {
-        self.0.gateway().respond(self.handle_update(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_update(request.into_inner()).await)
     }
 
     async fn get_group(
         &self,
         request: Request<v1::GetGroupRequest>,
     ) -> Result<Response<v1::GetGroupResponse>, Status> {
-        self.0.gateway().respond(self.handle_get(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_get(request.into_inner()).await)
     }
 
     async fn list_groups(
         &self,
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
-        self.0.gateway().respond(self.handle_list(request.get_ref()).await)
+        self.0.gateway().to_grpc_response(self.handle_list(request.get_ref()).await)
     }
 
     async fn reset_group(
         &self,
         request: Request<v1::ResetGroupRequest>,
     ) -> Result<Response<v1::ResetGroupResponse>, Status> {
-        self.0.gateway().respond(self.handle_reset(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_reset(request.into_inner()).await)
     }
 
     async fn delete_group(
         &self,
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
-        self.0.gateway().respond(self.handle_delete(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_delete(request.into_inner()).await)
     }
 }

@@ -4,13 +4,13 @@ use meridian_coordination::kafka::stored;
 use meridian_coordination::stored::GroupId;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::errors::not_persisted;
+use crate::errors::commit_error_to_api;
 use crate::lookup::wait_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 
-/// Reads a Kafka group's stored membership, or replaces it if the request carries a replacement. After a replacement is
-/// committed, the result is empty.
+/// Returns a Kafka group's stored membership. If the request carries a replacement, instead stores the replacement and
+/// returns an empty membership once the write is committed.
 ///
 /// # Errors
 /// VERSION_CONFLICT if another node has replaced the expected version.
@@ -25,7 +25,7 @@ pub(crate) async fn read_or_replace_membership(
         return read_membership(manager, coordinator, key).await;
     };
     let write_ticket = {
-        let _lock = coordinator.kafka_write_lock.lock().await;
+        let _lock = coordinator.kafka_membership_write_lock.lock().await;
         let current_version = read_membership(manager, coordinator, key.clone()).await?.version;
         let membership_row =
             stored::compare_and_swap(key, current_version, request.expected_version, replacement)
@@ -39,11 +39,11 @@ pub(crate) async fn read_or_replace_membership(
                 })?;
         writer.enqueue(vec![membership_row])
     };
-    writer.wait_committed(write_ticket).await.map_err(not_persisted)?;
+    writer.wait_committed(write_ticket).await.map_err(commit_error_to_api)?;
     Ok(v1::StoredKafkaMembership::default())
 }
 
-/// Reads the stored membership once all earlier writes are applied.
+/// Reads a Kafka group's stored membership, after waiting until all of the coordinator's earlier writes are applied.
 async fn read_membership(
     manager: &GroupManager,
     coordinator: &Coordinator,
@@ -51,10 +51,10 @@ async fn read_membership(
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
     coordinator
         .row_writer
-        .wait_committed(coordinator.row_writer.last_ticket())
+        .wait_committed(coordinator.row_writer.last_queued_ticket())
         .await
-        .map_err(not_persisted)?;
-    wait_applied(&coordinator.leader).await?;
-    let rows = manager.scan_prefix(membership_key, coordinator.leader.id).await?;
+        .map_err(commit_error_to_api)?;
+    wait_applied(&coordinator.shard_leader).await?;
+    let rows = manager.scan_state_rows(membership_key, coordinator.shard_leader.id).await?;
     Ok(stored::decode_membership(rows.first()))
 }

@@ -17,10 +17,10 @@ use meridian_reads::routed_read::read_in_region;
 /// Maximum number of lanes whose next event is looked up concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Size of each read when scanning past hidden batches for the next visible event.
-const HIDDEN_SCAN_BYTES: usize = 1 << 20;
+const HIDDEN_BATCH_READ_BYTES: usize = 1 << 20;
 const MAX_HIDDEN_SCAN_READS: usize = 16;
 /// Timeout for asking other regions which events they hold.
-const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_secs(1);
+const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl GroupManager {
     /// Returns the lag of each partition and the total lag.
@@ -67,8 +67,8 @@ impl GroupManager {
         Ok((lag_by_partition, total_lag))
     }
 
-    /// Returns the time before which this region has expired the stream's events. `None` if the region also limits the
-    /// stream's size.
+    /// Returns the time before which this region's age limit has expired the stream's events. `None` if the region also
+    /// limits the stream's size, because newer events may then have been deleted too.
     fn retention_cutoff(&self, row: &StreamRow) -> Option<Timestamp> {
         let retention = self.catalog().state().retention_policy(row.id, self.host().local_origin().region);
         self.reads().retained_since(row.id).filter(|_| retention.max_bytes_per_lane.is_none())
@@ -88,7 +88,7 @@ impl GroupManager {
                 cursors.iter().map(|cursor| cursor.next(extent.lane.origin, extent.lane.partition)).min();
             min_offset.is_some_and(|min_offset| {
                 min_offset < extent.start_offset
-                    && self.reads().first_untrimmed(extent.lane) < extent.start_offset
+                    && self.reads().first_untrimmed_offset(extent.lane) < extent.start_offset
             })
         };
         if !extents.iter().any(needs_remote_events) {
@@ -99,13 +99,13 @@ impl GroupManager {
         let manager = self.clone();
         let remote_lookup =
             tokio::spawn(async move { manager.reads().remote_ranges(stream, &shards, None).await });
-        let Ok(Ok(remote_ranges)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, remote_lookup).await else {
+        let Ok(Ok(remote_ranges)) = tokio::time::timeout(REMOTE_LOOKUP_TIMEOUT, remote_lookup).await else {
             return Ok(extents);
         };
         for extent in &mut extents {
             if let Some(ranges) = remote_ranges.get(&extent.lane) {
-                let first_untrimmed = self.reads().first_untrimmed(extent.lane);
-                extend_to_remote_start(extent, ranges, first_untrimmed);
+                let first_untrimmed_offset = self.reads().first_untrimmed_offset(extent.lane);
+                extend_to_remote_start(extent, ranges, first_untrimmed_offset);
             }
         }
         Ok(extents)
@@ -117,22 +117,23 @@ impl GroupManager {
         if !self.gateway().transactions_enabled() {
             return next_offset;
         }
-        // The first read is minimal, because the next offset is usually a visible event.
-        for read_bytes in [1].into_iter().chain([HIDDEN_SCAN_BYTES; MAX_HIDDEN_SCAN_READS]) {
+        // Skip hidden batches to find the next visible event. The first read asks for only one byte, because the first
+        // batch is usually visible.
+        for read_bytes in [1].into_iter().chain([HIDDEN_BATCH_READ_BYTES; MAX_HIDDEN_SCAN_READS]) {
             if next_offset >= extent.last_stable_offset {
                 break;
             }
             let read_batches = || read_in_region(self.reads(), extent.lane, next_offset, read_bytes);
             let Ok((batches, ..)) =
-                read_with_permit(&self.gateway().budgets().delivery, read_bytes, read_batches).await
+                read_with_permit(&self.gateway().budgets().delivery_memory, read_bytes, read_batches).await
             else {
                 break;
             };
             if batches.first().is_some_and(|batch| batch.base_offset > next_offset) {
-                // The next events are in another region.
+                // Stop searching, because the next events are stored only in another region.
                 break;
             }
-            let hidden_count = batches.iter().take_while(|batch| batch.is_hidden()).count();
+            let hidden_count = batches.iter().take_while(|batch| batch.is_marker_or_aborted()).count();
             next_offset = batches[..hidden_count].last().map_or(next_offset, LaneBatch::next_offset);
             if hidden_count < batches.len().max(1) {
                 break;
@@ -142,7 +143,8 @@ impl GroupManager {
     }
 }
 
-/// Moves an extent's start back to the first untrimmed offset that another region holds. The added bytes are estimated.
+/// Extends a lane's extent back to the first untrimmed offset that another region still stores. The size of the added
+/// events is estimated from the extent's average event size.
 fn extend_to_remote_start(extent: &mut Extent, ranges: &[RemoteRange], first_untrimmed: Offset) {
     let start = ranges
         .iter()
@@ -151,7 +153,7 @@ fn extend_to_remote_start(extent: &mut Extent, ranges: &[RemoteRange], first_unt
     (extent.retained_bytes, extent.start_offset) = (remaining_events_and_bytes(extent, start).1, start);
 }
 
-/// Returns the number of events from `next` to the end of the extent, and their estimated size in bytes.
+/// Returns the number of events from `next_offset` to the end of the extent, and their estimated size in bytes.
 fn remaining_events_and_bytes(extent: &Extent, next_offset: Offset) -> (u64, u64) {
     let retained_events = extent.end_offset.0.saturating_sub(extent.start_offset.0);
     let events = extent.end_offset.0.saturating_sub(next_offset.0);
@@ -166,15 +168,15 @@ fn age_ms(now: Timestamp, stored_at: Timestamp) -> u64 {
 }
 
 /// Returns how many events are replayed and how many are skipped when a consumer moves from `before` to `after`.
-pub(crate) fn replayed_and_skipped(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
+pub(crate) fn count_replayed_and_skipped(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
     extents.iter().fold((0, 0), |(replayed, skipped), extent| {
-        let clamped_offset = |cursor: &Cursor| {
+        let clamp_cursor_offset = |cursor: &Cursor| {
             cursor
                 .next(extent.lane.origin, extent.lane.partition)
                 .clamp(extent.start_offset, extent.end_offset)
                 .0
         };
-        let (before, after) = (clamped_offset(before), clamped_offset(after));
+        let (before, after) = (clamp_cursor_offset(before), clamp_cursor_offset(after));
         (replayed + before.saturating_sub(after), skipped + after.saturating_sub(before))
     })
 }
@@ -185,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    fn extent(partition: u32, start: u64, end: u64) -> Extent {
+    fn build_extent(partition: u32, start: u64, end: u64) -> Extent {
         let origin = Origin::first(RegionId(1));
         let lane = Lane { stream: StreamId(1), partition: Partition(partition), origin };
         Extent {
@@ -205,8 +207,8 @@ mod tests {
         before.set(origin, Partition(0), Offset(90));
         after.set(origin, Partition(0), Offset(10));
         after.set(origin, Partition(1), Offset(500));
-        let extents = [extent(0, 50, 100), extent(1, 0, 100), extent(2, 0, 100)];
-        assert_eq!(replayed_and_skipped(&extents, &before, &after), (40, 100));
+        let extents = [build_extent(0, 50, 100), build_extent(1, 0, 100), build_extent(2, 0, 100)];
+        assert_eq!(count_replayed_and_skipped(&extents, &before, &after), (40, 100));
         assert_eq!(remaining_events_and_bytes(&extents[0], Offset(75)), (25, 500));
         assert_eq!(remaining_events_and_bytes(&extents[0], Offset(200)), (0, 0));
     }

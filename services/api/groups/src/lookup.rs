@@ -13,14 +13,14 @@ use meridian_types::limits::PARTITIONS;
 use meridian_types::{Origin, RegionId, ShardId, shard_of_group};
 use meridian_wire::{ApiError, v1};
 
-use super::errors::invalid;
-use super::errors::not_leader;
+use super::errors::invalid_argument;
+use super::errors::not_leader_error;
 use super::routing::RegionStatuses;
 use crate::manager::GroupManager;
 use meridian_metadata::catalog::RegionRow;
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
-/// Rows per page. This many rows of a queue always fit into one message.
+/// Number of state rows per page. Small enough that a full page of a work queue's rows always fits into one message.
 const ROWS_PER_PAGE: usize = 100;
 
 /// A stored group and the shard whose log it was read from.
@@ -37,16 +37,18 @@ impl GroupRecord {
         (self.term(), Reverse(region), self.shard.origin)
     }
 
-    /// The group's term (its ownership generation), by which its records in different logs are compared.
+    /// Returns the group's term (its ownership generation), which decides which record of the group is newest when
+    /// several logs have one.
     pub fn term(&self) -> u64 {
         self.stored_group.term.max(self.stored_group.min_term)
     }
 }
 
-/// Returns the highest term (ownership generation) of any group with this name, including deletions that
-/// `region_statuses` reports but that are not mirrored yet.
+/// Returns the highest term (ownership generation) of any group with this name. This includes deleted groups that
+/// `region_statuses` reports, even if their deletion is not mirrored yet.
 ///
-/// A new global group must exceed this term, or a deleted regional group's record would hide it.
+/// A new global group must start with a higher term, or the record of a deleted regional group would take precedence
+/// over the new group.
 pub(super) fn highest_term(
     same_name_groups: &BTreeMap<RegionId, GroupRecord>,
     region_statuses: &RegionStatuses,
@@ -58,12 +60,12 @@ pub(super) fn highest_term(
 
 /// Waits until the shard leader's index contains everything that an earlier coordinator, on any node, has acknowledged.
 pub(super) async fn wait_applied(leader: &ShardHandle) -> Result<(), ApiError> {
-    let committed_seq = leader.read_committed_mark().await.map_err(|_| not_leader())?;
+    let committed_seq = leader.read_committed_mark().await.map_err(|_| not_leader_error())?;
     leader
         .watch_progress()
         .wait_for(|progress| progress.applied >= committed_seq)
         .await
-        .map_err(|_| not_leader())?;
+        .map_err(|_| not_leader_error())?;
     Ok(())
 }
 
@@ -82,9 +84,9 @@ fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
 impl GroupManager {
     /// Returns the shard of this region that stores a group.
     pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
-        let local = self.host().local_origin();
-        let shards = self.catalog().state().region(local.region).map_or(1, |row| row.shard_count);
-        ShardId { origin: local, no: shard_of_group(id.tenant, &id.name, shards) }
+        let local_origin = self.host().local_origin();
+        let shards = self.catalog().state().region(local_origin.region).map_or(1, |row| row.shard_count);
+        ShardId { origin: local_origin, no: shard_of_group(id.tenant, &id.name, shards) }
     }
 
     /// Returns the record of a group that applies in this region, or `None` if no log has it. Only the group's
@@ -118,18 +120,18 @@ impl GroupManager {
         &self,
         id: &GroupId,
     ) -> Result<BTreeMap<RegionId, GroupRecord>, ApiError> {
-        let local = self.host().local_origin().region;
-        let rows = self.reads().read_rows(self.other_shards(id), &group_row_query(id)).await?;
+        let local_region = self.host().local_origin().region;
+        let rows = self.reads().read_rows(self.other_candidate_shards(id), &group_row_query(id)).await?;
         let mut records: Vec<GroupRecord> =
-            parse_records(rows).filter(|row| row.shard.origin.region != local).collect();
+            parse_records(rows).filter(|row| row.shard.origin.region != local_region).collect();
         records.sort_by_key(GroupRecord::precedence);
         Ok(records.into_iter().map(|row| (row.shard.origin.region, row)).collect())
     }
 
     /// Returns the shards that may store a group, except the shard of the group's coordinator in this region.
-    fn other_shards(&self, id: &GroupId) -> Vec<ShardId> {
-        let state = self.catalog().state();
-        let shards = state.regions().flat_map(|region| {
+    fn other_candidate_shards(&self, id: &GroupId) -> Vec<ShardId> {
+        let catalog_state = self.catalog().state();
+        let shards = catalog_state.regions().flat_map(|region| {
             let shard_number = shard_of_group(id.tenant, &id.name, region.shard_count);
             region.origins().map(move |origin| ShardId { origin, no: shard_number })
         });
@@ -137,16 +139,16 @@ impl GroupManager {
         shards.filter(|shard| *shard != coordinator_shard).collect()
     }
 
-    /// Returns the group's records from all logs but the coordinator's, and one unreachable shard that might have the
-    /// group.
+    /// Looks for the group in shards other than its coordinator's. Returns the records found and, if any shard that
+    /// might store the group is unreachable, one such shard.
     async fn find_in_other_logs(
         &self,
         id: &GroupId,
     ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
-        let (other_records, local) = (self.other_shards(id), self.host().local_origin().region);
+        let (other_records, local) = (self.other_candidate_shards(id), self.host().local_origin().region);
         let rows = self.reads().read_rows(other_records.clone(), &group_row_query(id)).await?;
         let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
-        // A shard without replicas belongs to a newly added region, so it does not count as unreachable.
+        // A shard that has no replicas yet does not count as unreachable, because its region has only just been added.
         let is_unreachable = |shard: &ShardId| {
             !responding_shards.contains(shard) && !self.region().readable_replicas(*shard).members.is_empty()
         };
@@ -165,7 +167,7 @@ impl GroupManager {
     ///
     /// # Errors
     /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
-    pub(crate) async fn scan_prefix(
+    pub(crate) async fn scan_state_rows(
         &self,
         prefix: Vec<u8>,
         shard: ShardId,
@@ -212,7 +214,7 @@ impl GroupManager {
             |row: &RegionRow| if name.is_empty() { row.id == local } else { row.name.as_str() == name };
         let region = state.regions().find(|row| is_requested_region(row)).cloned();
         region.ok_or_else(|| {
-            invalid(format!("region {name:?} does not exist; `meridian lag` lists the regions"))
+            invalid_argument(format!("region {name:?} does not exist; `meridian lag` lists the regions"))
         })
     }
 }
@@ -224,10 +226,10 @@ mod tests {
 
     #[test]
     fn highest_term_includes_unmirrored_deletion() {
-        let deleted =
+        let deleted_group_status =
             RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term: Some(2) };
         let region_statuses = vec![
-            (RegionId(2), Ok(Some(deleted))),
+            (RegionId(2), Ok(Some(deleted_group_status))),
             (RegionId(3), Ok(None)),
             (RegionId(4), Err(RegionUnreachable)),
         ];

@@ -10,12 +10,12 @@ use meridian_reads::reads::Reads;
 use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
 use crate::runtime::last_stored::LatestHlcs;
-use crate::transaction_log::TransactionLog;
+use crate::transaction_log::TransactionFailureLogger;
 
 struct ManagerState {
     coordinators: Coordinators,
     catch_up_estimator: CatchUpEstimator,
-    transaction_log: TransactionLog,
+    transaction_log: TransactionFailureLogger,
 }
 
 /// Coordinates the groups, queues and transactions of the shards that this node leads, and forwards other requests.
@@ -27,20 +27,20 @@ pub struct GroupManager {
 }
 
 impl GroupManager {
-    /// `max_bytes` limits the memory of all groups and queues that this node coordinates.
+    /// Creates the manager. `max_bytes` limits the total memory of all groups and queues that this node coordinates.
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
         let latest_hlcs = LatestHlcs::new(gateway.host().clone(), gateway.catalog().clone());
         let state = ManagerState {
             coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
             catch_up_estimator: CatchUpEstimator::default(),
-            transaction_log: TransactionLog::default(),
+            transaction_log: TransactionFailureLogger::default(),
         };
         Self { gateway, state: ErasedArc::new(state) }
     }
 
     /// Returns a manager for the node's own work, which needs no permission and is not audited.
     pub fn with_node_identity(&self) -> Self {
-        self.with_gateway(self.gateway.as_node())
+        self.with_gateway(self.gateway.for_internal_caller())
     }
 
     /// Returns the same service, acting for the caller of `gateway`.
@@ -64,7 +64,7 @@ impl GroupManager {
         &self.state.catch_up_estimator
     }
 
-    pub fn transaction_log(&self) -> &TransactionLog {
+    pub fn transaction_log(&self) -> &TransactionFailureLogger {
         &self.state.transaction_log
     }
 }

@@ -1,8 +1,8 @@
-//! Rejects the deletion of a stream that has a protected group or queue in any region, because they would be deleted
-//! with it.
+//! Rejects the deletion of a stream that has a protected group or queue in any region, because deleting a stream also
+//! deletes its groups and queues.
 //!
-//! The groups are read from this region's mirrors of the logs, so the check works while another region is down. It
-//! misses another region's protection until that has been replicated.
+//! The groups are read from this region's mirrors of the logs, so the check works while another region is down. The
+//! check misses a protection set in another region until the setting has been replicated.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -35,7 +35,8 @@ pub(super) fn unprotect_hint(catalog: &Catalog, id: &GroupId, is_queue: bool, re
     )
 }
 
-/// Whether a newer group record, from the same region or of a global group, has replaced `record`.
+/// Returns whether one of `records` has replaced `record`. The replacement must have a higher precedence, and either
+/// come from the same region or belong to a global group.
 fn is_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
     records.iter().any(|other| {
         let is_same_group = other.shard.origin.region == record.shard.origin.region
@@ -47,11 +48,13 @@ fn is_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
 /// Checks that no group or queue of `stream` has deletion protection.
 ///
 /// # Errors
-/// CATALOG_REFUSED if one is protected. SHARD_UNREACHABLE if a log that may store one cannot be read.
+/// CATALOG_REFUSED if a group or queue is protected. SHARD_UNREACHABLE if a shard that may store a group or queue
+/// cannot be read.
 pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRow) -> Result<(), ApiError> {
     let catalog = manager.catalog().state();
-    // If the stream itself is protected, the catalog rejects the deletion.
-    if !catalog.has_level(FeatureLevel::V0_3) || stream.settings.deletion_protection {
+    // Skip the check below the feature level that supports group protection. Also skip it for a protected stream,
+    // because the catalog rejects that deletion anyway.
+    if !catalog.has_feature_level(FeatureLevel::V0_3) || stream.settings.deletion_protection {
         return Ok(());
     }
     let mut shards: Vec<ShardId> = Vec::new();
@@ -67,13 +70,14 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     for (id, rows) in &groups {
         for row in rows {
             let region = row.shard.origin.region;
-            // Protection cannot be turned off in a region without nodes, so it is ignored there.
+            // Ignore the deletion protection of a group in a region without nodes, because nobody could turn that
+            // protection off.
             let has_nodes = || catalog.nodes().any(|node| node.region == region);
             if !row.stored_group.deletion_protection || is_superseded(row, rows) || !has_nodes() {
                 continue;
             }
             if region == manager.host().local_origin().region
-                || !confirms_unprotected(manager, id, region).await
+                || !region_confirms_unprotected(manager, id, region).await
             {
                 let hint = unprotect_hint(&catalog, id, row.stored_group.queue.is_some(), region);
                 let message = format!("cannot delete stream {}: its {hint}", stream.name);
@@ -117,9 +121,9 @@ async fn groups_in_shard(
     }
 }
 
-/// Asks `region` directly whether its group is deleted or no longer protected, because the local mirror of that
-/// region's log may lag.
-async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
+/// Returns whether `region` confirms that its group is deleted or no longer has deletion protection. The region is
+/// asked directly, because the local mirror of its log may lag.
+async fn region_confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
     let region_statuses = manager.query_group_statuses(id, false).await;
     let Some((_, Ok(reply))) =
         region_statuses.into_iter().find(|(replying_region, _)| *replying_region == region)

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use meridian_access::{Permission, Resource};
 use meridian_coordination::queue_settings::{
-    check_lease, default_dead_letter_stream, legacy_dead_letter_stream, millis, resolve,
+    check_lease_duration, default_dead_letter_stream, legacy_dead_letter_stream, resolve_settings,
+    saturating_millis,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FeatureLevel;
@@ -17,20 +18,20 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::errors::{RETRY_AFTER, invalid};
-use super::group_service::{GroupApi, ResolvedGroup, unexpected_response};
+use super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
+use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
 use crate::manager::GroupManager;
 use crate::queue::exposure::exposes_dead_letters;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
-use meridian_gateway::quotas::accounting::meter_read;
+use meridian_gateway::quotas::accounting::charge_for_read;
 
 /// Maximum number of events that one request leases or settles.
 const MAX_EVENTS_PER_REQUEST: usize = 1000;
 /// Maximum time that a worker may wait for an event.
-const MAX_WAIT_MS: u64 = 20_000;
+const MAX_RECEIVE_WAIT_MS: u64 = 20_000;
 const MAX_WORKER_NAME_BYTES: usize = 255;
 /// Maximum length of a call id or a worker id.
-const MAX_ID_BYTES: usize = 64;
+const MAX_REQUEST_IDENTIFIER_BYTES: usize = 64;
 
 /// Implements QueueService.
 pub struct QueueApi(pub GroupManager);
@@ -42,16 +43,16 @@ impl QueueApi {
         queue: &str,
     ) -> Result<ResolvedGroup, ApiError> {
         self.0.check_ready()?;
-        let resolved = GroupApi(self.0.clone()).resolve_group(stream, queue).await?;
-        if resolved.stream_row.tenant == TenantId::SYSTEM {
+        let resolved_group = GroupApi(self.0.clone()).resolve_group(stream, queue).await?;
+        if resolved_group.stream_row.tenant == TenantId::SYSTEM {
             let message = format!(
                 "cannot create a queue on system stream {}: clients cannot write dead letters to the \
                  system tenant; use a consumer group",
-                resolved.stream_row.name
+                resolved_group.stream_row.name
             );
-            return Err(invalid(message));
+            return Err(invalid_argument(message));
         }
-        Ok(resolved)
+        Ok(resolved_group)
     }
 
     async fn handle_put(&self, mut request: v1::PutQueueRequest) -> Result<v1::PutQueueResponse, ApiError> {
@@ -75,14 +76,15 @@ impl QueueApi {
             }
             default_name = legacy_name;
         }
-        let settings = resolve(requested_settings, &stream_row.name, &id.name).map_err(invalid)?;
+        let settings =
+            resolve_settings(requested_settings, &stream_row.name, &id.name).map_err(invalid_argument)?;
         if settings.dead_letters != default_name || exposes_dead_letters(&self.0, &stream_row, &default_name)
         {
-            self.authorize_dead_letters(&stream_row, &settings.dead_letters)?;
+            self.authorize_dead_letter_stream(&stream_row, &settings.dead_letters)?;
         }
         let from = match request.start_cursor.take() {
             Some(_) if request.start_latest => {
-                return Err(invalid("start_cursor and start_latest are mutually exclusive"));
+                return Err(invalid_argument("start_cursor and start_latest are mutually exclusive"));
             }
             Some(cursor) => Some(From::Cursor(cursor)),
             None => request.start_latest.then(|| From::Latest(v1::Latest {})),
@@ -93,7 +95,7 @@ impl QueueApi {
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
         match self.0.call_coordinator(&id, start_cursor, Ask::PutQueue(request)).await? {
             Answer::PutQueue(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
@@ -101,14 +103,14 @@ impl QueueApi {
     async fn find_queue(&self, id: &GroupId) -> Result<Option<v1::Group>, ApiError> {
         match self.0.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
             Ok(Answer::Group(response)) => Ok(response.group),
-            Ok(other) => Err(unexpected_response(&other)),
+            Ok(other) => Err(unexpected_response_error(&other)),
             Err(error) if error.reason == Reason::GroupNotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Rejects a worker outside the region of its regional queue, because it would start a second queue there and
-    /// repeat the stream's history.
+    /// Rejects a worker that connects outside the region of its regional queue, because the worker would create a
+    /// second queue here and reprocess the stream's history.
     ///
     /// # Errors
     /// NOT_LEADER, so that the client tries its other endpoints.
@@ -135,12 +137,14 @@ impl QueueApi {
              global`",
             id.name
         );
-        Err(ApiError::new(Reason::NotLeader, message).with("region", queue_region).retry_after(RETRY_AFTER))
+        Err(ApiError::new(Reason::NotLeader, message)
+            .with("region", queue_region)
+            .retry_after(CLIENT_RETRY_DELAY))
     }
 
     /// Checks that the caller may publish to the chosen dead-letter stream, since the queue publishes there on its
     /// behalf.
-    fn authorize_dead_letters(&self, row: &StreamRow, stream: &str) -> Result<(), ApiError> {
+    fn authorize_dead_letter_stream(&self, row: &StreamRow, stream: &str) -> Result<(), ApiError> {
         let Some(principal) = self.0.gateway().principal() else { return Ok(()) };
         let state = self.0.catalog().state();
         let Some(tenant) = state.tenant(row.tenant) else { return Ok(()) };
@@ -164,57 +168,57 @@ impl QueueApi {
                 "worker name is too long: {} bytes (limit: {MAX_WORKER_NAME_BYTES})",
                 request.worker.len()
             );
-            return Err(invalid(message));
+            return Err(invalid_argument(message));
         }
-        if request.worker_id.len() > MAX_ID_BYTES {
+        if request.worker_id.len() > MAX_REQUEST_IDENTIFIER_BYTES {
             let worker_id_bytes = request.worker_id.len();
-            return Err(invalid(format!(
-                "worker_id is too long: {worker_id_bytes} bytes, and the limit is {MAX_ID_BYTES}"
+            return Err(invalid_argument(format!(
+                "worker_id is too long: {worker_id_bytes} bytes, and the limit is {MAX_REQUEST_IDENTIFIER_BYTES}"
             )));
         }
         if request.max_events as usize > MAX_EVENTS_PER_REQUEST {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "invalid value {} for max_events: expected at most {MAX_EVENTS_PER_REQUEST}",
                 request.max_events
             )));
         }
-        if request.wait_ms > MAX_WAIT_MS {
-            return Err(invalid(format!(
-                "invalid value {} for wait_ms: expected at most {MAX_WAIT_MS}",
+        if request.wait_ms > MAX_RECEIVE_WAIT_MS {
+            return Err(invalid_argument(format!(
+                "invalid value {} for wait_ms: expected at most {MAX_RECEIVE_WAIT_MS}",
                 request.wait_ms
             )));
         }
         if request.lease_ms > 0 {
-            check_lease(request.lease_ms, "lease_ms").map_err(invalid)?;
+            check_lease_duration(request.lease_ms, "lease_ms").map_err(invalid_argument)?;
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
-        // The worker's wait time also covers waiting for its quota.
+        // Time spent waiting for the quota counts against the request's `wait_ms`.
         let (started, max_wait) = (Instant::now(), Duration::from_millis(request.wait_ms));
         self.0.gateway().wait_for_quota(id.tenant, FETCH_LIMITS, max_wait).await?;
-        request.wait_ms = request.wait_ms.saturating_sub(millis(started.elapsed()));
+        request.wait_ms = request.wait_ms.saturating_sub(saturating_millis(started.elapsed()));
         match self.0.call_coordinator(&id, Vec::new(), Ask::Receive(request)).await? {
             Answer::Received(response) => {
                 let events = response.events.iter().filter_map(|leased| leased.event.as_ref());
                 let metered_requests = u64::from(!response.events.is_empty());
-                meter_read(
+                charge_for_read(
                     self.0.gateway(),
                     (id.tenant, id.stream),
-                    events.map(event_size).sum(),
+                    events.map(event_size_bytes).sum(),
                     metered_requests,
                 );
                 Ok(v1::ReceiveResponse { region: self.0.local_node().region.to_string(), ..response })
             }
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
     async fn handle_settle(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         if request.settlements.len() > MAX_EVENTS_PER_REQUEST {
             let settlement_count = request.settlements.len();
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "too many events in one Settle request: {settlement_count} events, and the limit is {MAX_EVENTS_PER_REQUEST}"
             )));
         }
@@ -223,7 +227,7 @@ impl QueueApi {
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Settle(request)).await? {
             Answer::Settled(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
@@ -234,28 +238,28 @@ impl QueueApi {
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::QueuedEvent(request)).await? {
             Answer::QueuedEvent(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
     async fn handle_redrive(&self, request: v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
-        if request.call_id.len() > MAX_ID_BYTES {
-            let bytes = request.call_id.len();
-            return Err(invalid(format!(
-                "call_id is too long: {bytes} bytes, and the limit is {MAX_ID_BYTES}"
+        if request.call_id.len() > MAX_REQUEST_IDENTIFIER_BYTES {
+            let call_id_len = request.call_id.len();
+            return Err(invalid_argument(format!(
+                "call_id is too long: {call_id_len} bytes, and the limit is {MAX_REQUEST_IDENTIFIER_BYTES}"
             )));
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Redrive(request)).await? {
             Answer::Redriven(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 }
 
 /// Returns the total size of an event's key, value and headers.
-fn event_size(event: &v1::StoredEvent) -> u64 {
+fn event_size_bytes(event: &v1::StoredEvent) -> u64 {
     let byte_len = |part: &Option<bytes::Bytes>| part.as_ref().map_or(0, bytes::Bytes::len);
     let header_bytes: usize =
         event.headers.iter().map(|header| header.key.len() + byte_len(&header.value)).sum();
@@ -268,21 +272,21 @@ impl v1::queue_service_server::QueueService for QueueApi {
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        self.0.gateway().respond(self.handle_put(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_put(request.into_inner()).await)
     }
 
     async fn receive(
         &self,
         request: Request<v1::ReceiveRequest>,
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
-        self.0.gateway().respond(self.handle_receive(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_receive(request.into_inner()).await)
     }
 
     async fn settle(
         &self,
         request: Request<v1::SettleRequest>,
     ) -> Result<Response<v1::SettleResponse>, Status> {
-        self.0.gateway().respond(self.handle_settle(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_settle(request.into_inner()).await)
     }
 
     async fn put_share_group_settings(
@@ -290,7 +294,9 @@ impl v1::queue_service_server::QueueService for QueueApi {
         request: Request<v1::PutShareGroupSettingsRequest>,
     ) -> Result<Response<v1::PutShareGroupSettingsResponse>, Status> {
         let gateway = self.0.gateway();
-        gateway.respond(crate::share_groups::put_settings(gateway, request.into_inner()).await)
+        gateway.to_grpc_response(
+            crate::share_groups::put_share_group_settings(gateway, request.into_inner()).await,
+        )
     }
 
     async fn list_share_group_settings(
@@ -298,20 +304,20 @@ impl v1::queue_service_server::QueueService for QueueApi {
         request: Request<v1::ListShareGroupSettingsRequest>,
     ) -> Result<Response<v1::ListShareGroupSettingsResponse>, Status> {
         let gateway = self.0.gateway();
-        gateway.respond(crate::share_groups::list_settings(gateway, request.get_ref()))
+        gateway.to_grpc_response(crate::share_groups::list_settings(gateway, request.get_ref()))
     }
 
     async fn get_queued_event(
         &self,
         request: Request<v1::GetQueuedEventRequest>,
     ) -> Result<Response<v1::GetQueuedEventResponse>, Status> {
-        self.0.gateway().respond(self.look_up_event(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.look_up_event(request.into_inner()).await)
     }
 
     async fn redrive(
         &self,
         request: Request<v1::RedriveRequest>,
     ) -> Result<Response<v1::RedriveResponse>, Status> {
-        self.0.gateway().respond(self.handle_redrive(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.handle_redrive(request.into_inner()).await)
     }
 }

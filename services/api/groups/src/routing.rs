@@ -14,18 +14,18 @@ use tokio::time::Instant;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use super::errors::not_leader;
+use super::errors::not_leader_error;
 use crate::manager::GroupManager;
 use meridian_reads::gather::GATHER_TIMEOUT;
 use meridian_reads::peers::PeerError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time that the creation of a global group waits for the other regions to see it.
+/// When a global group is created, the maximum time to wait until the other regions see the group.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for querying another region about a group.
 const REMOTE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a region has not responded after this delay, the query is also relayed through the other regions.
-const RELAY_DELAY: Duration = Duration::from_millis(300);
+const DELAY_BEFORE_RELAY: Duration = Duration::from_millis(300);
 
 /// The GROUP_NOT_FOUND error detail that carries a deleted group's term (ownership generation) between regions. Nodes
 /// before release 0.3.0 omit it.
@@ -78,14 +78,14 @@ impl GroupManager {
             let response = match self.region().route(self.shard_of_group(id)) {
                 Route::Local(_) => self.coordinate(id.clone(), request.clone()).await,
                 Route::Remote(node) => match self.reads().peers().query_group(node, request.clone()).await {
-                    Ok(response) => into_result(response),
+                    Ok(response) => answer_or_error(response),
                     Err(PeerError::Rejected(error)) => Err(error),
                     Err(PeerError::Unreachable(reason)) => {
                         tracing::debug!(%node, reason, "the group coordinator is unreachable");
-                        Err(not_leader())
+                        Err(not_leader_error())
                     }
                 },
-                Route::NoLeader => Err(not_leader()),
+                Route::NoLeader => Err(not_leader_error()),
             };
             match response {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
@@ -96,8 +96,9 @@ impl GroupManager {
         }
     }
 
-    /// Handles a group request from another node. A request from this region is served only if this node is the
-    /// coordinator. A request from another region is routed, because that region does not know the local leaders.
+    /// Handles a group request from another node. A request from this region is served only if this node is the group's
+    /// coordinator. A request from another region is forwarded to the coordinator, because the sender does not know
+    /// this region's leaders.
     pub async fn handle_peer_group_request(
         &self,
         request: v1::AskGroupRequest,
@@ -126,17 +127,17 @@ impl GroupManager {
 
     /// Relays a query for a region that cannot reach the target region directly.
     async fn relay_group_query(&self, request: v1::AskGroupRequest) -> v1::AskGroupResponse {
-        let in_region = request.in_region;
-        let nodes = self.reads().nodes_in(|region| u32::from(region.0) == in_region);
-        // Clear `in_region`, so that the target responds itself and nothing is relayed twice.
-        let query = self.query_nodes(nodes, v1::AskGroupRequest { in_region: 0, ..request });
+        let target_region_id = request.in_region;
+        let nodes = self.reads().nodes_in(|region| u32::from(region.0) == target_region_id);
+        // Clear `in_region`, so that the target node answers the request itself instead of relaying it again.
+        let query = self.query_nodes_until_answered(nodes, v1::AskGroupRequest { in_region: 0, ..request });
         let response = tokio::time::timeout(REMOTE_QUERY_TIMEOUT, query).await.ok().flatten();
-        let response = response.unwrap_or_else(|| Answer::Error(not_leader().into()));
-        v1::AskGroupResponse { answer: Some(response), in_region }
+        let response = response.unwrap_or_else(|| Answer::Error(not_leader_error().into()));
+        v1::AskGroupResponse { answer: Some(response), in_region: target_region_id }
     }
 
-    /// Waits, up to a timeout, until the other regions have seen a global group. Until then, a member there would
-    /// create a regional group.
+    /// Waits, up to a timeout, until the other regions know of a global group. A member that joins in a region that
+    /// does not yet know of the group would create a regional group instead.
     pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
         let region_waits = self.other_regions().into_iter().map(|region| async move {
@@ -183,14 +184,20 @@ impl GroupManager {
         let name = self.catalog().state().region(region).ok_or(RegionUnreachable)?.name.to_string();
         let operation = Ask::Get(v1::GetGroupRequest::default());
         let request = v1::AskGroupRequest { works_in: active_region_id, ..group_request(id, operation) };
-        let direct_query =
-            self.query_nodes(self.reads().nodes_in(|other_region| other_region == region), request.clone());
+        let direct_query = self.query_nodes_until_answered(
+            self.reads().nodes_in(|other_region| other_region == region),
+            request.clone(),
+        );
         let relayed_query = async move {
-            tokio::time::sleep(RELAY_DELAY).await;
+            tokio::time::sleep(DELAY_BEFORE_RELAY).await;
             let local_region = self.host().local_origin().region;
             let relay_nodes =
                 self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
-            self.query_nodes(relay_nodes, v1::AskGroupRequest { in_region: region.0.into(), ..request }).await
+            self.query_nodes_until_answered(
+                relay_nodes,
+                v1::AskGroupRequest { in_region: region.0.into(), ..request },
+            )
+            .await
         };
         let response = first_some([direct_query.boxed(), relayed_query.boxed()].into_iter().collect());
         match tokio::time::timeout(REMOTE_QUERY_TIMEOUT, response)
@@ -218,14 +225,21 @@ impl GroupManager {
         }
     }
 
-    /// Queries `nodes` concurrently, and returns the first definitive response about the target region.
-    async fn query_nodes(&self, nodes: Vec<NodeId>, request: v1::AskGroupRequest) -> Option<Answer> {
-        let in_region = request.in_region;
+    /// Sends `request` to all `nodes` concurrently. Returns the first answer that is definitive and concerns the region
+    /// in `request.in_region`, or `None` if there is no such answer.
+    async fn query_nodes_until_answered(
+        &self,
+        nodes: Vec<NodeId>,
+        request: v1::AskGroupRequest,
+    ) -> Option<Answer> {
+        let target_region_id = request.in_region;
         let query_node = |node| {
             let request = request.clone();
             async move {
                 let reply = self.reads().peers().query_group(node, request).await.ok()?;
-                reply.answer.filter(|response| reply.in_region == in_region && is_definitive(response))
+                reply.answer.filter(|response| {
+                    reply.in_region == target_region_id && is_definitive_group_answer(response)
+                })
             }
         };
         first_some(nodes.into_iter().map(query_node).collect()).await
@@ -242,8 +256,9 @@ async fn first_some<T>(mut pending: FuturesUnordered<impl Future<Output = Option
     None
 }
 
-/// Whether the response is the group or GROUP_NOT_FOUND. Any other response means that the node does not know.
-fn is_definitive(response: &Answer) -> bool {
+/// Whether the response settles if the group exists: it is either the group or GROUP_NOT_FOUND. Any other response
+/// means that the responding node does not know.
+fn is_definitive_group_answer(response: &Answer) -> bool {
     match response {
         Answer::Group(_) => true,
         Answer::Error(error) => ApiError::from_message(error).reason == Reason::GroupNotFound,
@@ -262,7 +277,7 @@ pub(super) fn group_request(id: &GroupId, operation: Ask) -> v1::AskGroupRequest
     }
 }
 
-fn into_result(response: v1::AskGroupResponse) -> Result<Answer, ApiError> {
+fn answer_or_error(response: v1::AskGroupResponse) -> Result<Answer, ApiError> {
     match response.answer {
         Some(Answer::Error(error)) => Err(ApiError::from_message(&error)),
         Some(response) => Ok(response),

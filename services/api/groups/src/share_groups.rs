@@ -1,16 +1,16 @@
 //! Serves the RPCs that store and list the settings of Kafka share groups.
 
-use meridian_coordination::queue_settings::{check_lease, check_tries};
+use meridian_coordination::queue_settings::{check_lease_duration, check_max_tries};
 use meridian_gateway::Gateway;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Change, Outcome};
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::errors::invalid;
+use crate::errors::invalid_argument;
 
 /// Serves `PutShareGroupSettings`.
-pub(crate) async fn put_settings(
+pub(crate) async fn put_share_group_settings(
     gateway: &Gateway,
     request: v1::PutShareGroupSettingsRequest,
 ) -> Result<v1::PutShareGroupSettingsResponse, ApiError> {
@@ -19,9 +19,9 @@ pub(crate) async fn put_settings(
     StreamName::new(settings.group.as_str())
         .map_err(|error| ApiError::new(Reason::BadName, format!("invalid group name: {error}")))?;
     if settings.lease_ms != 0 {
-        check_lease(settings.lease_ms, "lease_ms").map_err(invalid)?;
+        check_lease_duration(settings.lease_ms, "lease_ms").map_err(invalid_argument)?;
     }
-    check_tries(settings.max_tries, "max_tries").map_err(invalid)?;
+    check_max_tries(settings.max_tries, "max_tries").map_err(invalid_argument)?;
     gateway.raise_feature_level(FeatureLevel::V0_3).await?;
     let catalog_entry = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
     let commit_outcome = gateway.commit_change(Change::PutShareGroup(catalog_entry)).await?;

@@ -10,26 +10,27 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use v1::transaction_response::Refusal;
 
-/// Period in which each transactional id and reason is logged only once, because rejected clients retry immediately.
+/// Each combination of transactional id and failure reason is logged at most once in this period, because rejected
+/// clients retry immediately.
 const LOG_DEDUP_WINDOW: Duration = Duration::from_secs(60);
 const MAX_LINES_PER_WINDOW: usize = 100;
 
 /// A rate-limited logger for transaction failures.
 #[derive(Default)]
-pub struct TransactionLog(Mutex<LogWindow>);
+pub struct TransactionFailureLogger(Mutex<LogDeduplicationWindow>);
 
 #[derive(Default)]
-struct LogWindow {
+struct LogDeduplicationWindow {
     started_at: Option<Instant>,
-    /// The transactional id and reason of each line logged in this window.
+    /// The transactional ID and reason of each line logged in the current rate-limiting window.
     logged_entries: BTreeSet<(String, String)>,
 }
 
-impl TransactionLog {
+impl TransactionFailureLogger {
     /// Logs that the coordinator has aborted a transaction and fenced its producer.
-    pub fn log_fenced(&self, fenced: &FencedProducer) {
+    pub fn log_fenced_producer(&self, fenced: &FencedProducer) {
         let FencedProducer { key: (tenant, id), producer, cause } = fenced;
-        let why = match cause {
+        let cause_text = match cause {
             FenceCause::Replaced => "a new producer was initialised with the same transactional id",
             FenceCause::TimedOut => "the transaction was open for longer than transaction.timeout.ms",
             FenceCause::Lingering => {
@@ -37,13 +38,13 @@ impl TransactionLog {
                  not added to the transaction"
             }
         };
-        if self.should_log(id, why) {
+        if self.should_log(id, cause_text) {
             tracing::warn!(
                 tenant = tenant.0,
                 transactional_id = id.as_str(),
                 producer = producer.id,
                 epoch = producer.epoch,
-                why,
+                cause_text,
                 "aborted a transaction and fenced its producer"
             );
         }
@@ -56,30 +57,31 @@ impl TransactionLog {
         principal: &str,
         response: &Result<v1::TransactionResponse, ApiError>,
     ) {
-        let why = match response {
+        let failure_reason = match response {
             Ok(response) => rejection_reason(response.refusal()),
             Err(error) => (!error.reason.is_passing()).then_some(error.message.as_str()),
         };
-        let Some(why) = why else { return };
+        let Some(failure_reason) = failure_reason else { return };
         // Truncate the id, which may have been rejected for its length.
         let id: String = id.chars().take(MAX_TRANSACTIONAL_ID_BYTES).collect();
-        if self.should_log(&id, why) {
+        if self.should_log(&id, failure_reason) {
             tracing::warn!(
                 transactional_id = id.as_str(),
                 principal,
-                why,
+                failure_reason,
                 "rejected a request from a transactional producer"
             );
         }
     }
 
     fn should_log(&self, id: &str, reason: &str) -> bool {
-        let mut window = self.0.lock();
-        if window.started_at.is_none_or(|since| since.elapsed() >= LOG_DEDUP_WINDOW) {
-            *window = LogWindow { started_at: Some(Instant::now()), logged_entries: BTreeSet::new() };
+        let mut dedup_window = self.0.lock();
+        if dedup_window.started_at.is_none_or(|since| since.elapsed() >= LOG_DEDUP_WINDOW) {
+            *dedup_window =
+                LogDeduplicationWindow { started_at: Some(Instant::now()), logged_entries: BTreeSet::new() };
         }
-        window.logged_entries.len() < MAX_LINES_PER_WINDOW
-            && window.logged_entries.insert((id.to_owned(), reason.to_owned()))
+        dedup_window.logged_entries.len() < MAX_LINES_PER_WINDOW
+            && dedup_window.logged_entries.insert((id.to_owned(), reason.to_owned()))
     }
 }
 
@@ -116,7 +118,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deduplicates_and_limits_lines_per_window() {
-        let log = TransactionLog::default();
+        let log = TransactionFailureLogger::default();
         assert!(log.should_log("a", "late") && log.should_log("a", "fenced") && !log.should_log("a", "late"));
         let logged_ids = (0..MAX_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
         assert_eq!(logged_ids.count(), MAX_LINES_PER_WINDOW - 2);
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn does_not_log_retriable_errors() {
-        let log = TransactionLog::default();
+        let log = TransactionFailureLogger::default();
         for refusal in [Refusal::Unspecified, Refusal::Ending, Refusal::NotOwner] {
             let mut response = v1::TransactionResponse::default();
             response.set_refusal(refusal);

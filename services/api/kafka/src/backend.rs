@@ -65,7 +65,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn cluster_info(&self) -> ClusterInfo;
 
     /// Calls a unary RPC of the client API, with the same authorization, quotas and auditing as over gRPC.
-    fn call<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
+    fn call_rpc<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
 
     /// Returns the streams that the client may see, sorted by name.
     fn streams(&self) -> Vec<Arc<StreamView>>;
@@ -77,7 +77,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// clients or at different times.
     fn visibility_key(&self) -> StreamVisibilityKey;
 
-    /// Looks up a stream by name. A name unknown to this node is checked again with the catalog.
+    /// Looks up a stream by name. If this node does not know the name, waits for the latest catalog state and checks
+    /// again.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND or PERMISSION_DENIED.
@@ -92,12 +93,13 @@ pub trait Caller: Clone + Send + Sync + 'static {
             .ok_or_else(|| ApiError::new(Reason::StreamNotFound, format!("stream {name} does not exist")))
     }
 
-    /// Returns a visible stream from local state. Every request calls this for each of its topics.
+    /// Looks up a stream by name in this node's local state. Returns `None` if the stream does not exist or the client
+    /// may not see it. Every request calls this method for each of its topics.
     fn cached_stream(&self, name: &str) -> Option<Arc<StreamView>> {
         self.streams().into_iter().find(|stream| stream.name.as_str() == name)
     }
 
-    /// Returns a visible stream from local state, by ID.
+    /// Returns the stream with this ID from the node's local state, if the client may see the stream.
     fn cached_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
         self.streams().into_iter().find(|stream| stream.id == id)
     }
@@ -122,10 +124,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
         since: Option<Timestamp>,
     ) -> impl Future<Output = Result<Vec<LaneOffsets>, ApiError>> + Send;
 
-    /// Returns the offset of the lane's first batch with a timestamp of at least `time`. Without `time`, finds the
-    /// batch with the highest timestamp.
+    /// Returns the offset of the lane's first batch with a timestamp of at least `time`. If `time` is `None`, returns
+    /// the offset of the batch with the highest timestamp.
     ///
-    /// If the batch was deleted, the offset is only a lower bound. Returns `None` if no such batch ever existed.
+    /// If the matching batch has been deleted, the result is a lower bound for its offset. Returns `None` if the lane
+    /// has never had a matching batch.
     fn offset_at(
         &self,
         lane: Lane,
@@ -147,13 +150,13 @@ pub trait Caller: Clone + Send + Sync + 'static {
         Duration::ZERO
     }
 
-    /// Resolves once the client's quotas allow its next request in this direction to be read.
+    /// Waits until the client's quotas for this direction allow the node to read the client's next request.
     fn wait_for_quota(&self, _direction: QuotaDirection) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
     /// Returns the client's egress quota in bytes per second, or `None` if unlimited.
-    fn egress_limit(&self) -> Option<u64> {
+    fn egress_bytes_per_sec(&self) -> Option<u64> {
         None
     }
 
@@ -166,16 +169,18 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// INVALID_ARGUMENT if the client may act for several tenants, since the Kafka protocol cannot name one.
     fn tenant(&self) -> Result<TenantName, ApiError>;
 
-    /// Returns the node that coordinates `group`. All nodes agree, except briefly after a change.
+    /// Returns the node that coordinates `group`. Every node gives the same answer, except briefly after the
+    /// coordinator changes.
     fn coordinator(&self, group: &str) -> Option<NodeId>;
 
     /// Whether all nodes support stored group membership.
-    fn stores_membership(&self) -> bool {
+    fn supports_stored_membership(&self) -> bool {
         false
     }
 
-    /// Reads or replaces the stored members of a group of the client's tenant. The listener checks the client's permissions.
-    fn membership(
+    /// Reads or replaces the stored membership of a group in the client's tenant. This method does not check the
+    /// client's permissions; the Kafka listener does.
+    fn read_or_replace_membership(
         &self,
         _group: &str,
         _request: v1::KafkaMembershipRequest,
@@ -265,12 +270,12 @@ pub struct StreamView {
 pub struct TopicRules {
     /// `cleanup.policy` includes `compact`, so events need keys.
     pub is_compacted: bool,
-    /// `compression.type`. `None` if batches keep the producer's codec.
+    /// The codec that the topic's `compression.type` requires, or `None` if batches keep the producer's codec.
     pub codec: Option<Codec>,
     /// How far in the past an event's timestamp may be (`message.timestamp.before.max.ms`).
-    pub max_past_ms: Option<u64>,
+    pub max_timestamp_age_ms: Option<u64>,
     /// How far in the future an event's timestamp may be (`message.timestamp.after.max.ms`).
-    pub max_future_ms: Option<u64>,
+    pub max_timestamp_ahead_ms: Option<u64>,
 }
 
 /// A region that writes lanes.
@@ -278,16 +283,16 @@ pub struct TopicRules {
 pub struct WriterRegion {
     /// The region's name, which is the prefix of its topics.
     pub region: RegionName,
-    /// The region and incarnation that identify its lanes.
+    /// The region and incarnation that identify the lanes of this writer.
     pub origin: Origin,
     /// Whether the region has since been restored, so that these lanes receive no more events.
     pub is_closed: bool,
 }
 
 impl WriterRegion {
-    /// Describes a region's incarnation from before a restore. The first incarnation of `us` is named `us-v1`. Returns
-    /// `None` if that name would be too long.
-    pub fn closed(region: &RegionName, origin: Origin) -> Option<Self> {
+    /// Describes an incarnation that a restore has ended, under the name `REGION-vINCARNATION`, such as `us-v1`.
+    /// Returns `None` if that name would be too long.
+    pub fn for_closed_incarnation(region: &RegionName, origin: Origin) -> Option<Self> {
         let region = RegionName::new(format!("{region}-v{}", origin.incarnation.0)).ok()?;
         Some(Self { region, origin, is_closed: true })
     }

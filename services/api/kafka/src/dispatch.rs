@@ -40,10 +40,10 @@ impl Request {
     pub fn encode_response(&self, response: &impl Encodable) -> Result<BytesMut, DispatchError> {
         let version = codec_version(self.key, self.version);
         encode_response(self.key, version, self.correlation_id, response)
-            .map_err(|reason| self.encode_error(reason))
+            .map_err(|reason| self.to_encode_error(reason))
     }
 
-    fn encode_error(&self, reason: CodecError) -> DispatchError {
+    fn to_encode_error(&self, reason: CodecError) -> DispatchError {
         DispatchError::Encode { key: self.key, version: self.version, reason }
     }
 
@@ -71,7 +71,7 @@ macro_rules! handlers {
         /// Handles a request. Returns `None` if the client expects no response.
         ///
         /// # Errors
-        /// See [`DispatchError`].
+        /// The request cannot be decoded, or its response cannot be encoded.
         pub(crate) async fn answer<C: Caller>(
             session: &Session<C>,
             mut request: Request,
@@ -90,7 +90,7 @@ macro_rules! handlers {
                     let decoded = request.decode()?;
                     let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, decoded)).await;
                     let answer = insert_lease_duration(version, request.encode_response(&response)?, lease_ms);
-                    answer.map(Some).map_err(|error| request.encode_error(error))
+                    answer.map(Some).map_err(|error| request.to_encode_error(error))
                 }
                 $(ApiKey::$key => {
                     let decoded = request.decode()?;
@@ -107,12 +107,12 @@ handlers! {
     Fetch => fetch::fetch,
     InitProducerId => produce::init_producer_id,
     AddPartitionsToTxn => transactions::add_partitions,
-    AddOffsetsToTxn => transactions::add_offsets,
+    AddOffsetsToTxn => transactions::add_offsets_to_txn,
     TxnOffsetCommit => groups::txn_offset_commit,
     EndTxn => transactions::end_txn,
     ListTransactions => transactions::list_transactions,
     DescribeTransactions => transactions::describe_transactions,
-    Metadata => topics::metadata::metadata,
+    Metadata => topics::metadata::handle_metadata,
     DescribeCluster => topics::metadata::describe_cluster,
     DescribeTopicPartitions => topics::metadata::describe_topic_partitions,
     ListPartitionReassignments => topics::metadata::list_partition_reassignments,

@@ -7,7 +7,7 @@ use kafka_protocol::ResponseError;
 use meridian_wire::{ApiError, Reason};
 
 /// Returns the numeric Kafka error code for `error`.
-pub(crate) fn code(error: &ApiError) -> i16 {
+pub(crate) fn kafka_error_code(error: &ApiError) -> i16 {
     self::error(error).code()
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         | Reason::QuotaExceeded
         | Reason::SlowReader => ResponseError::NotLeaderOrFollower,
         Reason::DiskFull | Reason::Damaged => ResponseError::KafkaStorageError,
-        // Admin clients look up the controller again and retry.
+        // Report NOT_CONTROLLER, because Kafka admin clients then look up the controller again and retry the request.
         Reason::VersionConflict => ResponseError::NotController,
         Reason::CatalogUnavailable | Reason::AuditUnavailable | Reason::DeadlineExceeded => {
             ResponseError::RequestTimedOut
@@ -70,9 +70,9 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
     }
 }
 
-/// Returns the Kafka error for a response about a group. Transient errors become NOT_COORDINATOR, the only one that
-/// members accept in every response; they then look up the coordinator again.
-pub(crate) fn group_error(error: &ApiError) -> ResponseError {
+/// Returns the Kafka error for a response about a group. Transient errors become NOT_COORDINATOR, because that is the
+/// only transient error that members accept in every response. The members then look up the coordinator again.
+pub(crate) fn to_kafka_group_error(error: &ApiError) -> ResponseError {
     match error.reason {
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
         reason if reason.is_passing() => ResponseError::NotCoordinator,
@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn only_recoverable_errors_are_retriable() {
-        // Clients need more than a retry to recover from these errors, such as a different name.
+        // Skip these reasons: they map to a code that Kafka classes as retriable, but the client must change its
+        // request to recover, for example by using another name.
         let non_retriable_reasons = [Reason::StreamNotFound, Reason::TenantNotFound, Reason::NoSuchPartition];
         let recoverable_reasons =
             [Reason::PartitionsChanged, Reason::StreamRecreated, Reason::VersionConflict, Reason::Damaged];
@@ -94,13 +95,13 @@ mod tests {
             let api_error = ApiError::new(reason, "");
             let is_retriable = reason.is_passing() || recoverable_reasons.contains(&reason);
             assert_eq!(error(&api_error).is_retriable(), is_retriable, "{reason}");
-            assert_eq!(group_error(&api_error).is_retriable(), is_retriable, "{reason} of a group");
+            assert_eq!(to_kafka_group_error(&api_error).is_retriable(), is_retriable, "{reason} of a group");
         }
     }
 
     #[test]
     fn group_denial_maps_to_group_authorization_failed() {
         let denied = ApiError::new(Reason::PermissionDenied, "");
-        assert_eq!([code(&denied), group_error(&denied).code()], [29, 30]);
+        assert_eq!([kafka_error_code(&denied), to_kafka_group_error(&denied).code()], [29, 30]);
     }
 }

@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_access::{Salt, ScramProof, Signature, Verifiers};
-use meridian_batch::{BatchBuilder, BatchView, Codec, Event, Limits, accept, decode, stamped};
+use meridian_access::{Salt, ScramProof, ScramVerifiers, Signature};
+use meridian_batch::{
+    BatchBuilder, BatchView, Codec, Event, Limits, accept_non_transactional, decode, stamped,
+};
 use meridian_types::{
     Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId, StreamName,
     TenantName, Timestamp,
@@ -30,10 +32,11 @@ pub(crate) const REMOTE_ORIGIN: Origin = Origin::first(RegionId(2));
 /// The node that handles the requests.
 pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
 
-/// The path that [`FakeBackend::calls`] lists for [`Caller::send_transaction_request`].
+/// The placeholder RPC path under which [`FakeBackend::calls`] records each call to
+/// [`Caller::send_transaction_request`].
 pub(crate) const TRANSACT_PATH: &str = "transact";
 
-type Handler = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
+type RpcHandler = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
 /// Builds a producer batch with one event per value.
 pub(crate) fn batch(values: &[&str]) -> Bytes {
@@ -62,7 +65,7 @@ struct FakeState {
 struct FakeCluster {
     streams: BTreeMap<String, Arc<StreamView>>,
     lanes: HashMap<Lane, FakeLaneLog>,
-    handlers: HashMap<&'static str, Handler>,
+    handlers: HashMap<&'static str, RpcHandler>,
     called_paths: Vec<&'static str>,
     /// Coordinator of all groups, if it is not the local node.
     remote_coordinator: Option<NodeId>,
@@ -86,7 +89,7 @@ impl FakeBackend {
         Self(Arc::new(FakeState { api_key: Some(key.to_owned()), ..FakeState::default() }))
     }
 
-    /// Revokes the key for clients that have already authenticated.
+    /// Simulates revoking the API key with which clients have already authenticated.
     pub fn revoke_key(&self) {
         self.0.is_revoked.store(true, Ordering::Relaxed);
     }
@@ -127,9 +130,9 @@ impl FakeBackend {
 
     /// Appends a batch to a lane of any region.
     pub fn append(&self, lane: Lane, batch: Bytes) -> Result<Offset, ApiError> {
-        let bad_batch =
+        let to_bad_batch_error =
             |error: meridian_batch::BatchError| ApiError::new(Reason::BadBatch, error.to_string());
-        let (batch, info) = accept(batch, &Limits::DEFAULT).map_err(bad_batch)?;
+        let (batch, info) = accept_non_transactional(batch, &Limits::DEFAULT).map_err(to_bad_batch_error)?;
         let mut cluster = self.0.cluster.lock();
         let log =
             cluster.lanes.get_mut(&lane).ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
@@ -161,11 +164,15 @@ impl FakeBackend {
     }
 
     /// Sets the handler of an RPC.
-    pub fn on<R: Rpc>(&self, handler: impl Fn(R) -> Result<R::Response, ApiError> + Send + Sync + 'static) {
+    pub fn on_rpc<R: Rpc>(
+        &self,
+        handler: impl Fn(R) -> Result<R::Response, ApiError> + Send + Sync + 'static,
+    ) {
         self.set_handler(R::PATH, handler);
     }
 
-    /// Sets the handler of [`Caller::send_transaction_request`]. Without one, there are no transactions.
+    /// Sets the handler of [`Caller::send_transaction_request`]. Without a handler, the fake backend has no
+    /// transactions.
     pub fn on_transaction(
         &self,
         handler: impl Fn(v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError>
@@ -179,10 +186,10 @@ impl FakeBackend {
     fn set_handler<Q: Message + Default, A: Message>(
         &self,
         path: &'static str,
-        handler_fn: impl Fn(Q) -> Result<A, ApiError> + Send + Sync + 'static,
+        handler: impl Fn(Q) -> Result<A, ApiError> + Send + Sync + 'static,
     ) {
-        let handler_fn = move |request: &[u8]| Ok(handler_fn(Q::decode(request).unwrap())?.encode_to_vec());
-        self.0.cluster.lock().handlers.insert(path, Arc::new(handler_fn));
+        let handle_encoded = move |request: &[u8]| Ok(handler(Q::decode(request).unwrap())?.encode_to_vec());
+        self.0.cluster.lock().handlers.insert(path, Arc::new(handle_encoded));
     }
 
     /// Returns the RPC paths called so far, in order.
@@ -219,7 +226,7 @@ impl Backend for FakeBackend {
 
     fn authenticate_scram(&self, _: &Peer, proof: &ScramProof) -> Result<(FakeCaller, Signature), ApiError> {
         let verify_with_key =
-            |key| Verifiers::new(key, Salt::for_principal(&proof.principal)).verify_proof(proof);
+            |key| ScramVerifiers::new(key, Salt::for_principal(&proof.principal)).verify_proof(proof);
         let signature = self.0.api_key.as_deref().and_then(verify_with_key);
         let signature =
             signature.ok_or_else(|| ApiError::new(Reason::Unauthenticated, "that is not the key"))?;
@@ -232,19 +239,19 @@ impl Backend for FakeBackend {
 pub(crate) struct FakeCaller(Arc<FakeState>);
 
 impl FakeBackend {
-    /// Puts clients over their read quota for the given time.
+    /// Makes clients count as having exceeded their read quota for the next `time`.
     pub fn throttle_reading(&self, time: Duration) {
         self.0.cluster.lock().throttled_until = Some(tokio::time::Instant::now() + time);
     }
 
     /// Returns the stream and byte count recorded for each fetch response.
-    pub fn egress(&self) -> Vec<(StreamId, u64)> {
+    pub fn recorded_egress(&self) -> Vec<(StreamId, u64)> {
         self.0.cluster.lock().recorded_egress.clone()
     }
 }
 
 impl FakeCaller {
-    fn handle<A: Message + Default>(
+    fn handle_rpc<A: Message + Default>(
         &self,
         path: &'static str,
         request: &impl Message,
@@ -299,8 +306,8 @@ impl Caller for FakeCaller {
         }
     }
 
-    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
-        self.handle(R::PATH, &request)
+    async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        self.handle_rpc(R::PATH, &request)
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
@@ -339,7 +346,7 @@ impl Caller for FakeCaller {
     ) -> Result<v1::TransactionResponse, ApiError> {
         let has_handler = self.0.cluster.lock().handlers.contains_key(TRANSACT_PATH);
         if has_handler {
-            self.handle(TRANSACT_PATH, &request)
+            self.handle_rpc(TRANSACT_PATH, &request)
         } else {
             Ok(v1::TransactionResponse::default())
         }
@@ -393,7 +400,7 @@ impl Caller for FakeCaller {
 
     async fn read(&self, request: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
         let cluster = self.0.cluster.lock();
-        let read = |request: ReadRequest| {
+        let read_lane = |request: ReadRequest| {
             let log = cluster.lanes.get(&request.lane);
             let log = log.ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
             let (mut batches, mut remaining_bytes) = (Vec::new(), request.max_bytes);
@@ -417,14 +424,14 @@ impl Caller for FakeCaller {
                 memory_guard: Box::new(()),
             })
         };
-        request.into_iter().map(read).collect()
+        request.into_iter().map(read_lane).collect()
     }
 
     async fn wait_for_events(&self, lanes: &[ReadRequest]) {
         loop {
-            let appended = self.0.batch_appended.notified();
-            tokio::pin!(appended);
-            appended.as_mut().enable();
+            let append_notification = self.0.batch_appended.notified();
+            tokio::pin!(append_notification);
+            append_notification.as_mut().enable();
             let has_more = |request: &ReadRequest| {
                 self.0
                     .cluster
@@ -436,7 +443,7 @@ impl Caller for FakeCaller {
             if lanes.iter().any(has_more) {
                 return;
             }
-            appended.await;
+            append_notification.await;
         }
     }
 
@@ -458,7 +465,7 @@ mod tests {
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: LOCAL_ORIGIN };
         let read_request =
             |from| ReadRequest { lane, from_offset: Offset(from), max_bytes: 1, read_committed: false };
-        let publish = |values: &[&str]| {
+        let publish_values = |values: &[&str]| {
             let timeout = std::time::Duration::ZERO;
             caller.publish(PublishRequest {
                 stream: stream.clone(),
@@ -468,9 +475,9 @@ mod tests {
                 require_min_regions: false,
             })
         };
-        assert_eq!(publish(&["a", "b"]).await.unwrap().base_offset, Offset(0));
+        assert_eq!(publish_values(&["a", "b"]).await.unwrap().base_offset, Offset(0));
         let lanes = [read_request(2)];
-        let (_, published) = tokio::join!(caller.wait_for_events(&lanes), publish(&["c"]));
+        let (_, published) = tokio::join!(caller.wait_for_events(&lanes), publish_values(&["c"]));
         assert_eq!(published.unwrap().base_offset, Offset(2));
         let result = caller.read(vec![read_request(1), read_request(3)]).await;
         let result: Vec<_> = result.into_iter().map(|result| result.unwrap().batches.len()).collect();
@@ -494,8 +501,8 @@ mod tests {
     #[tokio::test]
     async fn routes_calls_to_registered_handlers() {
         let backend = FakeBackend::default();
-        backend.on(|_: GetStreamRequest| Ok(GetStreamResponse::default()));
-        let response = backend.caller().call(GetStreamRequest::default()).await.unwrap();
+        backend.on_rpc(|_: GetStreamRequest| Ok(GetStreamResponse::default()));
+        let response = backend.caller().call_rpc(GetStreamRequest::default()).await.unwrap();
         assert_eq!((response, backend.calls()), (GetStreamResponse::default(), vec![GetStreamRequest::PATH]));
         assert_eq!(backend.caller().coordinator("billing"), Some(LOCAL_NODE));
         backend.move_groups(NodeId(2));

@@ -1,8 +1,8 @@
 //! Kafka's incremental fetch sessions (KIP-227): a client lists its partitions once, and later requests and responses
 //! carry only changes.
 //!
-//! Sessions are stored per connection. Clients keep one session per node, and start a new one if theirs is unknown:
-//! after reconnecting, or when two clients share a connection.
+//! Sessions are stored per connection. A client keeps one session per node, and starts a new session if the node does
+//! not recognise the old one. That happens after a reconnect, or when two clients share a connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const MAX_SESSION_PARTITIONS: usize = 5_000;
 /// Epoch of a request that starts a session.
 const INITIAL_EPOCH: i32 = 0;
 /// Epoch of a sessionless request. It also closes the session that the request names.
-const FINAL_EPOCH: i32 = -1;
+const SESSIONLESS_EPOCH: i32 = -1;
 
 /// How a request identifies a topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,12 +108,18 @@ impl FetchSessions {
     ///
     /// # Errors
     /// The Kafka error to return to the client, which then starts a new session.
-    pub fn start(&mut self, request: SessionRequest) -> Result<PendingFetch, ResponseError> {
-        let SessionRequest { session_id, epoch, uses_topic_ids, fetches, forgotten_partitions } = request;
-        if epoch == INITIAL_EPOCH || epoch == FINAL_EPOCH {
+    pub fn start_fetch(&mut self, request: SessionRequest) -> Result<PendingFetch, ResponseError> {
+        let SessionRequest {
+            session_id,
+            epoch,
+            uses_topic_ids,
+            fetches: partition_fetches,
+            forgotten_partitions,
+        } = request;
+        if epoch == INITIAL_EPOCH || epoch == SESSIONLESS_EPOCH {
             self.0.take_if(|active_session| active_session.id == session_id);
             let kind = if epoch == INITIAL_EPOCH { FetchKind::Full } else { FetchKind::Sessionless };
-            return Ok(PendingFetch { kind, uses_topic_ids, fetches });
+            return Ok(PendingFetch { kind, uses_topic_ids, fetches: partition_fetches });
         }
         let active_session = self.0.as_mut().filter(|active_session| active_session.id == session_id);
         let active_session = active_session.ok_or(ResponseError::FetchSessionIdNotFound)?;
@@ -124,20 +130,20 @@ impl FetchSessions {
             return Err(ResponseError::FetchSessionTopicIdError);
         }
         active_session.epoch = epoch.checked_add(1).unwrap_or(INITIAL_EPOCH + 1);
-        for (key, params) in fetches {
+        for (key, params) in partition_fetches {
             active_session.upsert(key, params);
         }
         for key in &forgotten_partitions {
             active_session.partitions.remove(key);
         }
-        let fetches = active_session.ordered_fetches();
+        let partition_fetches = active_session.ordered_fetches();
         let kind = FetchKind::Incremental { id: active_session.id, epoch: active_session.epoch };
         self.0.take_if(|active_session| {
             active_session.partitions.is_empty() || !can_cache(active_session.partitions.keys())
         });
         // A response without a session id tells the client that its session is closed.
         let kind = if self.0.is_some() { kind } else { FetchKind::Sessionless };
-        Ok(PendingFetch { kind, uses_topic_ids, fetches })
+        Ok(PendingFetch { kind, uses_topic_ids, fetches: partition_fetches })
     }
 
     /// Returns the session id and the partitions to send, omitting unchanged ones. `responses` has one entry per
@@ -193,7 +199,8 @@ impl FetchSessions {
     }
 }
 
-/// Whether these partitions are within the limits of a session.
+/// Returns whether a fetch session may cache these partitions: their count and their topic name lengths must be within
+/// the limits.
 fn can_cache<'a>(mut keys: impl ExactSizeIterator<Item = &'a PartitionKey>) -> bool {
     let has_valid_name_length =
         |key: &PartitionKey| !matches!(&key.topic, TopicRef::Name(name) if name.len() > NAME_BYTES);
@@ -227,7 +234,7 @@ impl FetchSession {
     /// offsets.
     fn record_response(&mut self, key: &PartitionKey, response: &PartitionData) -> bool {
         let Some(cached_partition) = self.partitions.get_mut(key) else { return true };
-        let is_error = response.error_code != 0;
+        let has_error = response.error_code != 0;
         let has_batches = response.records.as_ref().is_some_and(|records| !records.is_empty());
         if has_batches {
             // Move the partition to the back, so that a busy one cannot starve the others.
@@ -235,9 +242,10 @@ impl FetchSession {
             self.next_serve_order += 1;
         }
         // Recovery from an error also counts as a change.
-        let current_range = (!is_error).then_some((response.log_start_offset, response.high_watermark));
-        let previous_range = std::mem::replace(&mut cached_partition.reported_range, current_range);
-        is_error || has_batches || previous_range != current_range
+        let current_offset_range =
+            (!has_error).then_some((response.log_start_offset, response.high_watermark));
+        let previous_range = std::mem::replace(&mut cached_partition.reported_range, current_offset_range);
+        has_error || has_batches || previous_range != current_offset_range
     }
 }
 
@@ -278,7 +286,7 @@ mod tests {
     /// Opens session 7 with these partitions, each of which ends at offset 5.
     fn open_session(partitions: &[(i32, i64)]) -> FetchSessions {
         let mut sessions = FetchSessions::default();
-        let pending_fetch = sessions.start(session_request(0, INITIAL_EPOCH, partitions)).unwrap();
+        let pending_fetch = sessions.start_fetch(session_request(0, INITIAL_EPOCH, partitions)).unwrap();
         let responses = vec![partition_data(5, ""); partitions.len()];
         let (id, included_partitions) = sessions.finish(pending_fetch, responses, 7).unwrap();
         assert_eq!(
@@ -292,7 +300,7 @@ mod tests {
     #[test]
     fn incremental_fetch_carries_only_changes() {
         let mut sessions = open_session(&[(0, 5), (1, 5), (2, 5)]);
-        let pending_fetch = sessions.start(session_request(7, 1, &[])).unwrap();
+        let pending_fetch = sessions.start_fetch(session_request(7, 1, &[])).unwrap();
         assert_eq!(pending_fetch.fetches, session_request(0, 0, &[(0, 5), (1, 5), (2, 5)]).fetches);
         let (id, included_partitions) = sessions
             .finish(
@@ -304,7 +312,7 @@ mod tests {
         assert_eq!((id, partitions(&included_partitions)), (7, vec![1]));
 
         // The partition that returned data is now served after the others.
-        let pending_fetch = sessions.start(session_request(7, 2, &[(1, 6), (3, 0)])).unwrap();
+        let pending_fetch = sessions.start_fetch(session_request(7, 2, &[(1, 6), (3, 0)])).unwrap();
         assert_eq!(pending_fetch.fetches, session_request(0, 0, &[(0, 5), (2, 5), (1, 6), (3, 0)]).fetches);
         let responses =
             vec![partition_data(5, ""), partition_data(5, ""), partition_data(6, ""), partition_data(0, "")];
@@ -312,22 +320,29 @@ mod tests {
         assert_eq!(partitions(&included_partitions), [3], "a new partition is reported once");
 
         let forgotten_partitions = vec![partition_key("orders", 0), partition_key("orders", 1)];
-        let pending_fetch =
-            sessions.start(SessionRequest { forgotten_partitions, ..session_request(7, 3, &[]) }).unwrap();
+        let pending_fetch = sessions
+            .start_fetch(SessionRequest { forgotten_partitions, ..session_request(7, 3, &[]) })
+            .unwrap();
         assert_eq!(partitions(&pending_fetch.fetches), [2, 3]);
     }
 
     #[test]
     fn reports_every_error_and_the_recovery() {
         let mut sessions = open_session(&[(0, 5)]);
-        let mut included_partitions = |epoch, response| {
-            let pending_fetch = sessions.start(session_request(7, epoch, &[])).unwrap();
+        let mut count_response_partitions = |epoch, response| {
+            let pending_fetch = sessions.start_fetch(session_request(7, epoch, &[])).unwrap();
             sessions.finish(pending_fetch, vec![response], 0).unwrap().1.len()
         };
         let error_data = || partition_data(-1, "").with_error_code(6);
-        assert_eq!([included_partitions(1, error_data()), included_partitions(2, error_data())], [1, 1]);
         assert_eq!(
-            [included_partitions(3, partition_data(5, "")), included_partitions(4, partition_data(5, ""))],
+            [count_response_partitions(1, error_data()), count_response_partitions(2, error_data())],
+            [1, 1]
+        );
+        assert_eq!(
+            [
+                count_response_partitions(3, partition_data(5, "")),
+                count_response_partitions(4, partition_data(5, ""))
+            ],
             [1, 0]
         );
     }
@@ -335,23 +350,23 @@ mod tests {
     #[test]
     fn rejects_out_of_sequence_requests() {
         let mut sessions = open_session(&[(0, 5)]);
-        let mut start_error = |request| sessions.start(request).err();
+        let mut start_error = |request| sessions.start_fetch(request).err();
         assert_eq!(start_error(session_request(8, 1, &[])), Some(ResponseError::FetchSessionIdNotFound));
         assert_eq!(start_error(session_request(7, 2, &[])), Some(ResponseError::InvalidFetchSessionEpoch));
         let uses_topic_ids = SessionRequest { uses_topic_ids: true, ..session_request(7, 1, &[]) };
         assert_eq!(start_error(uses_topic_ids), Some(ResponseError::FetchSessionTopicIdError));
 
-        let slow_fetch = sessions.start(session_request(7, 1, &[])).unwrap();
-        let quick_fetch = sessions.start(session_request(7, 2, &[])).unwrap();
+        let slow_fetch = sessions.start_fetch(session_request(7, 1, &[])).unwrap();
+        let overtaking_fetch = sessions.start_fetch(session_request(7, 2, &[])).unwrap();
         let late_result = sessions.finish(slow_fetch, vec![partition_data(5, "")], 0);
         assert_eq!(late_result.err(), Some(ResponseError::InvalidFetchSessionEpoch));
-        assert!(sessions.finish(quick_fetch, vec![partition_data(5, "")], 0).is_ok());
+        assert!(sessions.finish(overtaking_fetch, vec![partition_data(5, "")], 0).is_ok());
     }
 
     #[test]
     fn closes_session_on_final_epoch_or_when_empty() {
         let mut sessions = open_session(&[(0, 5)]);
-        let pending_fetch = sessions.start(session_request(7, FINAL_EPOCH, &[(0, 5)])).unwrap();
+        let pending_fetch = sessions.start_fetch(session_request(7, SESSIONLESS_EPOCH, &[(0, 5)])).unwrap();
         let (id, included_partitions) =
             sessions.finish(pending_fetch, vec![partition_data(5, "")], 9).unwrap();
         assert_eq!(
@@ -363,7 +378,7 @@ mod tests {
 
         let mut sessions = open_session(&[(0, 5)]);
         let pending_fetch = sessions
-            .start(SessionRequest {
+            .start_fetch(SessionRequest {
                 forgotten_partitions: vec![partition_key("orders", 0)],
                 ..session_request(7, 1, &[])
             })
@@ -382,7 +397,7 @@ mod tests {
         {
             let mut sessions = FetchSessions::default();
             let pending_fetch = sessions
-                .start(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() })
+                .start_fetch(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() })
                 .unwrap();
             let (id, included_partitions) =
                 sessions.finish(pending_fetch, vec![partition_data(0, ""); fetches.len()], 7).unwrap();
@@ -390,7 +405,7 @@ mod tests {
             assert!(sessions.0.is_none());
         }
         let mut sessions = open_session(&too_many_partitions[1..]);
-        let pending_fetch = sessions.start(session_request(7, 1, &too_many_partitions[..1])).unwrap();
+        let pending_fetch = sessions.start_fetch(session_request(7, 1, &too_many_partitions[..1])).unwrap();
         assert_eq!(pending_fetch.fetches.len(), too_many_partitions.len(), "it is served once more");
         assert!(sessions.0.is_none());
     }

@@ -1,11 +1,13 @@
 //! Remembers which clients were notified of a gap, or of a stalled or skipped transaction.
 //!
-//! Kafka's only way to report missing offsets is OFFSET_OUT_OF_RANGE, and its logs have no gaps in the middle. A consumer with
-//! `auto.offset.reset=earliest` would go back to the start of the partition, read up to the gap again, and loop. So the next offset
-//! lookup of that client sees the partition begin where the gap ends. Other clients still get the events before the gap.
+//! Kafka's logs have no gaps in the middle, and its only way to report missing offsets is OFFSET_OUT_OF_RANGE. After
+//! that error, a consumer with `auto.offset.reset=earliest` would go back to the start of the partition, read up to the
+//! gap again, and loop. The notified client's next offset lookup therefore reports that the partition starts at the end
+//! of the gap. Other clients still get the events before the gap.
 //!
-//! A transaction is reported once, as UNKNOWN_SERVER_ERROR: the only code that Java, librdkafka and franz-go all show to the user and then
-//! retry at the same offset. OFFSET_OUT_OF_RANGE would send a consumer with the default `auto.offset.reset=latest` past all later events.
+//! A stalled or skipped transaction is reported once, as UNKNOWN_SERVER_ERROR. This is the only code that the Java,
+//! librdkafka and franz-go clients all show to the user and then retry at the same offset. OFFSET_OUT_OF_RANGE would
+//! make a consumer with the default `auto.offset.reset=latest` skip all later events.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,16 +20,20 @@ use meridian_wire::v1::stalled_transaction::State;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a gap notice stays valid for the client's next offset lookup.
+/// For this long after a client is notified of a gap, its next offset lookup sees the partition begin where the gap
+/// ends.
 const GAP_NOTICE_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of gap notices per node. A client whose notice is dropped reads up to the gap once more.
+/// Maximum number of gap notices that a node remembers. If a client's notice is dropped, the client restarts from the
+/// beginning of the partition and reaches the gap again.
 const MAX_GAP_NOTICES: usize = 16 * 1024;
-/// Time before a stalled or skipped transaction is reported to the same client again. It exceeds the hour for which a
-/// skipped transaction's late commit is reported, so a client hears of that commit only once.
+/// The interval before a stalled or skipped transaction is reported to the same client again. A commit that arrives
+/// after its transaction was skipped is reportable for one hour. This interval is longer, so that a client is told of
+/// such a commit only once.
 const TRANSACTION_NOTICE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of transaction notices that a node remembers. Beyond it, no new notices are sent, because a notice
-/// that is not remembered would be repeated on every fetch.
+/// Maximum number of transaction notices (reports to a client about a stalled or skipped transaction) that a node
+/// remembers. At this limit the node sends no new notices, because a notice that is not remembered would be repeated on
+/// every fetch.
 const MAX_TRANSACTION_NOTICES: usize = 64 * 1024;
 /// Client ids are truncated to this length before they are compared.
 const MAX_CLIENT_ID_BYTES: usize = 128;
@@ -47,11 +53,12 @@ struct TransactionNotices {
 
 #[derive(Default)]
 struct NodeNotices {
-    gaps: Mutex<GapNoticeMap>,
-    transactions: Mutex<TransactionNotices>,
+    gap_notices: Mutex<GapNoticeMap>,
+    transaction_notices: Mutex<TransactionNotices>,
 }
 
-/// One client's view of a node's notices.
+/// A handle through which one client uses the node's gap notices. A notice records that the client was told of a gap in
+/// a lane, and the offset at which the lane resumes.
 #[derive(Clone, Default)]
 pub(crate) struct GapNotices {
     node_notices: Arc<NodeNotices>,
@@ -60,36 +67,37 @@ pub(crate) struct GapNotices {
 }
 
 impl GapNotices {
-    /// Returns a client's view of this node's notices.
+    /// Returns a handle to this node's gap notices that records and takes only the notices of the given client.
     pub fn for_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
         Self { node_notices: self.node_notices.clone(), address: Some(address), client_id }
     }
 
     /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume_offset`.
     pub fn record_gap(&self, lane: Lane, resume_offset: Offset) {
-        let mut gaps = self.node_notices.gaps.lock();
+        let mut gaps = self.node_notices.gap_notices.lock();
         if gaps.len() >= MAX_GAP_NOTICES {
             gaps.clear();
         }
         gaps.insert((self.client_key(), lane), (resume_offset, Instant::now()));
     }
 
-    /// Returns the resume offset if a gap was just reported to the client. A notice is used once.
+    /// If a gap in `lane` was reported to the client within `GAP_NOTICE_TTL`, returns the offset at which the client
+    /// should resume. Removes the record of that gap, so a second call returns `None`.
     pub fn take_resume_offset(&self, lane: Lane) -> Option<Offset> {
         let (resume_offset, recorded_at) =
-            self.node_notices.gaps.lock().remove(&(self.client_key(), lane))?;
+            self.node_notices.gap_notices.lock().remove(&(self.client_key(), lane))?;
         (recorded_at.elapsed() < GAP_NOTICE_TTL).then_some(resume_offset)
     }
 
-    /// Records stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether any is new
-    /// to the client and must be reported.
+    /// Records notices of stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether
+    /// any notice is new to the client, and so must be sent.
     pub fn record_transactions(
         &self,
         lane: Lane,
         fetch_offset: Offset,
         transactions: &[(State, Offset)],
     ) -> bool {
-        let (mut notices, now) = (self.node_notices.transactions.lock(), Instant::now());
+        let (mut notices, now) = (self.node_notices.transaction_notices.lock(), Instant::now());
         if notices.pruned_at.is_none_or(|recorded_at| now - recorded_at >= PRUNE_INTERVAL) {
             notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_INTERVAL);
             notices.pruned_at = Some(now);
@@ -144,14 +152,14 @@ mod tests {
             GapNotices::default(),
             Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN },
         );
-        let client = |id| node.for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
-        client("a").record_gap(lane, Offset(7));
+        let new_client = |id| node.for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
+        new_client("a").record_gap(lane, Offset(7));
         assert_eq!(
-            [client("b"), client("a"), client("a")].map(|client| client.take_resume_offset(lane)),
+            [new_client("b"), new_client("a"), new_client("a")].map(|client| client.take_resume_offset(lane)),
             [None, Some(Offset(7)), None]
         );
-        client("a").record_gap(lane, Offset(7));
+        new_client("a").record_gap(lane, Offset(7));
         tokio::time::advance(GAP_NOTICE_TTL).await;
-        assert_eq!(client("a").take_resume_offset(lane), None);
+        assert_eq!(new_client("a").take_resume_offset(lane), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Maps Kafka group ids to native group names. Wraps [`meridian_batch::group_ids`] to return an `ApiError`.
 
-pub(crate) use meridian_batch::group_ids::kafka_id_for;
+pub(crate) use meridian_batch::group_ids::kafka_group_id_for;
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason};
 
@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason};
 ///
 /// # Errors
 /// INVALID_ARGUMENT if the id is empty or too long.
-pub(crate) fn name_of(id: &str) -> Result<StreamName, ApiError> {
+pub(crate) fn parse_group_name(id: &str) -> Result<StreamName, ApiError> {
     meridian_batch::group_ids::group_name_for(id)
         .map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))
 }

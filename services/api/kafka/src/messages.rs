@@ -9,8 +9,8 @@ use kafka_protocol::messages::{ApiKey, ResponseHeader};
 use kafka_protocol::protocol::buf::ByteBuf;
 use kafka_protocol::protocol::{Decodable, Encodable};
 
-/// Maximum number of integers and strings in a message. A list of a million empty names takes 40 times its encoded size
-/// in memory.
+/// Maximum number of integers and strings in a message. It limits the memory used in decoding: a list of a million
+/// empty names takes 40 times its encoded size in memory.
 const MAX_MESSAGE_FIELDS: u32 = 250_000;
 const LENGTH_PREFIX_BYTES: usize = 4;
 
@@ -29,8 +29,8 @@ pub(crate) fn codec_error(reason: impl Display) -> CodecError {
     CodecError(reason.to_string())
 }
 
-/// Decodes a message of the given version. Produce has its own decoder, because its requests are large and this
-/// function decodes twice.
+/// Decodes a message of the given version, in two passes: the first pass only validates lengths. Produce requests are
+/// too large for two passes, so they have their own decoder.
 ///
 /// # Errors
 /// If the bytes are not a valid message.
@@ -45,7 +45,7 @@ pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, Co
 /// Encodes a response with its length prefix and header.
 ///
 /// # Errors
-/// If a field is set that the version lacks, or a string is too long.
+/// Fails if `response` sets a field that the protocol version does not have, or if a string is too long.
 pub(crate) fn encode_response<A: Encodable>(
     key: ApiKey,
     version: i16,
@@ -73,7 +73,8 @@ struct BoundedBuf {
 }
 
 impl BoundedBuf {
-    /// Counts a field, and empties the buffer when the field limit is reached.
+    /// Counts one decoded field against the field limit. At the limit, empties the buffer so that no more fields can be
+    /// decoded.
     fn count_field(&mut self) {
         self.fields_left = self.fields_left.saturating_sub(1);
         if self.fields_left == 0 {
@@ -106,8 +107,8 @@ impl Buf for BoundedBuf {
         Ok(if exceeds_buffer { INVALID_LENGTH } else { field_value })
     }
 
-    /// Rejects a varint that exceeds the remaining bytes. This is safe because only lengths are varints in flexible
-    /// versions.
+    /// Reads one byte, but fails if the byte starts a varint whose value exceeds the number of remaining bytes. No
+    /// valid message fails this check, because every varint in Kafka's flexible message versions is a length.
     fn try_get_u8(&mut self) -> Result<u8, TryGetError> {
         let requested = peek_multibyte_varint(&self.bytes);
         if requested > self.bytes.len() {
@@ -131,8 +132,8 @@ impl ByteBuf for BoundedBuf {
     }
 }
 
-/// Returns the varint at the start of `bytes`. Returns 0 for a one-byte varint, which is too small to cause a large
-/// allocation.
+/// Returns the varint at the start of `bytes`, so that the caller can check a length before memory is allocated for it.
+/// Returns 0 for a one-byte varint, which is too small to need the check.
 fn peek_multibyte_varint(bytes: &[u8]) -> usize {
     if bytes.first().is_none_or(|first_byte| *first_byte < 0x80) {
         return 0;
@@ -185,23 +186,25 @@ mod tests {
     #[test]
     fn rejects_overstated_list_length_without_allocating() {
         let request = MetadataRequest::default().with_topics(Some(vec![]));
-        // The list length is the whole request in version 1, and the first field in version 9.
+        // In version 1, the request consists only of the topic list's length. In version 9, that length is the
+        // request's first field.
         assert_eq!(encode(&request, 1).len(), 4);
-        let fixed_width_request = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
-        assert!(read::<MetadataRequest>(fixed_width_request, 1).is_err());
-        let varint_request = [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &encode(&request, 9)[1..]].concat();
-        assert!(read::<MetadataRequest>(varint_request.into(), 9).is_err());
+        let huge_fixed_count_request = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
+        assert!(read::<MetadataRequest>(huge_fixed_count_request, 1).is_err());
+        let huge_varint_count_request =
+            [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &encode(&request, 9)[1..]].concat();
+        assert!(read::<MetadataRequest>(huge_varint_count_request.into(), 9).is_err());
     }
 
     #[test]
     fn rejects_list_of_million_empty_entries() {
-        let topics = |count| {
+        let decode_with_topics = |count| {
             let topic = MetadataRequestTopic::default().with_name(Some(TopicName::default()));
             let request = MetadataRequest::default().with_topics(Some(vec![topic; count]));
             read::<MetadataRequest>(encode(&request, 1), 1)
         };
-        assert!(topics(50_000).is_ok());
-        assert!(topics(1_000_000).is_err());
+        assert!(decode_with_topics(50_000).is_ok());
+        assert!(decode_with_topics(1_000_000).is_err());
     }
 
     #[test]

@@ -146,12 +146,12 @@ mod tests {
             let records = (partition_index > 0).then(|| Bytes::from(vec![7; 100 * partition_index as usize]));
             PartitionProduceData::default().with_index(partition_index).with_records(records)
         };
-        let topic = |number: usize| {
+        let make_topic_data = |number: usize| {
             let name = TopicName(StrBytes::from_string(format!("orders-{number}")));
             TopicProduceData::default().with_name(name).with_partition_data((0..3).map(partition).collect())
         };
         let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(i32::MAX);
-        request.with_topic_data((0..topic_count).map(topic).collect())
+        request.with_topic_data((0..topic_count).map(make_topic_data).collect())
     }
 
     fn encode(request: &ProduceRequest, version: i16) -> Bytes {

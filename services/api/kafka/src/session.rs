@@ -1,7 +1,7 @@
-//! The context of a request: the caller, and the state that its connection and this node keep for it.
+//! The context of a request: the caller, the state of the caller's connection, and the state shared by the whole node.
 //!
-//! The state types live in `fetch_sessions` and `coordinator`, which do not import this module, so that imports stay
-//! acyclic. Both start from their `Default`.
+//! The state types are defined in `fetch_sessions` and `coordinator` and are created with `Default`. Those modules must
+//! not import this one, to avoid an import cycle.
 
 use std::any::Any;
 use std::net::IpAddr;
@@ -29,7 +29,8 @@ pub(crate) struct Session<C: Caller> {
 }
 
 impl<C: Caller> Session<C> {
-    /// Creates the first session of an authenticated connection.
+    /// Creates the initial session of an authenticated connection. `for_request` derives a session for each later
+    /// request.
     pub fn new(caller: C, client_address: IpAddr, groups: Arc<GroupRegistry<C>>) -> Self {
         let (client_id, fetch_sessions, memory_guards) = (StrBytes::new(), Arc::default(), Mutex::default());
         let share_sessions = Arc::new(ConnectionSessions::new(groups.share_groups.clone()));
@@ -65,7 +66,7 @@ impl<C: Caller> Session<C> {
     }
 
     /// Creates a session for the same connection after the client has re-authenticated.
-    pub fn reauthenticated(&self, caller: C) -> Self {
+    pub fn after_reauthentication(&self, caller: C) -> Self {
         Self { caller, ..self.for_request(None) }
     }
 
@@ -109,7 +110,7 @@ impl<C: Caller> Session<C> {
     }
 
     /// Returns the guards added with `attach_guard`.
-    pub fn into_guards(self) -> Vec<Box<dyn Any + Send + Sync>> {
+    pub fn into_memory_guards(self) -> Vec<Box<dyn Any + Send + Sync>> {
         self.memory_guards.into_inner()
     }
 }

@@ -16,30 +16,32 @@ use kafka_protocol::messages::ApiKey;
 
 use crate::messages::{CodecError, codec_error};
 
-const V2: i16 = 2;
+const SHARE_API_V2: i16 = 2;
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// Offset of the error message in a ShareAcknowledge response: after the length, header, throttle time and error code.
 const ERROR_MESSAGE_BYTE_OFFSET: usize = LENGTH_PREFIX_BYTES + 5 + 4 + 2;
 
-/// Returns the offset of the version 2 fields after the member id, and their length, in bytes. `None` if the request
-/// has no such fields.
+/// Locates the request fields that version 2 added. Returns their offset, counted from the end of the member id, and
+/// their length, both in bytes. Returns `None` if the request has no such fields.
 fn v2_field_span(key: ApiKey, version: i16) -> Option<(usize, usize)> {
     match (key, version) {
-        (ApiKey::ShareFetch, V2) => Some((6 * 4, 2)),
-        (ApiKey::ShareAcknowledge, V2) => Some((4, 1)),
+        (ApiKey::ShareFetch, SHARE_API_V2) => Some((6 * 4, 2)),
+        (ApiKey::ShareAcknowledge, SHARE_API_V2) => Some((4, 1)),
         _ => None,
     }
 }
 
-/// Returns the version in which `kafka_protocol` decodes the request and encodes its response.
+/// Returns the API version to pass to `kafka_protocol` when decoding the request and encoding its response. Share
+/// requests of version 2 are handled as version 1.
 pub(crate) fn codec_version(key: ApiKey, version: i16) -> i16 {
-    if v2_field_span(key, version).is_some() { V2 - 1 } else { version }
+    if v2_field_span(key, version).is_some() { SHARE_API_V2 - 1 } else { version }
 }
 
-/// Rewrites a request body to the version that `codec_version` returns.
+/// Converts a request body to the older version that `codec_version` returns, by removing the fields that version 2
+/// added.
 ///
 /// # Errors
-/// If the body is truncated.
+/// Fails if the body is truncated.
 pub(crate) fn downgrade_request(key: ApiKey, version: i16, body: Bytes) -> Result<Bytes, CodecError> {
     let Some((byte_offset, len)) = v2_field_span(key, version) else { return Ok(body) };
     let remaining_bytes = skip_bytes(skip_string(skip_string(&body)?)?, byte_offset)?;
@@ -55,7 +57,7 @@ pub(crate) fn insert_lease_duration(
     framed_response: BytesMut,
     lease_ms: i32,
 ) -> Result<BytesMut, CodecError> {
-    if version < V2 {
+    if version < SHARE_API_V2 {
         return Ok(framed_response);
     }
     let remaining_bytes = skip_string(skip_bytes(&framed_response, ERROR_MESSAGE_BYTE_OFFSET)?)?;
@@ -93,7 +95,7 @@ mod tests {
     use crate::messages::{encode_response, read};
 
     /// Encodes a null group and a member id whose length takes two bytes.
-    fn group_and_member() -> Vec<u8> {
+    fn encode_group_and_member() -> Vec<u8> {
         [&[0, 0xc9, 1][..], &[b'm'; 200]].concat()
     }
 
@@ -104,7 +106,7 @@ mod tests {
 
     fn v2_fetch_body() -> Bytes {
         let numeric_fields = [3, 500, 1, 1500, 10, 20].map(i32::to_be_bytes).concat();
-        [group_and_member(), numeric_fields, vec![1, 1], encoded_topics(), vec![1, 0]].concat().into()
+        [encode_group_and_member(), numeric_fields, vec![1, 1], encoded_topics(), vec![1, 0]].concat().into()
     }
 
     #[test]
@@ -118,7 +120,7 @@ mod tests {
 
     #[test]
     fn strips_v2_field_from_acknowledge() {
-        let body = [group_and_member(), vec![0, 0, 0, 7], vec![1], encoded_topics(), vec![0]].concat();
+        let body = [encode_group_and_member(), vec![0, 0, 0, 7], vec![1], encoded_topics(), vec![0]].concat();
         let v1_bytes = downgrade_request(ApiKey::ShareAcknowledge, 2, body.into()).unwrap();
         let request: ShareAcknowledgeRequest = read(v1_bytes, 1).unwrap();
         assert_eq!((request.share_session_epoch, request.topics[0].topic_id.into_bytes()), (7, [9; 16]));
@@ -134,14 +136,14 @@ mod tests {
 
     #[test]
     fn rejects_truncated_or_malformed_request() {
-        for len in 0..group_and_member().len() + 26 {
+        for len in 0..encode_group_and_member().len() + 26 {
             assert!(downgrade_request(ApiKey::ShareFetch, 2, v2_fetch_body().slice(..len)).is_err(), "{len}");
         }
         assert!(downgrade_request(ApiKey::ShareFetch, 2, vec![0xff; 100].into()).is_err());
     }
 
     #[test]
-    fn inserts_lease_after_error_message() {
+    fn inserts_lease_duration_field_after_error_message_field() {
         let response = ShareAcknowledgeResponse::default().with_error_code(42);
         let response = response.with_error_message(Some("no".into()));
         let v1_bytes = encode_response(ApiKey::ShareAcknowledge, 1, 7, &response).unwrap();

@@ -72,11 +72,11 @@ pub(crate) fn find_supported_api(key: i16, version: i16) -> Option<ApiKey> {
 
 /// Builds the ApiVersions response.
 pub(crate) fn api_versions() -> ApiVersionsResponse {
-    let api = |(key, versions): &(ApiKey, RangeInclusive<i16>)| {
+    let to_api_version = |(key, versions): &(ApiKey, RangeInclusive<i16>)| {
         let api = ApiVersion::default().with_api_key(*key as i16);
         api.with_min_version(*versions.start()).with_max_version(*versions.end())
     };
-    ApiVersionsResponse::default().with_api_keys(SUPPORTED_APIS.iter().map(api).collect())
+    ApiVersionsResponse::default().with_api_keys(SUPPORTED_APIS.iter().map(to_api_version).collect())
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub struct DiskSamples {
 
 impl DiskSamples {
     /// Records a sample. `event_bytes` is the space used by events.
-    pub fn record(&mut self, now: Timestamp, disk: DiskUsage, event_bytes: u64) {
+    pub fn record_sample(&mut self, now: Timestamp, disk: DiskUsage, event_bytes: u64) {
         // Leave the first sample out of the forecast, because a starting node preallocates files.
         if self.latest_sample.replace((disk, event_bytes)).is_some() {
             self.free_bytes_history.push_back((now, disk.free_bytes));
@@ -45,7 +45,7 @@ impl DiskSamples {
     }
 
     /// Fills in the disk fields of `usage`. Returns `None` before the first sample.
-    pub fn fill_usage(&self, usage: NodeUsage) -> Option<NodeUsage> {
+    pub fn fill_disk_fields(&self, usage: NodeUsage) -> Option<NodeUsage> {
         let (disk, event_bytes) = self.latest_sample?;
         Some(NodeUsage {
             disk_bytes: disk.capacity_bytes,
@@ -74,21 +74,21 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn samples(free_samples: &[(u64, u64)]) -> impl DoubleEndedIterator<Item = (Timestamp, u64)> {
+    fn free_space_samples(free_samples: &[(u64, u64)]) -> impl DoubleEndedIterator<Item = (Timestamp, u64)> {
         free_samples.iter().map(|(minute, free_samples)| (Timestamp(minute * 60_000), free_samples * GIB))
     }
 
     #[test]
     fn extrapolates_time_until_full() {
         assert_eq!(
-            ms_until_full(samples(&[(0, 100), (3, 98), (5, 90)])),
+            ms_until_full(free_space_samples(&[(0, 100), (3, 98), (5, 90)])),
             Some(45 * 60_000),
             "10 GiB in 5 minutes"
         );
-        assert_eq!(ms_until_full(samples(&[(0, 90), (5, 90)])), None, "it does not grow");
-        assert_eq!(ms_until_full(samples(&[(0, 90), (5, 95)])), None, "something was deleted");
-        assert_eq!(ms_until_full(samples(&[(0, 10), (5, 0)])), Some(0));
-        assert_eq!(ms_until_full(samples(&[(5, 90)])), None);
+        assert_eq!(ms_until_full(free_space_samples(&[(0, 90), (5, 90)])), None, "it does not grow");
+        assert_eq!(ms_until_full(free_space_samples(&[(0, 90), (5, 95)])), None, "something was deleted");
+        assert_eq!(ms_until_full(free_space_samples(&[(0, 10), (5, 0)])), Some(0));
+        assert_eq!(ms_until_full(free_space_samples(&[(5, 90)])), None);
         assert_eq!(
             ms_until_full([(Timestamp(0), GIB), (Timestamp(59_999), 0)].into_iter()),
             None,
@@ -99,15 +99,15 @@ mod tests {
     #[test]
     fn retains_only_recent_samples() {
         let (mut disk, mut free_bytes) = (DiskSamples::default(), 1_000 * GIB);
-        assert_eq!(disk.fill_usage(NodeUsage::default()), None);
+        assert_eq!(disk.fill_disk_fields(NodeUsage::default()), None);
         for sample in 0..600 {
             // The disk fills for an hour, then stays constant.
             if sample < 360 {
                 free_bytes -= GIB;
             }
             let disk_usage = DiskUsage { capacity_bytes: 1_000 * GIB, free_bytes, index_bytes: 5 };
-            disk.record(Timestamp(sample * 10_000), disk_usage, 7);
-            let usage = disk.fill_usage(NodeUsage::default()).unwrap();
+            disk.record_sample(Timestamp(sample * 10_000), disk_usage, 7);
+            let usage = disk.fill_disk_fields(NodeUsage::default()).unwrap();
             assert_eq!(usage.full_in_ms.is_some(), (7..419).contains(&sample), "{sample}");
             assert_eq!((usage.disk_free_bytes, usage.stored_bytes), (free_bytes, 12));
         }

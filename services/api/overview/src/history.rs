@@ -93,7 +93,7 @@ impl RegionHistory {
         }
     }
 
-    /// Adds the samples after `at_ms` to a status report.
+    /// Adds the history samples that are newer than `at_ms` to `status`, for the region and for each inbound link.
     pub fn attach_samples_after(&self, at_ms: u64, status: &mut RegionWord) {
         if let Some(region) = &mut status.region {
             region.history = self.region.samples_after(at_ms);
@@ -104,8 +104,8 @@ impl RegionHistory {
         }
     }
 
-    /// Adds the samples newer than `since_ms` to a status report. If `since_ms` is well in the future, a clock must
-    /// have been corrected, so all samples are added.
+    /// Adds the samples newer than `since_ms` to a status report. If `since_ms` is more than six sample intervals after
+    /// the newest sample, a clock must have been corrected, so all samples are added.
     pub fn attach_missing_samples(&self, since_ms: u64, status: &mut RegionWord) {
         let is_in_future = since_ms > self.newest_sample_ms().saturating_add(6 * SAMPLE_INTERVAL_MS);
         self.attach_samples_after(if is_in_future { 0 } else { since_ms }, status);
@@ -199,9 +199,9 @@ mod tests {
         fn tolerates_clock_jumps(steps in prop::collection::vec((any::<bool>(), 0_u64..2 * HISTORY_RETENTION_MS), 1..800)) {
             let (mut history, mut now) = (RegionHistory::default(), 10 * HISTORY_RETENTION_MS);
             for (is_backward, distance) in steps {
-                // Most steps advance the clock normally.
-                let step = if distance % 16 == 0 { distance } else { SAMPLE_INTERVAL_MS };
-                now = if is_backward && distance % 16 == 0 { now.saturating_sub(step).max(1) } else { now + step };
+                // Fifteen steps in sixteen advance the clock by one sample interval. The others make the clock jump.
+                let clock_step_ms = if distance % 16 == 0 { distance } else { SAMPLE_INTERVAL_MS };
+                now = if is_backward && distance % 16 == 0 { now.saturating_sub(clock_step_ms).max(1) } else { now + clock_step_ms };
                 history.record(now, &status(1));
                 let (times, _) = sample_times(&history, 0);
                 prop_assert!(times.is_sorted_by(|one, next| one < next) && times.len() <= MAX_SAMPLES);

@@ -36,10 +36,10 @@ impl IngestSamples {
             let [start_totals, end_totals] =
                 [start_totals, end_totals].map(|sample| sample.get(&shard).copied().unwrap_or_default());
             events += end_totals.events.saturating_sub(start_totals.events);
-            bytes += end_totals.bytes.saturating_sub(start_totals.bytes);
+            bytes += end_totals.payload_bytes.saturating_sub(start_totals.payload_bytes);
         }
-        let per_second = |count: u64| count as f64 * 1_000.0 / elapsed_ms as f64;
-        Some(Rate { events: per_second(events), bytes: per_second(bytes) })
+        let to_per_second_rate = |count: u64| count as f64 * 1_000.0 / elapsed_ms as f64;
+        Some(Rate { events: to_per_second_rate(events), bytes: to_per_second_rate(bytes) })
     }
 }
 
@@ -56,8 +56,11 @@ pub fn sum_ingest_rates(nodes: &[(Node, Option<NodeWord>)]) -> Option<BTreeMap<S
         };
         for arrival in by_origin {
             let node_rate = arrival.rate.unwrap_or_default();
-            let rate = rates_by_origin.entry(arrival.origin.clone()).or_default();
-            *rate = Rate { events: rate.events + node_rate.events, bytes: rate.bytes + node_rate.bytes };
+            let origin_rate = rates_by_origin.entry(arrival.origin.clone()).or_default();
+            *origin_rate = Rate {
+                events: origin_rate.events + node_rate.events,
+                bytes: origin_rate.bytes + node_rate.bytes,
+            };
         }
     }
     Some(rates_by_origin)
@@ -78,11 +81,11 @@ mod tests {
     fn rate_covers_last_ten_seconds() {
         let mut samples = IngestSamples::default();
         assert_eq!(samples.rate([shard(0)]), None);
-        let totals = |events| ShardTotals { events, bytes: 100 * events };
+        let make_totals = |events| ShardTotals { events, payload_bytes: 100 * events };
         for second in 0..60 {
             // 50 events per second for the first 40 seconds.
             let shard_totals =
-                BTreeMap::from([(shard(0), totals(50 * second.min(40))), (shard(1), totals(7))]);
+                BTreeMap::from([(shard(0), make_totals(50 * second.min(40))), (shard(1), make_totals(7))]);
             samples.record(Timestamp(second * 1_000), shard_totals);
             let rate = samples.rate([shard(0), shard(1)]);
             let expected = match second {
@@ -94,7 +97,7 @@ mod tests {
             assert_eq!(rate.map(|rate| rate.events), expected, "{second}");
             assert!(samples.0.len() <= 11);
         }
-        samples.record(Timestamp(60_000), BTreeMap::from([(shard(2), totals(30))]));
+        samples.record(Timestamp(60_000), BTreeMap::from([(shard(2), make_totals(30))]));
         assert_eq!(samples.rate([shard(2)]), Some(Rate { events: 3.0, bytes: 300.0 }), "a new one");
         assert_eq!(samples.rate([shard(0)]).unwrap().events, 0.0, "one that has gone");
     }

@@ -2,13 +2,14 @@
 
 use meridian_wire::v1::{GetLagResponse, Link, link, world_link};
 
-/// A backlog younger than this plus the round-trip time counts as in flight.
-const MAX_IN_FLIGHT_MS: u64 = 1_000;
+/// A link does not count as behind until its oldest unmirrored event is this old, plus the link's round-trip time.
+const IN_FLIGHT_ALLOWANCE_MS: u64 = 1_000;
 /// How far back the samples for a catch-up forecast reach.
 const FORECAST_WINDOW_MS: u64 = 60_000;
 const MIN_FORECAST_SPAN_MS: u64 = 5_000;
 
-/// Merges the lag reports of a region's nodes. Unreachable nodes are ignored, because they soon lose leadership.
+/// Merges the lag reports of a region's nodes. Unreachable nodes are ignored, because other nodes soon take over the
+/// shards that they lead.
 ///
 /// # Errors
 /// Returns the last error if every node failed.
@@ -19,10 +20,11 @@ pub fn merge_lag_reports(node_report: Vec<Result<GetLagResponse, String>>) -> Re
             (Err(error), _) => last_error = error,
             (Ok(node_report), None) => merged_links = Some(node_report),
             (Ok(node_report), Some(merged_links)) => {
-                // Prefer the at-risk figures of the node that reaches the most shards.
-                let unknown_shards =
+                // Take the outbound links and the data at risk (RPO) from the node whose report has the fewest unknown
+                // shards.
+                let count_unknown_shards =
                     |node_report: &GetLagResponse| node_report.at_risk.unwrap_or_default().unknown_shards;
-                if unknown_shards(&node_report) < unknown_shards(merged_links) {
+                if count_unknown_shards(&node_report) < count_unknown_shards(merged_links) {
                     (merged_links.outbound, merged_links.at_risk) =
                         (node_report.outbound, node_report.at_risk);
                 }
@@ -47,7 +49,8 @@ pub fn merge_links(links: impl IntoIterator<Item = Link>) -> Vec<Link> {
     merged_links
 }
 
-/// Merges another node's link from the same origin into `target`. The worse state wins.
+/// Merges `other_link`, which another node reported for the same origin, into `target`. The merged link has the worse
+/// of the two states.
 fn merge_into(target: &mut Link, other_link: Link) {
     let state_severity = |link: &Link| match link.state() {
         link::State::Live => 0,
@@ -75,8 +78,8 @@ fn merge_into(target: &mut Link, other_link: Link) {
     }
 }
 
-/// Returns whether a link's reported backlog is complete. Nodes of release 0.1.0 do not report this, and their figure
-/// may be stale unless they are directly connected.
+/// Returns whether a link's reported backlog is complete. Nodes of release 0.1.0 do not report completeness, so their
+/// backlog is trusted only while the link is connected and not relayed.
 pub fn is_backlog_known(link: &Link) -> bool {
     let is_connected = !matches!(link.state(), link::State::Unspecified | link::State::Connecting);
     link.known.unwrap_or(is_connected && link.relay.is_empty())
@@ -99,8 +102,8 @@ pub(crate) fn link_state(link: &Link) -> world_link::State {
 /// Returns whether the backlog is older than normal in-flight latency.
 pub(crate) fn is_behind(link: &Link) -> bool {
     let backlog = link.backlog.unwrap_or_default();
-    let in_flight_ms = MAX_IN_FLIGHT_MS + link.round_trip_us.unwrap_or(0) / 1_000;
-    backlog.events > 0 && (backlog.age_unknown || backlog.oldest_ms >= in_flight_ms)
+    let behind_threshold_ms = IN_FLIGHT_ALLOWANCE_MS + link.round_trip_us.unwrap_or(0) / 1_000;
+    backlog.events > 0 && (backlog.age_unknown || backlog.oldest_ms >= behind_threshold_ms)
 }
 
 /// Estimates the time until a backlog clears at the last minute's rate. Returns `None` if it is not shrinking.
@@ -115,12 +118,13 @@ pub(crate) fn ms_until_caught_up(
             .checked_sub(*sampled_at_ms)
             .is_some_and(|sample_age| (MIN_FORECAST_SPAN_MS..=FORECAST_WINDOW_MS).contains(&sample_age))
     });
-    // Measure from the peak, because earlier growth says nothing about the drain rate.
+    // Measure the catch-up rate from the backlog's peak, because samples from while the backlog was growing do not
+    // show how fast it shrinks.
     let (sampled_at_ms, peak_events) =
         recent_samples.max_by_key(|(sampled_at_ms, events)| (*events, *sampled_at_ms))?;
-    let drained_events =
-        peak_events.checked_sub(events).filter(|drained_events| *drained_events > 0 && events > 0)?;
-    let remaining_ms = u128::from(events) * u128::from(now_ms - sampled_at_ms) / u128::from(drained_events);
+    let backlog_decrease =
+        peak_events.checked_sub(events).filter(|backlog_decrease| *backlog_decrease > 0 && events > 0)?;
+    let remaining_ms = u128::from(events) * u128::from(now_ms - sampled_at_ms) / u128::from(backlog_decrease);
     u64::try_from(remaining_ms).ok()
 }
 
@@ -144,12 +148,13 @@ mod tests {
 
     #[test]
     fn merges_reports_of_a_regions_nodes() {
-        let report =
+        let make_lag_report =
             |events| GetLagResponse { inbound: vec![link("eu", "us", events)], ..Default::default() };
-        let mut stalled_report = report(2);
+        let mut stalled_report = make_lag_report(2);
         stalled_report.inbound[0].state = link::State::Stalled.into();
         let merged_links =
-            merge_lag_reports(vec![Ok(report(1)), Err("no answer".into()), Ok(stalled_report)]).unwrap();
+            merge_lag_reports(vec![Ok(make_lag_report(1)), Err("no answer".into()), Ok(stalled_report)])
+                .unwrap();
         assert_eq!(merged_links.inbound.len(), 1);
         assert_eq!(
             (merged_links.inbound[0].backlog.unwrap().events, merged_links.inbound[0].state()),
@@ -187,19 +192,26 @@ mod tests {
     #[test]
     fn link_is_behind_when_backlog_exceeds_in_flight_time() {
         use world_link::State;
-        let with_backlog = |events, oldest_ms, round_trip_ms: u64| Link {
+        let link_with_backlog = |events, oldest_ms, round_trip_ms: u64| Link {
             backlog: Some(Backlog { events, oldest_ms, ..Backlog::default() }),
             round_trip_us: Some(round_trip_ms * 1000),
             ..link("eu", "us", 0)
         };
-        assert_eq!(link_state(&with_backlog(0, 0, 80)), State::Live);
-        assert_eq!(link_state(&with_backlog(900, 1_050, 80)), State::Live, "there and back takes its time");
-        assert_eq!(link_state(&with_backlog(1, 1_080, 80)), State::CatchingUp);
-        let mut unknown_link = with_backlog(1, 0, 80);
-        unknown_link.backlog.as_mut().unwrap().age_unknown = true;
-        assert_eq!(link_state(&unknown_link), State::CatchingUp);
-        assert_eq!(link_state(&Link { relay: "ap".into(), ..with_backlog(1, 5_000, 80) }), State::Relayed);
-        let stalled_report = Link { state: link::State::Stalled.into(), ..with_backlog(1, 5_000, 80) };
+        assert_eq!(link_state(&link_with_backlog(0, 0, 80)), State::Live);
+        assert_eq!(
+            link_state(&link_with_backlog(900, 1_050, 80)),
+            State::Live,
+            "there and back takes its time"
+        );
+        assert_eq!(link_state(&link_with_backlog(1, 1_080, 80)), State::CatchingUp);
+        let mut link_with_unknown_age = link_with_backlog(1, 0, 80);
+        link_with_unknown_age.backlog.as_mut().unwrap().age_unknown = true;
+        assert_eq!(link_state(&link_with_unknown_age), State::CatchingUp);
+        assert_eq!(
+            link_state(&Link { relay: "ap".into(), ..link_with_backlog(1, 5_000, 80) }),
+            State::Relayed
+        );
+        let stalled_report = Link { state: link::State::Stalled.into(), ..link_with_backlog(1, 5_000, 80) };
         assert_eq!(link_state(&stalled_report), State::Stalled);
     }
 
@@ -226,8 +238,8 @@ mod tests {
         ) {
             let now = 1_000_000;
             let samples = sample_ages.iter().map(|sample_age| (now - sample_age * 1_000, backlog + sample_age * rate));
-            let forecast = ms_until_caught_up(samples, now, backlog).unwrap();
-            prop_assert_eq!(forecast, backlog * 1_000 / rate);
+            let catch_up_ms = ms_until_caught_up(samples, now, backlog).unwrap();
+            prop_assert_eq!(catch_up_ms, backlog * 1_000 / rate);
         }
     }
 }

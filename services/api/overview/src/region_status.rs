@@ -26,7 +26,8 @@ pub struct RegionStatusParts {
 }
 
 impl RegionStatusParts {
-    /// Builds the parts for a region of release 0.1.0 nodes, which report only their links and identities.
+    /// Builds the status parts for a region whose nodes run release 0.1.0. Such nodes report only their links and
+    /// identities.
     pub fn from_lag(region: Region, lag_report: GetLagResponse, nodes: Vec<Node>) -> Self {
         let GetLagResponse { inbound: inbound_links, outbound: outbound_links, at_risk } = lag_report;
         let nodes = nodes.into_iter().map(|node| WorldNode { node: Some(node), usage: None }).collect();
@@ -35,11 +36,11 @@ impl RegionStatusParts {
 
     /// Builds the status report without any history.
     pub fn into_status(self) -> RegionWord {
-        self.into_status_at(0, &RegionHistory::default())
+        self.into_status_report(0, &RegionHistory::default())
     }
 
     /// Builds the status report at `now_ms`, using `history` for forecasts.
-    pub fn into_status_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
+    pub fn into_status_report(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
         let Self {
             region: Region { id, name, incarnation, shards },
             inbound_links,
@@ -49,8 +50,9 @@ impl RegionStatusParts {
             ingest_rates,
         } = self;
         // If rates are known, an origin without an entry has a rate of zero.
-        let rate_from = |origin: &str| Some(ingest_rates.as_ref()?.get(origin).copied().unwrap_or_default());
-        let publish_rate = rate_from(&name);
+        let ingest_rate_from =
+            |origin: &str| Some(ingest_rates.as_ref()?.get(origin).copied().unwrap_or_default());
+        let publish_rate = ingest_rate_from(&name);
         let inbound_links = inbound_links.into_iter().map(|link| {
             let backlog = link.backlog.unwrap_or_default();
             let caught_up_in_ms = (is_backlog_known(&link) && is_behind(&link))
@@ -60,7 +62,7 @@ impl RegionStatusParts {
                 origin: link.origin.clone(),
                 region: name.clone(),
                 state: link_state(&link).into(),
-                rate: rate_from(&link.origin),
+                rate: ingest_rate_from(&link.origin),
                 caught_up_in_ms,
                 link: Some(link),
                 ..WorldLink::default()
@@ -94,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    fn link(events: u64) -> Link {
+    fn link_with_backlog(events: u64) -> Link {
         Link {
             origin: "eu".into(),
             state: link::State::Live.into(),
@@ -109,7 +111,7 @@ mod tests {
         let ingest_rates = Some(BTreeMap::from([("us".to_owned(), Rate { events: 3.0, bytes: 30.0 })]));
         RegionStatusParts {
             region,
-            inbound_links: vec![link(events)],
+            inbound_links: vec![link_with_backlog(events)],
             ingest_rates,
             ..RegionStatusParts::default()
         }
@@ -119,22 +121,22 @@ mod tests {
     fn forecasts_catch_up_from_own_history() {
         let mut history = RegionHistory::default();
         for (at_ms, events) in [(10_000, 900), (20_000, 800)] {
-            let status = parts(events).into_status_at(at_ms, &history);
+            let status = parts(events).into_status_report(at_ms, &history);
             history.record(at_ms, &status);
         }
-        let status = parts(700).into_status_at(30_000, &history);
+        let status = parts(700).into_status_report(30_000, &history);
         let link = &status.inbound[0];
         assert_eq!((link.state(), link.caught_up_in_ms), (world_link::State::CatchingUp, Some(70_000)));
         assert_eq!(link.rate, Some(Rate::default()), "nothing comes from there");
         assert_eq!(status.region.unwrap().published.unwrap().events, 3.0);
         let mut relayed_parts = parts(700);
         relayed_parts.inbound_links[0].known = Some(false);
-        assert_eq!(relayed_parts.into_status_at(30_000, &history).inbound[0].caught_up_in_ms, None);
+        assert_eq!(relayed_parts.into_status_report(30_000, &history).inbound[0].caught_up_in_ms, None);
     }
 
     #[test]
     fn rates_are_unknown_for_old_nodes() {
-        let lag = GetLagResponse { inbound: vec![link(7)], ..GetLagResponse::default() };
+        let lag = GetLagResponse { inbound: vec![link_with_backlog(7)], ..GetLagResponse::default() };
         let status = RegionStatusParts::from_lag(Region::default(), lag, vec![Node::default()]).into_status();
         let region = status.region.unwrap();
         assert_eq!(

@@ -9,13 +9,15 @@ use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, RegionId, Timestamp};
 use meridian_wire::v1;
 
-/// An origin that is unreachable for less than this is probably reconnecting or electing a leader.
+/// How long an origin must be unreachable to count as stalled. During a shorter outage, the origin is probably
+/// reconnecting or electing a leader.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
-/// How long a skipped transaction stays listed after its status can no longer change.
-const SKIP_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// How long a transaction that was skipped for stalling a lane stays listed, counted from when its status can no longer
+/// change.
+const SKIPPED_TRANSACTION_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// Tracks the lanes that this node sees stalled by open transactions. The timers restart with the process, which only
-/// delays skipping those transactions.
+/// Tracks the lanes that this node sees stalled by open transactions. Stall times are kept only in memory, so a restart
+/// resets them. The only effect is that a stalled transaction is skipped later.
 #[derive(Debug, Default)]
 pub struct StallTracker {
     /// Since when each origin has been unreachable.
@@ -30,7 +32,7 @@ pub struct StallTracker {
 impl StallTracker {
     /// Records which origin regions are unreachable now, and the end offsets of their lanes that are blocked by open
     /// transactions.
-    pub fn observe(
+    pub fn record_blocked_lanes(
         &mut self,
         now: Timestamp,
         unreachable: &BTreeSet<RegionId>,
@@ -60,7 +62,7 @@ impl StallTracker {
     }
 
     /// For how long a lane has been blocked, if that is long enough to call it stalled.
-    pub fn stalled_for(&self, lane: Lane, now: Timestamp) -> Option<Duration> {
+    pub fn stall_duration(&self, lane: Lane, now: Timestamp) -> Option<Duration> {
         let (_, since) = self.blocked_lanes.get(&lane)?;
         Some(elapsed(*since, now)).filter(|elapsed| *elapsed >= STALL_THRESHOLD)
     }
@@ -73,23 +75,27 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
 /// Returns the placement change, if any, that updates or removes the record of a skipped transaction.
 /// `transaction_outcome` is `None` once the transaction's events are no longer stored.
 pub fn review_skipped_transaction(
-    skip: SkippedTransaction,
+    skipped_transaction: SkippedTransaction,
     transaction_outcome: Option<TransactionStatus>,
     has_writer: bool,
     now: Timestamp,
 ) -> Option<PlacementChange> {
     let remove_if_expired = |start_time: Timestamp| {
-        (now.0.saturating_sub(start_time.0) >= SKIP_RETENTION_MS).then_some(PlacementChange::RemoveSkip(skip))
+        (now.0.saturating_sub(start_time.0) >= SKIPPED_TRANSACTION_RETENTION_MS)
+            .then_some(PlacementChange::RemoveSkip(skipped_transaction))
     };
-    match (skip.committed_at, transaction_outcome) {
+    match (skipped_transaction.committed_at, transaction_outcome) {
         (Some(start_time), _) => remove_if_expired(start_time),
-        (None, None | Some(TransactionStatus::Aborted)) => Some(PlacementChange::RemoveSkip(skip)),
-        (None, Some(TransactionStatus::Committed)) => {
-            Some(PlacementChange::PutSkip(SkippedTransaction { committed_at: Some(now), ..skip }))
+        (None, None | Some(TransactionStatus::Aborted)) => {
+            Some(PlacementChange::RemoveSkip(skipped_transaction))
         }
+        (None, Some(TransactionStatus::Committed)) => Some(PlacementChange::PutSkip(SkippedTransaction {
+            committed_at: Some(now),
+            ..skipped_transaction
+        })),
         (None, Some(TransactionStatus::Open)) if has_writer => None,
         (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => {
-            remove_if_expired(skip.skipped_at)
+            remove_if_expired(skipped_transaction.skipped_at)
         }
     }
 }
@@ -109,18 +115,18 @@ mod tests {
     #[test]
     fn lane_stalls_only_while_idle_and_origin_unreachable() {
         let mut stalls = StallTracker::default();
-        let mut observe_at = |seconds: u64, end: Option<u64>| {
+        let mut observe_at_second = |seconds: u64, end: Option<u64>| {
             let (now, unreachable) = (Timestamp(seconds * 1000), end.iter().map(|_| US).collect());
-            stalls.observe(now, &unreachable, end.map(|end| (lane(), Offset(end))));
-            (stalls.is_unreachable(US, now), stalls.stalled_for(lane(), now).map(|time| time.as_secs()))
+            stalls.record_blocked_lanes(now, &unreachable, end.map(|end| (lane(), Offset(end))));
+            (stalls.is_unreachable(US, now), stalls.stall_duration(lane(), now).map(|time| time.as_secs()))
         };
-        assert_eq!(observe_at(0, Some(10)), (false, None));
-        assert_eq!(observe_at(4, Some(10)), (false, None));
-        assert_eq!(observe_at(7, Some(10)), (true, Some(7)));
-        assert_eq!(observe_at(8, Some(11)), (true, None), "events arrive through a relay");
-        assert_eq!(observe_at(13, Some(11)), (true, Some(5)));
-        assert_eq!(observe_at(14, None), (false, None));
-        assert_eq!(observe_at(15, Some(11)), (false, None), "a new outage starts from zero");
+        assert_eq!(observe_at_second(0, Some(10)), (false, None));
+        assert_eq!(observe_at_second(4, Some(10)), (false, None));
+        assert_eq!(observe_at_second(7, Some(10)), (true, Some(7)));
+        assert_eq!(observe_at_second(8, Some(11)), (true, None), "events arrive through a relay");
+        assert_eq!(observe_at_second(13, Some(11)), (true, Some(5)));
+        assert_eq!(observe_at_second(14, None), (false, None));
+        assert_eq!(observe_at_second(15, Some(11)), (false, None), "a new outage starts from zero");
     }
 
     #[test]
@@ -133,7 +139,7 @@ mod tests {
             skipped_at: Timestamp(0),
             committed_at: None,
         };
-        let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIP_RETENTION_MS));
+        let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIPPED_TRANSACTION_RETENTION_MS));
         let remove_change = Some(PlacementChange::RemoveSkip(skip));
         assert_eq!(
             review_skipped_transaction(skip, Some(TransactionStatus::Open), true, late),

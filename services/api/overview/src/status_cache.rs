@@ -5,25 +5,25 @@ use meridian_wire::v1::RegionWord;
 
 use super::history::RegionHistory;
 
-/// Minimum time between two queries.
+/// Minimum time between two status queries to the same region.
 const QUERY_INTERVAL_MS: u64 = 1_000;
 /// A query still in flight after this long is considered abandoned by its caller.
 const QUERY_TIMEOUT_MS: u64 = 10_000;
-/// Callers do not wait for a region that failed to respond within this period.
+/// After a region fails to respond, callers do not wait for that region for this many milliseconds.
 const FAILURE_BACKOFF_MS: u64 = 5_000;
 
 /// The parameters of a status query to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusQuery {
     /// The time of the newest cached history sample.
-    pub since_ms: u64,
+    pub newest_cached_sample_ms: u64,
     pub last_responder: Option<NodeId>,
 }
 
 /// The cached status and history of one region.
 #[derive(Debug, Default)]
 pub struct RegionStatusCache {
-    /// The last report and when it arrived. Its samples have been moved to `history`.
+    /// The region's last status report and its arrival time. The report's samples have been moved to `history`.
     last_status: Option<(Timestamp, RegionWord)>,
     /// The latest failure since the last report, and when it happened.
     last_error: Option<(Timestamp, String)>,
@@ -44,11 +44,12 @@ impl RegionStatusCache {
         (self.queried_at, self.is_query_in_flight) = (Some(now), true);
         let last_responder =
             self.last_status.as_ref().map(|(_, status)| NodeId(status.node)).filter(|node| node.0 > 0);
-        Some(StatusQuery { since_ms: self.history.newest_sample_ms(), last_responder })
+        Some(StatusQuery { newest_cached_sample_ms: self.history.newest_sample_ms(), last_responder })
     }
 
-    /// Returns whether a query is in flight that is worth waiting for.
-    pub fn should_wait(&self, now: Timestamp) -> bool {
+    /// Returns whether a caller should wait for a status query: one is in flight, and no query has failed in the last
+    /// `FAILURE_BACKOFF_MS`.
+    pub fn should_wait_for_query(&self, now: Timestamp) -> bool {
         let failed_recently = self
             .last_error
             .as_ref()
@@ -69,8 +70,8 @@ impl RegionStatusCache {
         }
     }
 
-    /// Returns the last report, with its age and its samples after `after_ms`, and the current error. The error is
-    /// empty if the region is reachable.
+    /// Returns the region's last report and the current error, which is empty if the region is reachable. The report
+    /// includes its current age and the history samples taken after `after_ms`.
     pub fn snapshot(&self, now: Timestamp, after_ms: u64) -> (Option<RegionWord>, String) {
         let status = self.last_status.as_ref().map(|(recorded_at, status)| {
             let mut status = status.clone();
@@ -107,13 +108,13 @@ mod tests {
     #[test]
     fn queries_at_most_once_per_second() {
         let mut cache = RegionStatusCache::default();
-        let first_query = StatusQuery { since_ms: 0, last_responder: None };
+        let first_query = StatusQuery { newest_cached_sample_ms: 0, last_responder: None };
         assert_eq!((cache.start_query(AT_MS(0)), cache.start_query(AT_MS(1))), (Some(first_query), None));
-        assert!(cache.should_wait(AT_MS(1)));
+        assert!(cache.should_wait_for_query(AT_MS(1)));
         assert_eq!(cache.start_query(AT_MS(5_000)), None, "it is still under way");
         cache.finish_query(AT_MS(5_100), Ok(status(70)));
-        assert!(!cache.should_wait(AT_MS(5_100)));
-        let next_query = StatusQuery { since_ms: 70, last_responder: Some(NodeId(3)) };
+        assert!(!cache.should_wait_for_query(AT_MS(5_100)));
+        let next_query = StatusQuery { newest_cached_sample_ms: 70, last_responder: Some(NodeId(3)) };
         assert_eq!(cache.start_query(AT_MS(5_200)), Some(next_query), "and not what is known already");
         cache.finish_query(AT_MS(5_300), Ok(status(80)));
         assert_eq!(
@@ -134,7 +135,7 @@ mod tests {
         cache.start_query(AT_MS(0));
         cache.finish_query(AT_MS(100), Ok(status(70)));
         cache.start_query(AT_MS(1_000));
-        assert!(cache.should_wait(AT_MS(1_000)));
+        assert!(cache.should_wait_for_query(AT_MS(1_000)));
         cache.finish_query(AT_MS(3_000), Err("refused".into()));
         let (stale_status, error) = cache.snapshot(AT_MS(60_100), 0);
         let region = stale_status.unwrap().region.unwrap();
@@ -142,8 +143,8 @@ mod tests {
         assert_eq!(cache.snapshot(AT_MS(60_100), 70).0.unwrap().region.unwrap().history, []);
 
         cache.start_query(AT_MS(4_000));
-        assert!(!cache.should_wait(AT_MS(4_000)), "nobody waits for it each time");
-        assert!(cache.should_wait(AT_MS(8_000)), "but it may be back by now");
+        assert!(!cache.should_wait_for_query(AT_MS(4_000)), "nobody waits for it each time");
+        assert!(cache.should_wait_for_query(AT_MS(8_000)), "but it may be back by now");
         cache.finish_query(AT_MS(8_100), Ok(status(80)));
         assert_eq!(cache.snapshot(AT_MS(8_100), 0).1, "");
     }

@@ -26,11 +26,12 @@ impl RegionReport {
 
     fn region(&self) -> WorldRegion {
         let WorldRegion { id, name, incarnation, shards, .. } = self.catalog_entry.clone();
-        let unreachable = self.error.clone();
+        let unreachable_reason = self.error.clone();
         let Some(reported_status) = self.status.as_ref().and_then(|status| status.region.clone()) else {
-            return WorldRegion { unreachable, ..self.catalog_entry.clone() };
+            return WorldRegion { unreachable: unreachable_reason, ..self.catalog_entry.clone() };
         };
-        let mut region = WorldRegion { id, name, incarnation, shards, unreachable, ..reported_status };
+        let mut region =
+            WorldRegion { id, name, incarnation, shards, unreachable: unreachable_reason, ..reported_status };
         if !self.is_reachable() {
             // Nodes that were live in the stale report may have died since.
             region.nodes.iter_mut().flat_map(|node| &mut node.node).for_each(|node| node.live = None);
@@ -45,13 +46,14 @@ impl RegionReport {
         Some(inbound)
     }
 
-    /// Returns this region's last information about its mirror in `region`.
+    /// Returns the link that carries this region's events to `region`, as this region last reported it.
     fn outbound_link(&self, region: &str) -> Option<WorldLink> {
-        let outbound: &Link = self.status.as_ref()?.outbound.iter().find(|link| link.region == region)?;
+        let outbound_link: &Link =
+            self.status.as_ref()?.outbound.iter().find(|link| link.region == region)?;
         Some(WorldLink {
             origin: self.catalog_entry.name.clone(),
             region: region.to_owned(),
-            link: Some(outbound.clone()),
+            link: Some(outbound_link.clone()),
             reported_by: self.catalog_entry.name.clone(),
             age_ms: self.age_ms(),
             ..WorldLink::default()
@@ -59,8 +61,8 @@ impl RegionReport {
     }
 }
 
-/// Returns all regions, and a link for each ordered pair of them. Both ends report on a link. The mirror's report is
-/// used unless the mirror is unreachable, in which case the origin's is.
+/// Returns all regions, and a link for each ordered pair of regions. A link's status comes from the mirroring region's
+/// report, or from the origin's report if the mirroring region is unreachable.
 pub fn build_overview(reports: &[RegionReport]) -> (Vec<WorldRegion>, Vec<WorldLink>) {
     let region_pairs = reports.iter().flat_map(|origin| reports.iter().map(move |region| (origin, region)));
     let region_pairs =
@@ -137,20 +139,20 @@ mod tests {
     }
 
     /// Builds the overview of three regions, of which `us` and `eu` have reported and `ap` never has.
-    fn overview(eu_error: &str) -> (Vec<WorldRegion>, Vec<WorldLink>) {
-        let us = GetLagResponse {
+    fn three_region_overview(eu_error: &str) -> (Vec<WorldRegion>, Vec<WorldLink>) {
+        let us_lag = GetLagResponse {
             inbound: vec![live_link("eu", "us", 1), live_link("ap", "us", 2)],
             outbound: vec![live_link("us", "eu", 30), live_link("us", "ap", 40)],
             at_risk: Some(AtRisk { events: 3, ..AtRisk::default() }),
         };
-        let eu = GetLagResponse {
+        let eu_lag = GetLagResponse {
             inbound: vec![live_link("us", "eu", 5)],
             outbound: vec![live_link("eu", "ap", 6)],
             ..GetLagResponse::default()
         };
         build_overview(&[
-            report("us", Some(us), ""),
-            report("eu", Some(eu), eu_error),
+            report("us", Some(us_lag), ""),
+            report("eu", Some(eu_lag), eu_error),
             report("ap", None, "no answer"),
         ])
     }
@@ -167,14 +169,17 @@ mod tests {
     #[test]
     fn relay_cycle_is_unreachable() {
         let via_relay = |relay: &str, link: Link| Link { relay: relay.into(), ..link };
-        let lag = |inbound| GetLagResponse { inbound, ..GetLagResponse::default() };
+        let lag_response_with = |inbound| GetLagResponse { inbound, ..GetLagResponse::default() };
         let link_states = |ap_from_eu: Link| {
-            let us = lag(vec![via_relay("ap", live_link("eu", "us", 0))]);
-            let ap = lag(vec![ap_from_eu]);
-            let reports =
-                [report("us", Some(us), ""), report("ap", Some(ap), ""), report("eu", None, "no answer")];
-            let state = |link: WorldLink| (link.origin == "eu").then(|| link.state());
-            build_overview(&reports).1.into_iter().filter_map(state).collect::<Vec<_>>()
+            let us_lag = lag_response_with(vec![via_relay("ap", live_link("eu", "us", 0))]);
+            let ap_lag = lag_response_with(vec![ap_from_eu]);
+            let reports = [
+                report("us", Some(us_lag), ""),
+                report("ap", Some(ap_lag), ""),
+                report("eu", None, "no answer"),
+            ];
+            let state_if_from_eu = |link: WorldLink| (link.origin == "eu").then(|| link.state());
+            build_overview(&reports).1.into_iter().filter_map(state_if_from_eu).collect::<Vec<_>>()
         };
         assert_eq!(link_states(live_link("eu", "ap", 0)), [State::Relayed, State::Live], "ap reaches it");
         assert_eq!(link_states(via_relay("us", live_link("eu", "ap", 0))), [State::Unreachable; 2]);
@@ -182,7 +187,7 @@ mod tests {
 
     #[test]
     fn prefers_mirror_report_and_falls_back_to_origin() {
-        let (regions, links) = overview("");
+        let (regions, links) = three_region_overview("");
         let link_summary = |region_pair: &str, state, events, reported_by| {
             (region_pair.to_owned(), state, events, reported_by)
         };
@@ -207,7 +212,7 @@ mod tests {
 
     #[test]
     fn marks_stale_report_of_unreachable_region() {
-        let (regions, links) = overview("refused");
+        let (regions, links) = three_region_overview("refused");
         let link_summary = |region_pair: &str, state, events, reported_by| {
             (region_pair.to_owned(), state, events, reported_by)
         };

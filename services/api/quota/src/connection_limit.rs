@@ -1,6 +1,6 @@
-//! Connection limits shared by a region's nodes. A node admits as many connections as the others leave free. If the
-//! region exceeds the limit, through concurrent admissions or a lowered limit, each node revokes the permits beyond its
-//! share.
+//! Enforces connection limits that a region's nodes share. A node admits connections up to the limit minus the other
+//! nodes' connections. If the region exceeds the limit, through concurrent admissions or a lowered limit, each node
+//! revokes the connection permits beyond its share.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -50,8 +50,9 @@ impl ConnectionLimiter {
         self.open_connections.load(Relaxed)
     }
 
-    /// Ensures that a connection's `permits` include one from this limiter. Returns `false` if none is available, or if
-    /// its permit was revoked because the node is over its limit.
+    /// Adds a permit from this limiter to a connection's `permits`, unless the connection already holds one. Returns
+    /// `false` if no permit is available, or if this call revokes the connection's permit because the node is over its
+    /// connection limit.
     pub fn ensure_permit(self: &Arc<Self>, permits: &mut Vec<ConnectionPermit>) -> bool {
         let limit = self.limit.load(Relaxed);
         if let Some(index) = permits.iter().position(|permit| permit.0.as_ptr() == Arc::as_ptr(self)) {

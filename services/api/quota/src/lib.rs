@@ -8,4 +8,4 @@ mod share;
 
 pub use connection_limit::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
 pub use rate::{RateCounter, RateExceeded, RefillClock, UsageSnapshot};
-pub use share::{BURST_WINDOW, REPORT_INTERVAL, REPORT_TTL, RateShare};
+pub use share::{BURST_WINDOW, DEBT_REPORT_INTERVAL, DEBT_REPORT_TTL, RateShare};

@@ -1,8 +1,9 @@
 //! A lock-free rate limiter whose state is one atomic number.
 //!
-//! It uses the generic cell rate algorithm (ITU-T I.371) with a clock that counts refilled units instead of seconds, so
-//! a node's share can change without affecting its debt. A request of any size passes while the debt is below the
-//! burst: a large batch is paid off afterwards.
+//! The limiter uses the generic cell rate algorithm (ITU-T I.371), with a clock that counts refilled units instead of
+//! seconds. A node's share of the rate can therefore change without affecting the debt (units consumed but not yet
+//! refilled). A request of any size passes while the debt is below the burst limit, so a large batch is admitted first
+//! and paid off afterwards.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,7 +17,7 @@ const MIN_THROTTLE_WAIT: Duration = Duration::from_millis(1);
 /// same arbitrary instant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RefillClock {
-    share: RateShare,
+    rate_share: RateShare,
     share_set_at: Duration,
     refilled_units: f64,
 }
@@ -26,59 +27,63 @@ pub struct RefillClock {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UsageSnapshot(f64);
 
-/// Describes a debt that has reached the burst allowance.
+/// The amount by which usage has exceeded a rate limit and its burst allowance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateExceeded {
-    /// Number of units above the burst; at least 1.
+    /// The number of quota units consumed beyond the burst allowance. Always at least 1.
     pub excess_units: u64,
-    /// Time needed to pay off the excess, or [`Duration::MAX`] if the limit is 0.
+    /// How long the caller must wait until its usage is back within the rate limit, or [`Duration::MAX`] if the limit
+    /// is 0.
     pub throttle_time: Duration,
 }
 
 impl RefillClock {
     /// Creates the clock for a new [`RateCounter`].
-    pub fn new(share: RateShare, now: Duration) -> Self {
-        Self { share, share_set_at: now, refilled_units: 0.0 }
+    pub fn new(rate_share: RateShare, now: Duration) -> Self {
+        Self { rate_share, share_set_at: now, refilled_units: 0.0 }
     }
 
     /// Returns a clock that refills according to `share` from `now` on.
     #[must_use]
-    pub fn with_share(&self, share: RateShare, now: Duration) -> Self {
-        Self { share, share_set_at: now, refilled_units: self.refilled_at(now) }
+    pub fn with_share(&self, rate_share: RateShare, now: Duration) -> Self {
+        Self { rate_share, share_set_at: now, refilled_units: self.refilled_units_at(now) }
     }
 
     /// Returns this node's share of the rate limit.
-    pub fn share(&self) -> RateShare {
-        self.share
+    pub fn rate_share(&self) -> RateShare {
+        self.rate_share
     }
 
-    fn refilled_at(&self, now: Duration) -> f64 {
+    fn refilled_units_at(&self, now: Duration) -> f64 {
         self.refilled_units
-            + now.saturating_sub(self.share_set_at).as_secs_f64() * self.share.units_per_second
+            + now.saturating_sub(self.share_set_at).as_secs_f64() * self.rate_share.units_per_second
     }
 
-    /// Returns the units consumed up to `snapshot` that have not been refilled yet.
+    /// Returns the debt at `now`: the quota units consumed up to `snapshot`, minus the units refilled so far. Never
+    /// negative.
     pub fn debt(&self, snapshot: UsageSnapshot, now: Duration) -> f64 {
-        (snapshot.0 - self.refilled_at(now)).max(0.0)
+        (snapshot.0 - self.refilled_units_at(now)).max(0.0)
     }
 
-    /// Returns the throttle for a caller that took `snapshot` on arrival, or `None` if the caller may proceed.
-    pub fn throttle(&self, snapshot: UsageSnapshot, now: Duration) -> Option<RateExceeded> {
-        let excess_units = self.debt(snapshot, now) - self.share.burst_units;
+    /// Returns how long a request must wait for the rate limit, or `None` if the request may proceed. `snapshot` is the
+    /// usage at the time that the request arrived.
+    pub fn check_rate(&self, snapshot: UsageSnapshot, now: Duration) -> Option<RateExceeded> {
+        let excess_units = self.debt(snapshot, now) - self.rate_share.burst_units;
         if excess_units < 0.0 {
             return None;
         }
-        // Assume at least an equal share of the limit. A node with this much debt gets that share once the other nodes
-        // receive its report.
-        let wait_seconds = excess_units / self.share.units_per_second.max(self.share.equal_rate);
+        // Compute the wait as if this node had at least an equal share of the rate limit. A node that is this far over
+        // its allowance gets that share once the other nodes receive its usage report.
+        let wait_seconds =
+            excess_units / self.rate_share.units_per_second.max(self.rate_share.equal_share_per_second);
         let throttle_time =
             Duration::try_from_secs_f64(wait_seconds).unwrap_or(Duration::MAX).max(MIN_THROTTLE_WAIT);
         Some(RateExceeded { excess_units: (excess_units.ceil() as u64).max(1), throttle_time })
     }
 }
 
-/// Counts the units consumed against one rate limit, on the same scale as its [`RefillClock`]. Each limit needs its own
-/// counter.
+/// Counts the units consumed against one rate limit. The count is compared with the units that the limit's
+/// [`RefillClock`] has refilled, so each limit needs its own counter.
 #[derive(Debug, Default)]
 pub struct RateCounter(AtomicU64);
 
@@ -88,10 +93,11 @@ impl RateCounter {
         UsageSnapshot(f64::from_bits(self.0.load(Ordering::Relaxed)))
     }
 
-    /// Consumes `amount` units, regardless of the current debt.
+    /// Consumes `amount` units, even if the counter has already exceeded its rate.
     pub fn consume(&self, clock: &RefillClock, now: Duration, amount: u64) {
-        let refilled_units = clock.refilled_at(now);
-        // Unused capacity does not accumulate.
+        let refilled_units = clock.refilled_units_at(now);
+        // Raise the counter to at least `refilled_units` before adding, so that unused capacity is not saved up for
+        // later.
         let add_amount = |bits| Some((f64::from_bits(bits).max(refilled_units) + amount as f64).to_bits());
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_amount);
     }

@@ -13,32 +13,32 @@ use crate::local_replicas::run_blocking;
 use crate::loss::{MissingFrames, potential_loss};
 use crate::reads::Reads;
 
-/// Size and maximum number of the reads that search for a shard's next event.
+/// The size of each read in the search for a shard's next event.
 const SEARCH_READ_BYTES: usize = 16 * 1024;
-const MAX_SEARCH_READS: usize = 64;
+const MAX_READS_PER_SEARCH: usize = 64;
 
-/// The backlog of each other region, and the data that no other region has.
+/// The data that each other region has not yet mirrored, and the data at risk, which no other region has mirrored.
 pub type RiskReport = (Vec<v1::Link>, v1::AtRisk);
 
 /// Computes the other regions' backlog for the given shards from this node's replicas.
-pub async fn local_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskReport, ApiError> {
-    let task_reads = reads.clone();
-    run_blocking(move || Ok(read_at_risk(&task_reads, &shards))).await
+pub async fn local_data_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskReport, ApiError> {
+    let reads_for_task = reads.clone();
+    run_blocking(move || Ok(compute_risk_report(&reads_for_task, &shards))).await
 }
 
 /// Blocking form of [`local_at_risk`]: computes the other regions' backlog from this node's replicas.
-pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
-    let state = reads.catalog().state();
+pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
+    let catalog = reads.catalog().state();
     let other_regions =
-        state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
+        catalog.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
     let other_regions: Vec<&RegionName> = other_regions.collect();
-    let mut backlogs = vec![v1::Backlog::default(); other_regions.len()];
+    let mut region_backlogs = vec![v1::Backlog::default(); other_regions.len()];
     let mut is_backlog_known = vec![true; other_regions.len()];
     let mut at_risk = v1::AtRisk::default();
     for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
-        reads.shard_ages().observe(&shard);
+        reads.shard_ages().sample_applied_seq(&shard);
         let frame_ages = reads.shard_ages().get(shard.id);
-        let event_ages = EventAges {
+        let event_ages = EventAgeLookup {
             reader: reads.host().reader(),
             shard: shard.id,
             frame_ages,
@@ -46,56 +46,55 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
         };
         let local_totals = shard.progress().totals;
         let reported_marks = reads.durable_marks().for_shard(shard.id);
-        let mark = |name: &&RegionName| {
+        let mark_of = |name: &&RegionName| {
             reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark)
         };
-        let region_marks: Vec<Option<DurableMark>> = other_regions.iter().map(mark).collect();
+        let region_marks: Vec<Option<DurableMark>> = other_regions.iter().map(mark_of).collect();
         for (index, mark) in region_marks.iter().enumerate() {
-            let missing = MissingFrames::beyond(mark.unwrap_or_default(), local_totals);
+            let missing_frames = MissingFrames::after_mark(mark.unwrap_or_default(), local_totals);
             // A non-zero backlog is only an upper bound, because the other region may have received more through a
             // third region.
-            is_backlog_known[index] &= missing.totals.events == 0;
-            add_missing_frames(&mut backlogs[index], &missing, &event_ages);
+            is_backlog_known[index] &= missing_frames.totals.events == 0;
+            add_missing_frames(&mut region_backlogs[index], &missing_frames, &event_ages);
         }
         match potential_loss(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks) {
-            Some(missing) => {
+            Some(missing_frames) => {
                 let mut potential_loss_backlog = v1::Backlog::default();
-                add_missing_frames(&mut potential_loss_backlog, &missing, &event_ages);
-                add_risk(&mut at_risk, &risk_from_backlog(potential_loss_backlog));
+                add_missing_frames(&mut potential_loss_backlog, &missing_frames, &event_ages);
+                add_data_at_risk(&mut at_risk, &risk_from_backlog(potential_loss_backlog));
             }
             None => at_risk.unknown_shards += 1,
         }
     }
-    let links =
-        other_regions.into_iter().zip(backlogs).zip(is_backlog_known).map(|((region, backlog), known)| {
-            v1::Link {
-                origin: reads.local_node().region.to_string(),
-                region: region.to_string(),
-                backlog: Some(backlog),
-                known: Some(known),
-                ..v1::Link::default()
-            }
-        });
+    let links = other_regions.into_iter().zip(region_backlogs).zip(is_backlog_known).map(
+        |((region, backlog), known)| v1::Link {
+            origin: reads.local_node().region.to_string(),
+            region: region.to_string(),
+            backlog: Some(backlog),
+            known: Some(known),
+            ..v1::Link::default()
+        },
+    );
     (links.collect(), at_risk)
 }
 
 /// Looks up the ages of a shard's events.
-struct EventAges {
+struct EventAgeLookup {
     reader: Reader,
     shard: ShardId,
     frame_ages: FrameAges,
     now: Timestamp,
 }
 
-impl EventAges {
+impl EventAgeLookup {
     /// Returns the age of the first event after log position `seq`, or `None` if it is unknown or unreadable.
-    fn age_after(&self, seq: Seq) -> Option<Duration> {
+    fn age_of_event_after(&self, seq: Seq) -> Option<Duration> {
         let mut next_seq = seq.next();
-        for _ in 0..MAX_SEARCH_READS {
+        for _ in 0..MAX_READS_PER_SEARCH {
             let frames = self.reader.frames(self.shard, next_seq, SEARCH_READ_BYTES).ok()?;
             // Skip frames without events, such as the one that each new leader writes.
             if let Some(frame) = frames.iter().find(|frame| frame.header.kind == FrameKind::Events) {
-                return self.frame_ages.age(frame.header.seq, frame.header.hlc.time(), self.now);
+                return self.frame_ages.frame_age_ms(frame.header.seq, frame.header.hlc.time(), self.now);
             }
             next_seq = frames.last()?.header.last_seq().next();
         }
@@ -103,16 +102,18 @@ impl EventAges {
     }
 }
 
-fn add_missing_frames(backlog: &mut v1::Backlog, missing: &MissingFrames, event_ages: &EventAges) {
+fn add_missing_frames(backlog: &mut v1::Backlog, missing: &MissingFrames, event_ages: &EventAgeLookup) {
     if missing.totals.events == 0 {
         return;
     }
-    let age = event_ages.age_after(missing.last_mirrored_seq);
+    let oldest_missing_age = event_ages.age_of_event_after(missing.last_mirrored_seq);
     let shard_backlog = v1::Backlog {
         events: missing.totals.events,
-        bytes: missing.totals.bytes,
-        oldest_ms: age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-        age_unknown: age.is_none(),
+        bytes: missing.totals.payload_bytes,
+        oldest_ms: oldest_missing_age.map_or(0, |oldest_missing_age| {
+            u64::try_from(oldest_missing_age.as_millis()).unwrap_or(u64::MAX)
+        }),
+        age_unknown: oldest_missing_age.is_none(),
     };
     add_backlog(backlog, &shard_backlog);
 }
@@ -129,7 +130,7 @@ pub fn risk_from_backlog(potential_loss_backlog: v1::Backlog) -> v1::AtRisk {
     v1::AtRisk { events, bytes, oldest_ms, age_unknown, unknown_shards: 0 }
 }
 
-pub fn add_risk(total: &mut v1::AtRisk, part: &v1::AtRisk) {
+pub fn add_data_at_risk(total: &mut v1::AtRisk, part: &v1::AtRisk) {
     total.events += part.events;
     total.bytes += part.bytes;
     total.oldest_ms = total.oldest_ms.max(part.oldest_ms);

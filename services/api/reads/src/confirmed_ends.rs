@@ -1,8 +1,8 @@
-//! Reads up-to-date end offsets from the shards that this region writes. They include everything acknowledged before
-//! the request.
+//! Reads up-to-date end offsets from the shards that this region writes. The offsets cover every event acknowledged
+//! before the request.
 //!
-//! Only a shard's leader can report them, after a majority has confirmed its leadership. Events from before a restore
-//! are in the shards of past incarnations, whose leaders respond once they have all surviving data.
+//! Only a shard's leader can report these offsets, after a majority has confirmed its leadership. Events from before a
+//! restore are in the shards of past incarnations, whose leaders respond once they have all surviving data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,11 +20,11 @@ use crate::reads::Reads;
 
 /// Timeout for a leader to confirm its leadership and apply its committed frames. Shorter than the requesting node's
 /// timeout.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The confirmed extents, and the shards that were not confirmed.
+/// The lane extents (offset ranges) that shard leaders confirmed, and the shards for which no leader confirmed them.
 type ConfirmedExtents = (Vec<Extent>, BTreeSet<ShardId>);
 
 impl Reads {
@@ -78,13 +78,14 @@ impl Reads {
                     self.catalog().state().shard_name(*shard)
                 );
                 let error = ApiError::new(Reason::NotLeader, message).with("shard", shard);
-                return Err(error.retry_after(RETRY_AFTER));
+                return Err(error.retry_after(CLIENT_RETRY_DELAY));
             }
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the extents of the shards that this node is confirmed to lead, and the remaining shards.
+    /// Confirms which of `shards` this node leads. Returns the stream's extents (stored offset ranges) in those shards,
+    /// and the set of shards for which leadership was not confirmed.
     pub async fn local_confirmed_extents(
         &self,
         stream: StreamId,
@@ -120,17 +121,18 @@ impl Reads {
                 .ok()?;
             Some(())
         };
-        tokio::time::timeout(CONFIRM_TIMEOUT, leadership_confirmed)
+        tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, leadership_confirmed)
             .await
             .is_ok_and(|leadership_confirmed| leadership_confirmed.is_some())
     }
 
-    /// For a shard from before a restore, returns the last seq that survived the restore. Zero for other shards.
+    /// For a shard from before a region restore, returns the last seq that survived the restore. Returns zero for any
+    /// other shard.
     fn last_surviving_seq(&self, shard: ShardId) -> Seq {
         let state = self.catalog().state();
         let Some(row) = state.region(shard.origin.region) else { return Seq::ZERO };
-        let past_shards = row.recovery_targets(ShardId { origin: row.origin(), ..shard });
-        past_shards
+        let recovery_targets = row.recovery_targets(ShardId { origin: row.origin(), ..shard });
+        recovery_targets
             .into_iter()
             .find(|(past_shard, _)| *past_shard == shard)
             .map(|(_, surviving_seq)| surviving_seq)

@@ -1,12 +1,12 @@
 //! The node's components and readiness, which every API service needs.
 //!
-//! Each service dereferences to the [`NodeContext`]. Its other dependencies are explicit.
+//! Each service dereferences to the [`NodeContext`], and holds any other dependencies in its own fields.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use meridian_batch::{MaybeTraces, Traces};
+use meridian_batch::{MaybeTraces, StepTracer};
 use meridian_metadata::{CatalogHandle, PeerChannels};
 use meridian_mirror::{DurableMarks, Links, NodeIdentity, RegionPeers as _};
 use meridian_region::Region;
@@ -49,7 +49,8 @@ struct Inner {
 pub struct NodeContext(ErasedArc<Inner>);
 
 impl NodeContext {
-    /// Requests fail with NOT_READY until [`NodeContext::set_ready`], and reads until [`NodeContext::set_readable`].
+    /// Creates the context of a node that is not yet serving. Reads fail with NOT_READY until
+    /// [`NodeContext::set_readable`] is called, and other requests until [`NodeContext::set_ready`] is called.
     pub fn new(components: NodeComponents) -> Self {
         let label = NodeLabel {
             region: components.local_node.region.to_string(),
@@ -69,9 +70,10 @@ impl NodeContext {
         self.0.is_ready.store(true, Ordering::Release);
     }
 
-    /// Marks the node as read-only: it has recovered but cannot find its shard leaders. It serves the committed data
-    /// that it holds and rejects publishes. It never tells readers that they have caught up, and does not resolve lane
-    /// ends or timestamps.
+    /// Marks the node as read-only, for when it has recovered but cannot find its shard leaders.
+    ///
+    /// A read-only node serves the committed data that it holds and rejects publishes. It never tells readers that they
+    /// have caught up, and does not look up a lane's end offset or the offset for a timestamp.
     pub fn set_readable(&self) {
         self.0.is_readable.store(true, Ordering::Release);
     }
@@ -91,7 +93,7 @@ impl NodeContext {
     }
 
     /// Resolves when the node begins to stop.
-    pub async fn until_draining(&self) {
+    pub async fn wait_until_draining(&self) {
         // This cannot fail, because `self` owns the sender.
         let _ = self.0.draining.subscribe().wait_for(|draining| *draining).await;
     }
@@ -178,7 +180,7 @@ impl NodeContext {
         &self.0.components.metrics
     }
 
-    pub fn traces(&self) -> Option<&Arc<dyn Traces>> {
+    pub fn traces(&self) -> Option<&Arc<dyn StepTracer>> {
         self.0.components.traces.as_ref()
     }
 }

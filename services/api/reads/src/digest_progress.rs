@@ -1,4 +1,4 @@
-//! The progress of a digest that is read in several parts, on several nodes.
+//! Tracks the progress of a digest whose parts are computed on several nodes.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The events and bytes read so far, for each part of a digest.
+/// The events and bytes read so far for a digest request. The work is split into parts, each of which reports its own
+/// progress.
 #[derive(Debug, Default)]
 pub struct DigestProgress(Mutex<Inner>);
 
@@ -17,26 +18,27 @@ struct Inner {
     has_update: bool,
 }
 
-/// The index of a part.
+/// Identifies one part of a digest computation, whose progress [`DigestProgress`] tracks separately.
 #[derive(Clone, Copy, Debug)]
 pub struct DigestPartIndex(usize);
 
 impl DigestProgress {
     pub fn add_part(&self) -> DigestPartIndex {
-        let mut inner = self.0.lock();
-        inner.part_totals.push(DigestTotals::default());
-        DigestPartIndex(inner.part_totals.len() - 1)
+        let mut progress_state = self.0.lock();
+        progress_state.part_totals.push(DigestTotals::default());
+        DigestPartIndex(progress_state.part_totals.len() - 1)
     }
 
-    /// Sets a part's progress. It returns to zero if the part is restarted on another node.
+    /// Sets the progress of one part of the digest. The progress drops back to zero if the part is restarted on another
+    /// node.
     pub fn set_progress(&self, part: DigestPartIndex, digested_totals: DigestTotals) {
-        let mut inner = self.0.lock();
-        inner.part_totals[part.0] = digested_totals;
-        inner.has_update = true;
+        let mut progress_state = self.0.lock();
+        progress_state.part_totals[part.0] = digested_totals;
+        progress_state.has_update = true;
     }
 
-    /// Awaits a future that reports no progress itself, and triggers a progress update every `REPORT_INTERVAL`
-    /// meanwhile.
+    /// Awaits `wait`, and triggers a progress update every `REPORT_INTERVAL` until it completes. Use this for a future
+    /// that reports no progress itself.
     pub async fn keep_alive_during<T>(&self, wait: impl Future<Output = T>) -> T {
         tokio::pin!(wait);
         loop {
@@ -47,7 +49,7 @@ impl DigestProgress {
         }
     }
 
-    /// The sum of all parts.
+    /// Returns the events and bytes read so far, summed over all parts of the digest.
     pub fn sum(&self) -> DigestTotals {
         let add_totals = |sum: DigestTotals, part: &DigestTotals| DigestTotals {
             events: sum.events + part.events,
@@ -56,7 +58,8 @@ impl DigestProgress {
         self.0.lock().part_totals.iter().fold(DigestTotals::default(), add_totals)
     }
 
-    /// Returns the sum of all parts if there was progress since the last call, so that a hung disk produces no updates.
+    /// Returns the totals of all parts, or `None` if no part has progressed since the last call. A hung disk therefore
+    /// produces no updates.
     pub fn take_update(&self) -> Option<DigestTotals> {
         let has_update = std::mem::take(&mut self.0.lock().has_update);
         has_update.then(|| self.sum())
@@ -68,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn reports_while_waiting_but_not_while_stalled() {
+    async fn reports_digest_progress_while_waiting_but_not_while_stalled() {
         let progress = DigestProgress::default();
         let (first_part, second_part) = (progress.add_part(), progress.add_part());
         assert_eq!(progress.take_update(), None);
@@ -76,8 +79,8 @@ mod tests {
         progress.set_progress(second_part, DigestTotals { events: 4, bytes: 40 });
         assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
         assert_eq!(progress.take_update(), None, "nothing has moved since");
-        let wait = progress.keep_alive_during(tokio::time::sleep(3 * REPORT_INTERVAL));
-        tokio::time::timeout(2 * REPORT_INTERVAL, wait).await.unwrap_err();
+        let keep_alive_future = progress.keep_alive_during(tokio::time::sleep(3 * REPORT_INTERVAL));
+        tokio::time::timeout(2 * REPORT_INTERVAL, keep_alive_future).await.unwrap_err();
         assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
         progress.set_progress(first_part, DigestTotals::default());
         assert_eq!(

@@ -11,15 +11,15 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::digest_progress::DigestProgress;
 use crate::gather::{GATHER_TIMEOUT, GatherResult};
-use crate::local_replicas::read_error;
+use crate::local_replicas::to_api_error;
 use crate::reads::Reads;
 
-/// Bytes of memory reserved for a digest call, and for each of its lanes.
-const DIGEST_MEMORY_PER_CALL: u64 = 1 << 20;
-const DIGEST_MEMORY_PER_LANE: u64 = 6 << 10;
+/// Bytes of memory reserved for each digest call, in addition to `DIGEST_BYTES_PER_LANE` for each lane in the call.
+const DIGEST_BYTES_PER_CALL: u64 = 1 << 20;
+const DIGEST_BYTES_PER_LANE: u64 = 6 << 10;
 
 pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
-    let range = |range: &v1::LaneRange| {
+    let decode_range = |range: &v1::LaneRange| {
         let lane = range.lane.as_ref();
         let lane = lane.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "a range in the request does not specify a lane")
@@ -27,7 +27,7 @@ pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError
         let (start, end) = (Offset(range.start), Offset(range.end));
         Ok(LaneRange { lane: Lane::try_from(lane)?, start, end, batches_only: range.of_batches })
     };
-    ranges.iter().map(range).collect()
+    ranges.iter().map(decode_range).collect()
 }
 
 /// Returns the error for a lane whose origin is not in this node's catalog.
@@ -40,7 +40,7 @@ pub fn unknown_origin_error(lane: Lane) -> ApiError {
 }
 
 fn to_wire(digest: LaneDigest, batches_only: bool) -> v1::DigestLaneResponse {
-    let (damaged_at, damage) = match digest.damaged {
+    let (damaged_at, damage) = match digest.first_damage {
         Some((offset, reason)) => (Some(offset.0), reason),
         None => (None, String::new()),
     };
@@ -56,11 +56,12 @@ fn to_wire(digest: LaneDigest, batches_only: bool) -> v1::DigestLaneResponse {
 }
 
 impl Reads {
-    /// Computes the digest of one range on this node's disk. It has no progress reports, so it is read with priority.
+    /// Computes the digest of one range on this node's disk. The range is read at high priority, because the caller
+    /// gets no progress reports while it waits.
     pub async fn local_digest(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
         let digests = self.host().reader().compute_digests(vec![range], DigestPriority::Urgent, |_| {}).await;
         let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready_error())?;
-        digest.map(|digest| to_wire(digest, range.batches_only)).map_err(|error| read_error(&error))
+        digest.map(|digest| to_wire(digest, range.batches_only)).map_err(|error| to_api_error(&error))
     }
 
     /// Computes the digests of ranges on this node's disk, in the given order.
@@ -72,38 +73,39 @@ impl Reads {
         let lanes = ranges.len().min(MAX_LANES_PER_PASS) as u64;
         let permit = progress
             .keep_alive_during(
-                self.digest_budget().acquire(DIGEST_MEMORY_PER_CALL + lanes * DIGEST_MEMORY_PER_LANE),
+                self.digest_budget().acquire(DIGEST_BYTES_PER_CALL + lanes * DIGEST_BYTES_PER_LANE),
             )
             .await;
         let (part, shared_progress) = (progress.add_part(), progress.clone());
         let on_progress = move |digested| {
-            // The permit is held until reading ends, which may outlive this call.
+            // Move the permit into this callback, so that it is held until the read ends, even if the read outlives
+            // this call.
             let _permit = &permit;
             shared_progress.set_progress(part, digested);
         };
-        let batches_only: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
+        let batches_only_flags: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
         let digests =
             self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
-        let to_outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
-            Ok(digest) => Outcome::Digest(to_wire(digest, batches_only)),
-            Err(error) if error.is_transient() => Outcome::Unreachable(read_error(&error).message),
+        let to_outcome = |(digest, batches_only_flags): (Result<LaneDigest, ReadError>, bool)| match digest {
+            Ok(digest) => Outcome::Digest(to_wire(digest, batches_only_flags)),
+            Err(error) if error.is_transient() => Outcome::Unreachable(to_api_error(&error).message),
             Err(error) => Outcome::Damaged(error.to_string()),
         };
         let digests = digests.ok_or_else(|| self.not_ready_error())?;
-        Ok(digests.into_iter().zip(batches_only).map(to_outcome).collect())
+        Ok(digests.into_iter().zip(batches_only_flags).map(to_outcome).collect())
     }
 
     /// Computes digests for another node. Ranges that this node does not serve are marked as unreachable.
-    pub async fn served_digests(
+    pub async fn compute_digests_for_peer(
         &self,
         ranges: &[LaneRange],
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<v1::RangeDigest>, ApiError> {
-        let is_served = |range: &LaneRange| {
+        let is_served_locally = |range: &LaneRange| {
             self.shard_of(range.lane).is_some_and(|shard| self.region().serves_reads(shard))
         };
         let (local, unserved_indexes): (Vec<usize>, Vec<usize>) =
-            (0..ranges.len()).partition(|&index| is_served(&ranges[index]));
+            (0..ranges.len()).partition(|&index| is_served_locally(&ranges[index]));
         let local_ranges = local.iter().map(|&index| ranges[index]).collect();
         let outcomes = local.into_iter().zip(self.local_digests(local_ranges, progress).await?);
         let not_served_outcome = |index| {
@@ -127,21 +129,21 @@ impl Reads {
                     .push((index, Outcome::Unreachable(unknown_origin_error(range.lane).message))),
             }
         }
-        let ranges_in = |shard_ids: &[ShardId]| -> (Vec<usize>, Vec<LaneRange>) {
+        let ranges_in_shards = |shard_ids: &[ShardId]| -> (Vec<usize>, Vec<LaneRange>) {
             let indices = shard_ids.iter().filter_map(|shard| range_indexes_by_shard.get(shard)).flatten();
             indices.map(|&index| (index, ranges[index])).unzip()
         };
         let digest_locally = |shard_ids: Vec<ShardId>| {
-            let (indices, ranges) = ranges_in(&shard_ids);
+            let (indices, ranges) = ranges_in_shards(&shard_ids);
             async move {
                 let outcomes = self.local_digests(ranges, progress).await?;
                 Ok(indices.into_iter().zip(outcomes).collect::<Vec<_>>())
             }
         };
         let digest_remotely = |node: NodeId, shard_ids: Vec<ShardId>| {
-            let (indices, ranges) = ranges_in(&shard_ids);
+            let (indices, ranges) = ranges_in_shards(&shard_ids);
             async move {
-                let outcomes = self.peers().digests(node, &ranges, progress).await?;
+                let outcomes = self.peers().fetch_digests(node, &ranges, progress).await?;
                 let mut not_served_outcome = BTreeSet::new();
                 let mut results = Vec::with_capacity(indices.len());
                 for ((index, range), outcome) in indices.into_iter().zip(ranges).zip(outcomes) {
@@ -154,7 +156,12 @@ impl Reads {
             }
         };
         let GatherResult { responses, unreachable_shards } = self
-            .gather(range_indexes_by_shard.keys().copied(), GATHER_TIMEOUT, digest_locally, digest_remotely)
+            .gather_from_shards(
+                range_indexes_by_shard.keys().copied(),
+                GATHER_TIMEOUT,
+                digest_locally,
+                digest_remotely,
+            )
             .await?;
         let unreachable_outcomes = unreachable_shards.iter().flat_map(|shard| {
             let reason = self.shard_unreachable_error(*shard).message;
@@ -168,9 +175,9 @@ impl Reads {
 }
 
 fn to_range_digests(outcomes: impl Iterator<Item = (usize, Outcome)>) -> Vec<v1::RangeDigest> {
-    let digest = |(index, outcome)| v1::RangeDigest {
+    let to_range_digest = |(index, outcome)| v1::RangeDigest {
         range: u32::try_from(index).unwrap_or(u32::MAX),
         outcome: Some(outcome),
     };
-    outcomes.map(digest).collect()
+    outcomes.map(to_range_digest).collect()
 }

@@ -1,7 +1,8 @@
-//! An `Arc` that hides its content from the compiler's `Send` and `Sync` checks.
+//! An `Arc` that hides its content from the compiler's `Send` and `Sync` checks, to reduce compile time.
 //!
-//! rustc proves those traits field by field, again for every future that holds the value. For the gateway's state that was a third of
-//! this crate's compile time. A trait object is checked once, where it is created, and costs one indirect call per access.
+//! rustc proves those traits field by field, and repeats the proof for every future that holds the value. For the
+//! gateway's state, these proofs took a third of this crate's compile time. A trait object is checked once, where it is
+//! created, and costs one indirect call per access.
 
 use std::borrow::Borrow;
 use std::ops::Deref;

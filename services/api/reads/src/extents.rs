@@ -24,22 +24,22 @@ pub struct Extent {
 
 impl Reads {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
-    pub fn blocked_at(&self, extent: &Extent) -> Option<Offset> {
+    pub fn transaction_blocking_offset(&self, extent: &Extent) -> Option<Offset> {
         Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end_offset))
             .filter(|stable| *stable < extent.end_offset)
     }
 
-    /// Returns the offset up to which committed reads may go in a lane whose oldest open transaction begins at
-    /// `first_open`.
+    /// Returns the offset at which a reader of committed events must stop, like Kafka's last stable offset.
+    /// `first_open` is the first offset of the lane's oldest open transaction, and `end` is the lane's end offset.
     pub fn stable_offset(&self, lane: Lane, first_open: Offset, end: Offset) -> Offset {
-        if first_open >= end { first_open } else { self.skipped_before(lane).clamp(first_open, end) }
+        if first_open >= end { first_open } else { self.skippable_before(lane).clamp(first_open, end) }
     }
 
-    /// Returns the offset before which readers do not wait for open transactions, because they were skipped or their
-    /// origin no longer exists.
-    pub fn skipped_before(&self, lane: Lane) -> Offset {
+    /// Returns the offset before which readers ignore a lane's open transactions, because those transactions were
+    /// skipped. If the lane's origin no longer exists, returns the maximum offset.
+    pub fn skippable_before(&self, lane: Lane) -> Offset {
         if self.has_live_origin(lane) {
-            self.region().placement().skipped_before(lane)
+            self.region().placement().skipped_transactions_end(lane)
         } else {
             Offset(u64::MAX)
         }
@@ -72,10 +72,11 @@ impl Reads {
         Ok(extents)
     }
 
-    /// Returns, unsorted, the extents from those shards that a node serves within `timeout`.
+    /// Returns the extents of the stream's lanes, unsorted, from each of `shards` that some node serves within
+    /// `timeout`.
     ///
     /// # Errors
-    /// DAMAGED.
+    /// DAMAGED if a shard's data is damaged.
     pub async fn reachable_extents(
         &self,
         stream: StreamId,
@@ -91,7 +92,7 @@ impl Reads {
                 unserved_shards(&response.not_here),
             ))
         };
-        self.gather(shards, timeout, query_local, query_remote).await
+        self.gather_from_shards(shards, timeout, query_local, query_remote).await
     }
 }
 

@@ -1,4 +1,5 @@
-//! Finds the gaps that a lane read reaches, and chooses the region that fills each. Performs no I/O.
+//! Finds the gaps that a read of a lane runs into, and chooses the region from which to fetch each gap's events.
+//! Performs no I/O.
 
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};
@@ -11,8 +12,8 @@ use crate::remote_ranges::RemoteRange;
 pub enum ReadMode {
     /// Kafka's `read_uncommitted`: the outcome of a transaction does not matter.
     Uncommitted,
-    /// Kafka's `read_committed`: a batch whose transaction outcome is unknown is still returned if no other region
-    /// knows the outcome.
+    /// Kafka's `read_committed`. A batch whose transaction outcome this region does not know is still returned if no
+    /// other region knows the outcome either.
     Committed,
     /// Native subscriptions: a batch whose transaction outcome is unknown counts as a gap. A failed fetch is also
     /// reported as a gap instead of being retried.
@@ -30,7 +31,8 @@ pub struct LocalGap {
     pub has_unknown_outcome: bool,
 }
 
-/// Truncates a read before the first gap that follows readable batches, and returns the gap at `from`, if there is one.
+/// Truncates `batches` at the first gap that follows a readable batch. If the read starts in a gap at `from`, returns
+/// that gap.
 pub(crate) fn split_at_gap(
     batches: &mut Vec<LaneBatch>,
     from: Offset,
@@ -73,7 +75,7 @@ pub(crate) enum GapFallback {
     Retry(RegionName),
 }
 
-/// The search of other regions for the first offset of a [`LocalGap`].
+/// The state of a search for another region that can serve the first missing offset of a [`LocalGap`].
 pub(crate) struct GapSearch {
     read_offset: Offset,
     gap: LocalGap,
@@ -98,17 +100,18 @@ impl GapSearch {
         first_offset == self.read_offset && first_offset < remote_range.end_offset
     }
 
-    /// Truncates a fetch to the batches that fill the gap, and returns whether any are left.
+    /// Truncates the fetched `batches` to those that fill the gap. Returns whether any usable batches remain.
     pub fn accept_batches(&mut self, batches: &mut Vec<LaneBatch>) -> bool {
-        let needs_outcome = self.gap.has_unknown_outcome || self.mode == ReadMode::Subscription;
-        let read_mode = if needs_outcome { ReadMode::Subscription } else { ReadMode::Uncommitted };
+        let needs_transaction_outcome = self.gap.has_unknown_outcome || self.mode == ReadMode::Subscription;
+        let read_mode =
+            if needs_transaction_outcome { ReadMode::Subscription } else { ReadMode::Uncommitted };
         if let Some(remote_gap) = split_at_gap(batches, self.read_offset, self.gap.lane_end, read_mode) {
             self.resume_offset = self.resume_offset.min(remote_gap.end_offset);
             return false;
         }
         let is_usable = |batch: &&LaneBatch| {
             batch.base_offset < self.gap.end_offset
-                && !(needs_outcome && batch.transaction_status == TransactionStatus::Open)
+                && !(needs_transaction_outcome && batch.transaction_status == TransactionStatus::Open)
         };
         let usable_batch_count = batches.iter().take_while(is_usable).count();
         batches.truncate(usable_batch_count);

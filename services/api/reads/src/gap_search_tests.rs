@@ -22,7 +22,8 @@ fn gap(end_offset: u64, has_unknown_outcome: bool) -> LocalGap {
     LocalGap { end_offset: Offset(end_offset), lane_end: LANE_END, has_unknown_outcome }
 }
 
-/// Returns the number of batches that remain, and the gap at `from`.
+/// Runs `split_at_gap` on `stored_batches`, reading from offset `from`. Returns the number of batches that remain, and
+/// the gap that was found, if any.
 fn split(
     stored_batches: &[(u64, TransactionStatus)],
     from: u64,
@@ -43,7 +44,7 @@ fn start_search(read_mode: ReadMode, is_undecided: bool) -> GapSearch {
     GapSearch::new(Offset(10), gap(100, is_undecided), read_mode)
 }
 
-fn count_accepted(search: &mut GapSearch, stored_batches: &[(u64, TransactionStatus)]) -> usize {
+fn count_accepted_batches(search: &mut GapSearch, stored_batches: &[(u64, TransactionStatus)]) -> usize {
     let mut fetched_batches = batches(stored_batches);
     if search.accept_batches(&mut fetched_batches) { fetched_batches.len() } else { 0 }
 }
@@ -54,9 +55,9 @@ fn read_ends_before_a_gap_and_the_next_read_finds_it() {
         assert_eq!(split(&[(0, Committed), (5, Committed), (20, Committed)], 3, read_mode), (2, None));
         assert_eq!(split(&[(20, Committed)], 10, read_mode), (1, Some(gap(20, false))));
         assert_eq!(split(&[], 150, read_mode), (0, None));
-        let mut nothing_retained = vec![LaneBatch::gap_before(LANE_END)];
+        let mut gap_only_batches = vec![LaneBatch::gap_before(LANE_END)];
         assert_eq!(
-            split_at_gap(&mut nothing_retained, Offset(25), LANE_END, read_mode),
+            split_at_gap(&mut gap_only_batches, Offset(25), LANE_END, read_mode),
             Some(gap(150, false))
         );
     }
@@ -82,7 +83,7 @@ fn skips_to_the_first_offset_that_any_region_has() {
             assert!(!search.should_fetch(&remote_range(start, end), Offset::ZERO));
         }
         assert!(search.should_fetch(&remote_range(0, 150), Offset::ZERO));
-        assert_eq!(count_accepted(&mut search, &[(40, Committed)]), 0, "that region has a gap too");
+        assert_eq!(count_accepted_batches(&mut search, &[(40, Committed)]), 0, "that region has a gap too");
         assert_eq!(search.finish(), GapFallback::SkipTo(Offset(20)));
     }
 }
@@ -98,17 +99,17 @@ fn does_not_fetch_trimmed_offsets() {
 #[test]
 fn fetch_ends_where_this_region_has_the_lane_again() {
     let mut search = GapSearch::new(Offset(10), gap(20, false), ReadMode::Uncommitted);
-    assert_eq!(count_accepted(&mut search, &[(10, Unknown), (15, Open), (20, Committed)]), 2);
+    assert_eq!(count_accepted_batches(&mut search, &[(10, Unknown), (15, Open), (20, Committed)]), 2);
 }
 
 #[test]
 fn accepts_only_decided_batches_when_the_outcome_is_needed() {
     for (read_mode, is_undecided) in [(ReadMode::Committed, true), (ReadMode::Subscription, false)] {
         let mut search = start_search(read_mode, is_undecided);
-        assert_eq!(count_accepted(&mut search, &[(10, Aborted), (15, Committed), (20, Open)]), 2);
-        assert_eq!(count_accepted(&mut search, &[(10, Committed), (15, Unknown)]), 1);
-        assert_eq!(count_accepted(&mut search, &[(10, Open)]), 0);
-        assert_eq!(count_accepted(&mut search, &[(10, Unknown), (15, Committed)]), 0);
+        assert_eq!(count_accepted_batches(&mut search, &[(10, Aborted), (15, Committed), (20, Open)]), 2);
+        assert_eq!(count_accepted_batches(&mut search, &[(10, Committed), (15, Unknown)]), 1);
+        assert_eq!(count_accepted_batches(&mut search, &[(10, Open)]), 0);
+        assert_eq!(count_accepted_batches(&mut search, &[(10, Unknown), (15, Committed)]), 0);
         let expected = if is_undecided { GapFallback::ReadLocal } else { GapFallback::SkipTo(Offset(15)) };
         assert_eq!(search.finish(), expected);
     }

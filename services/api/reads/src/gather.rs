@@ -16,7 +16,7 @@ use crate::reads::Reads;
 /// Timeout for finding a node that serves a shard. Elections and failovers finish within this time.
 pub const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The collected responses, and the shards that no reachable node serves.
 pub struct GatherResult<T> {
@@ -39,7 +39,7 @@ impl Reads {
                 nodes.join(", node ")
             )
         };
-        ApiError::new(Reason::ShardUnreachable, message).with("shard", shard).retry_after(RETRY_AFTER)
+        ApiError::new(Reason::ShardUnreachable, message).with("shard", shard).retry_after(CLIENT_RETRY_DELAY)
     }
 
     /// Returns the shard of a lane, or `None` if its origin is not in the catalog.
@@ -55,7 +55,7 @@ impl Reads {
     pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
         let partitions = || (0..row.settings.partitions).map(Partition);
-        let region_shards = |region: &RegionRow| {
+        let list_shards_in_region = |region: &RegionRow| {
             let shard_numbers: BTreeSet<ShardNo> =
                 partitions().map(|partition| shard_of(row.id, partition, region.shard_count)).collect();
             let shards = region.origins().flat_map(|origin| {
@@ -63,12 +63,12 @@ impl Reads {
             });
             shards.collect::<Vec<_>>()
         };
-        state.regions().flat_map(|region| region_shards(region)).collect()
+        state.regions().flat_map(|region| list_shards_in_region(region)).collect()
     }
 
-    /// Queries each shard once. `local` handles the shards that this node serves. `remote` queries another node, and
-    /// also returns the shards that it turns out not to serve.
-    pub async fn gather<T, H, O>(
+    /// Queries each shard once. `local` queries the shards that this node serves. `remote` queries shards on another
+    /// node, and returns the result together with any shards that the other node does not serve.
+    pub async fn gather_from_shards<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
         timeout: Duration,
@@ -114,7 +114,7 @@ impl Reads {
             });
             let (local_shards, responses) = join(local_shards, join_all(responses)).await;
             shard_responses.extend(local_shards?);
-            let no_candidates = responses.is_empty();
+            let has_no_candidates = responses.is_empty();
             for (node, response, shards) in responses {
                 let unserved_by_peer = match response {
                     Ok((part, not_served)) => {
@@ -135,12 +135,12 @@ impl Reads {
                     }
                 }
             }
-            if unreachable_shards.is_empty() || (no_candidates && Instant::now() >= deadline) {
+            if unreachable_shards.is_empty() || (has_no_candidates && Instant::now() >= deadline) {
                 return Ok(GatherResult { responses: shard_responses, unreachable_shards });
             }
-            if no_candidates {
-                // Every replica has been tried, so start again after a pause: one may serve the shard after an
-                // election.
+            if has_no_candidates {
+                // Every replica has been tried, so start again after a pause, because an election may enable one of
+                // the replicas to serve the shard.
                 excluded_nodes.clear();
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -159,7 +159,7 @@ impl Reads {
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
         let GatherResult { responses, unreachable_shards } =
-            self.gather(shards, GATHER_TIMEOUT, local, remote).await?;
+            self.gather_from_shards(shards, GATHER_TIMEOUT, local, remote).await?;
         match unreachable_shards.first() {
             Some(&shard) => Err(self.shard_unreachable_error(shard)),
             None => Ok(responses),

@@ -1,6 +1,6 @@
-//! Queries a lane's index for the offset of a timestamp and for the lane's producers.
+//! Queries a lane's index for the offset that corresponds to a timestamp, and for the lane's producers.
 //!
-//! A node of this region that stores the lane responds, without reading any events.
+//! A node of this region that stores the lane answers the query from its index, without reading any events.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::reads::Reads;
 const MAX_LISTED_PRODUCERS: usize = 1000;
 
 /// Queries the index of this node's replica.
-pub async fn local_lane_index(
+pub async fn query_local_lane_index(
     reads: &Reads,
     lane: Lane,
     request: &v1::ReadLaneIndexRequest,
@@ -31,9 +31,9 @@ pub async fn local_lane_index(
                 .map(|(_, open_transactions)| (open_transactions.producer, open_transactions.first_offset))
                 .collect();
             let mut producer_states: BTreeMap<_, _> =
-                reader.producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();
+                reader.list_producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();
             for id in open_transactions.keys() {
-                producer_states.extend(reader.producers(lane, *id, 1)?);
+                producer_states.extend(reader.list_producers(lane, *id, 1)?);
             }
             producers.extend(producer_states.into_iter().map(|(id, state)| v1::LaneProducer {
                 id: id.0,

@@ -21,7 +21,7 @@ pub struct LaneBatch {
 }
 
 impl LaneBatch {
-    /// Returns an empty batch, which signals that nothing before its base offset is retained.
+    /// Returns an empty batch that marks a gap: the events before `base_offset` are no longer retained.
     pub fn gap_before(base_offset: Offset) -> Self {
         Self {
             base_offset,
@@ -37,15 +37,16 @@ impl LaneBatch {
     }
 
     /// Returns whether read-committed readers skip this batch, because it is a marker or was aborted.
-    pub fn is_hidden(&self) -> bool {
+    pub fn is_marker_or_aborted(&self) -> bool {
         self.transaction_status == TransactionStatus::Aborted
             || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
     }
 }
 
-/// Converts a read and its end offset for native readers, which are unaware of transactions. Committed batches appear
-/// as plain batches, the read ends at an open transaction, and batches with an unknown outcome become a gap.
-pub fn committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
+/// Converts the batches and end offset of a read for readers that use Meridian's own protocol, which are unaware of
+/// transactions. Committed batches appear as plain batches, the read ends at the first open transaction, and batches
+/// whose transaction has an unknown outcome become a gap.
+pub fn to_read_committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
     let mut visible_batches: Vec<LaneBatch> = Vec::with_capacity(batches.len());
     for batch in batches {
         if batch.transaction_status == TransactionStatus::Unknown {
@@ -61,7 +62,7 @@ pub fn committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<Lane
                 transaction_status: TransactionStatus::Unknown,
                 ..LaneBatch::gap_before(batch.next_offset())
             },
-            _ if batch.is_hidden() => batch,
+            _ if batch.is_marker_or_aborted() => batch,
             TransactionStatus::Committed | TransactionStatus::Aborted => {
                 LaneBatch { batch: clear_transactional_flag(batch.batch), ..batch }
             }
@@ -97,22 +98,22 @@ pub fn damaged_batch_error(lane: Lane, offset: Offset, error: &BatchError) -> Ap
 /// Consecutive batches of a lane, the lane's end offset, and the memory permit for the batches.
 pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
-/// Reads up to `limit` bytes once there is a permit for them. A larger batch is dropped and read again with a permit
-/// for all of it: holding one permit while waiting for more could deadlock.
+/// Acquires a memory permit for `limit_bytes`, and then calls `read`. If the result is larger than the permit, drops
+/// both and reads again with a large enough permit, because holding one permit while waiting for more could deadlock.
 pub async fn read_with_permit<E, F>(
     budget: &ByteBudget,
     limit_bytes: usize,
-    read: impl Fn() -> F,
+    read_batches: impl Fn() -> F,
 ) -> Result<LaneRead, E>
 where
     F: Future<Output = Result<(Vec<LaneBatch>, Offset), E>>,
 {
     let mut needed_bytes = limit_bytes as u64;
     loop {
-        let mut permit = budget.acquire(needed_bytes.min(budget.capacity())).await.unwrap_or_default();
-        let (batches, end) = read().await?;
+        let mut permit = budget.acquire(needed_bytes.min(budget.capacity_bytes())).await.unwrap_or_default();
+        let (batches, end) = read_batches().await?;
         let read_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        if read_bytes <= permit.bytes() || needed_bytes >= budget.capacity() {
+        if read_bytes <= permit.bytes() || needed_bytes >= budget.capacity_bytes() {
             // Release the unused part of the permit.
             return Ok((batches, end, permit.split(read_bytes)));
         }
@@ -151,7 +152,7 @@ mod tests {
             (&events, TransactionStatus::Open),
             (&plain_batch, TransactionStatus::Committed),
         ];
-        let batch = |(base, (batch, status)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
+        let to_lane_batch = |(base, (batch, status)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
             base_offset: Offset(base),
             event_count: 1,
             hlc: 1,
@@ -159,12 +160,12 @@ mod tests {
             transaction_status: status_from_wire(status_to_wire(status)),
         };
         let (visible_batches, end) =
-            committed_view(((0..).zip(stored_batches).map(batch).collect(), Offset(7)));
+            to_read_committed_view(((0..).zip(stored_batches).map(to_lane_batch).collect(), Offset(7)));
         let gap =
             LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
         assert_eq!((&visible_batches[0].batch, &visible_batches[3], end), (&plain_batch, &gap, Offset(5)));
         assert_eq!(
-            visible_batches.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(),
+            visible_batches.iter().map(LaneBatch::is_marker_or_aborted).collect::<Vec<_>>(),
             [false, true, true, false]
         );
     }

@@ -1,6 +1,7 @@
-//! Reads a lane from an offset for subscriptions and Kafka fetches, and fetches what this region lacks from other regions.
+//! Reads a lane from an offset for subscriptions and Kafka fetches, and fetches the events that this region lacks from
+//! other regions.
 //!
-//! The decisions are in [`crate::gap_search`].
+//! [`crate::gap_search`] finds the gaps and chooses the region that fills each gap.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::reads::Reads;
 use crate::remote_ranges::RemoteRanges;
 use crate::routed_read::read_in_region;
 
-/// How long other regions' offset ranges are reused, so that a read of many lanes queries them once.
+/// How long the offset ranges of other regions are cached, so that a read of many lanes queries those regions only
+/// once.
 const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);
 
 /// Caches the offset ranges that other regions hold of each stream.
@@ -29,7 +31,7 @@ pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteRanges>
 
 impl RemoteRangesCache {
     async fn get(&self, reads: &Reads, stream: StreamId) -> Arc<RemoteRanges> {
-        if let Some(remote_ranges) = self.cached(stream) {
+        if let Some(remote_ranges) = self.get_unexpired(stream) {
             return remote_ranges;
         }
         let shards = reads.catalog().state().stream(stream).map(|row| reads.shards_of_stream(row));
@@ -38,7 +40,7 @@ impl RemoteRangesCache {
         remote_ranges
     }
 
-    fn cached(&self, stream: StreamId) -> Option<Arc<RemoteRanges>> {
+    fn get_unexpired(&self, stream: StreamId) -> Option<Arc<RemoteRanges>> {
         let mut cache = self.0.lock();
         cache.retain(|_, (queried_at, _)| queried_at.elapsed() < REMOTE_RANGES_TTL);
         cache.get(&stream).map(|(_, remote_ranges)| remote_ranges.clone())
@@ -58,23 +60,26 @@ pub struct LaneReader<'a> {
     /// Cache of the offset ranges that other regions store. `None` if the read must stay in this region.
     pub remote_ranges: Option<&'a RemoteRangesCache>,
     pub memory_budget: &'a ByteBudget,
-    /// Whether the caller already has a permit from `budget`. If so, the read never waits for memory, because two such
-    /// callers would deadlock.
+    /// Whether the caller already holds a permit from `budget`. If so, the read never waits for more memory, because
+    /// two callers that each hold a permit could wait for each other forever.
     pub holds_memory: bool,
 }
 
 impl LaneReader<'_> {
-    /// Returns consecutive batches and the lane's end in this region, or `None` if `holds_memory` is set and the budget
-    /// is exhausted. If the first batch starts after `start_offset`, no reachable region has the offsets in between,
-    /// and the caller must report that to its client.
+    /// Reads consecutive batches, and returns them with the lane's end in this region. Returns `None` if `holds_memory`
+    /// is set and the memory budget is exhausted.
     ///
-    /// `known_gap` saves a local read if the caller knows that `start_offset` is in a gap. On return, it is set if the
-    /// result did not come from this region.
+    /// If the first batch starts after `start_offset`, no reachable region has the offsets in between, and the caller
+    /// must report that gap to its client.
+    ///
+    /// A caller that knows that `start_offset` is in a local gap can pass the gap in `known_gap`, to avoid a local
+    /// read. On return, `known_gap` is set if the batches came from another region.
     pub async fn read(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
         let (gap, remote_ranges) = match (known_gap.take(), self.remote_ranges) {
             (Some(gap), Some(remote_ranges)) if self.start_offset < gap.end_offset => (gap, remote_ranges),
             _ => match (self.read_local().await?, self.remote_ranges) {
-                // The local read is dropped here, which frees its memory for the fetch.
+                // Drop the result of the local read here, to free its memory before the gap is fetched from another
+                // region.
                 (Some((_, Some(gap))), Some(remote_ranges)) => (gap, remote_ranges),
                 (local, _) => return Ok(local.map(|(read, _)| read)),
             },
@@ -109,7 +114,7 @@ impl LaneReader<'_> {
         let remote_ranges = remote_ranges.get(reads, lane.stream).await;
         let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
         let (mut search, first_untrimmed) =
-            (GapSearch::new(start_offset, gap, read_mode), reads.first_untrimmed(lane));
+            (GapSearch::new(start_offset, gap, read_mode), reads.first_untrimmed_offset(lane));
         for remote_range in lane_ranges {
             if !search.should_fetch(remote_range, first_untrimmed) {
                 continue;
@@ -142,7 +147,7 @@ impl LaneReader<'_> {
 
     async fn read_within_budget(&self, source: ReadSource) -> Result<Option<LaneRead>, PeerError> {
         let Self { reads, lane, start_offset, max_bytes, memory_budget, .. } = *self;
-        let read = || async move {
+        let read_batches = || async move {
             match source {
                 ReadSource::Local => {
                     reads.read_local(lane, start_offset, max_bytes).await.map_err(PeerError::Rejected)
@@ -156,10 +161,10 @@ impl LaneReader<'_> {
             }
         };
         if !self.holds_memory {
-            return read_with_permit(memory_budget, max_bytes, read).await.map(Some);
+            return read_with_permit(memory_budget, max_bytes, read_batches).await.map(Some);
         }
         let Some(mut memory) = memory_budget.try_acquire(max_bytes as u64) else { return Ok(None) };
-        let (batches, end) = read().await?;
+        let (batches, end) = read_batches().await?;
         let read_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
         let Some(extra_permit) = memory_budget.try_acquire(read_bytes.saturating_sub(memory.bytes())) else {
             return Ok(None);

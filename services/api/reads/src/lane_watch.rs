@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::{Progress, Reader, ShardHandle, ShardHost};
+use meridian_shard::{Reader, ReplicaProgress, ShardHandle, ShardHost};
 use meridian_types::{Hlc, Lane, Seq, ShardId, StreamId};
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{StreamExt as _, StreamMap};
@@ -12,8 +12,8 @@ use tokio_stream::{StreamExt as _, StreamMap};
 pub enum NewEvents {
     /// Exactly the listed lanes have new events.
     Lanes(Vec<Lane>),
-    /// Any lane of the shard may have new events. Which ones is unknown, because its newest frames are no longer in
-    /// memory.
+    /// Any lane of the shard may have new events. The exact lanes are unknown, because the shard's newest frames are no
+    /// longer in memory.
     AnyOf(ShardId),
 }
 
@@ -21,7 +21,7 @@ pub enum NewEvents {
 pub struct LaneWatch {
     stream: StreamId,
     reader: Reader,
-    shards: StreamMap<ShardId, WatchStream<Progress>>,
+    shard_progress_streams: StreamMap<ShardId, WatchStream<ReplicaProgress>>,
     /// Each shard's applied seq at the last check, and the HLC of that frame if it is known.
     applied_positions: BTreeMap<ShardId, (Seq, Hlc)>,
 }
@@ -29,25 +29,30 @@ pub struct LaneWatch {
 impl LaneWatch {
     /// Creates a watch without any shards.
     pub fn new(stream: StreamId, host: &ShardHost) -> Self {
-        Self { stream, reader: host.reader(), shards: StreamMap::new(), applied_positions: BTreeMap::new() }
+        Self {
+            stream,
+            reader: host.reader(),
+            shard_progress_streams: StreamMap::new(),
+            applied_positions: BTreeMap::new(),
+        }
     }
 
     /// Watches a shard for frames that are applied from now on.
-    pub fn watch(&mut self, shard: &ShardHandle) {
-        let mut watch = shard.watch_progress();
-        let progress = watch.borrow_and_update().clone();
+    pub fn watch_shard(&mut self, shard: &ShardHandle) {
+        let mut progress_rx = shard.watch_progress();
+        let progress = progress_rx.borrow_and_update().clone();
         self.applied_positions.insert(shard.id, (progress.applied, progress.hlc));
-        self.shards.insert(shard.id, WatchStream::from_changes(watch));
+        self.shard_progress_streams.insert(shard.id, WatchStream::from_changes(progress_rx));
     }
 
     /// Watches a shard for frames after `seq`, including those that are already applied.
     pub fn watch_after(&mut self, shard: &ShardHandle, seq: Seq) {
         self.applied_positions.insert(shard.id, (seq, Hlc::ZERO));
-        self.shards.insert(shard.id, WatchStream::new(shard.watch_progress()));
+        self.shard_progress_streams.insert(shard.id, WatchStream::new(shard.watch_progress()));
     }
 
     pub fn unwatch(&mut self, shard: ShardId) {
-        self.shards.remove(&shard);
+        self.shard_progress_streams.remove(&shard);
         self.applied_positions.remove(&shard);
     }
 
@@ -56,7 +61,7 @@ impl LaneWatch {
         self.applied_positions.keys().copied().collect()
     }
 
-    /// A lower bound for the HLC of a shard's events that are still to be reported.
+    /// Returns a lower bound for the HLC of any event in `shard` that this watch has not yet reported.
     pub fn next_hlc(&self, shard: ShardId) -> Hlc {
         self.applied_positions.get(&shard).map_or(Hlc::ZERO, |(_, hlc)| Hlc(hlc.0.saturating_add(1)))
     }
@@ -64,13 +69,15 @@ impl LaneWatch {
     /// Waits for new events. Returns `None` if no shard is watched. Cancel safe.
     pub async fn next(&mut self) -> Option<NewEvents> {
         loop {
-            let (shard, progress) = self.shards.next().await?;
-            let previous_seq = self.applied_positions.insert(shard, (progress.applied, progress.hlc));
-            let previous_seq = previous_seq.map_or(Seq::ZERO, |(seq, _)| seq);
-            if previous_seq == progress.applied {
+            let (shard, progress) = self.shard_progress_streams.next().await?;
+            let previous_applied_position =
+                self.applied_positions.insert(shard, (progress.applied, progress.hlc));
+            let previous_applied_position = previous_applied_position.map_or(Seq::ZERO, |(seq, _)| seq);
+            if previous_applied_position == progress.applied {
                 continue;
             }
-            let Some(changed_lanes) = self.reader.lanes_after(shard, previous_seq) else {
+            let Some(changed_lanes) = self.reader.lanes_written_after(shard, previous_applied_position)
+            else {
                 return Some(NewEvents::AnyOf(shard));
             };
             let lanes: Vec<Lane> =

@@ -13,7 +13,7 @@ use crate::extents::Extent;
 use crate::lane_read::LaneBatch;
 use crate::reads::Reads;
 
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const NOT_READY_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Reads {
     /// Returns the extents of a stream's lanes in the local replicas of `shards`.
@@ -40,7 +40,7 @@ impl Reads {
                     reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
                 extents.push(Extent {
                     lane,
-                    start_offset: state.start,
+                    start_offset: state.start_offset,
                     end_offset: state.end,
                     retained_bytes,
                     offset_at_time,
@@ -80,29 +80,36 @@ impl Reads {
         });
         let mut batches: Vec<LaneBatch> = batches.collect();
         if batches.iter().any(|batch| transactional_producer(batch).is_some()) {
-            Box::pin(self.resolve_outcomes(lane, &mut batches)).await?;
+            Box::pin(self.resolve_transaction_outcomes(lane, &mut batches)).await?;
         }
         Ok((batches, lane_read.end_offset))
     }
 
-    async fn resolve_outcomes(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
+    async fn resolve_transaction_outcomes(
+        &self,
+        lane: Lane,
+        batches: &mut [LaneBatch],
+    ) -> Result<(), ApiError> {
         let (Some(first_batch), Some(last_batch)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, end_offset) =
             (self.host().reader(), first_batch.base_offset, last_batch.next_offset());
-        // Read the lane's start offset last, because dropping events also drops their transaction index rows.
+        // Read the lane's start offset after the outcomes. Deleting events also deletes their transaction rows, so
+        // this order reveals any outcome that was deleted in the meantime.
         let look_up_outcomes = move || {
             Ok((
                 reader.transaction_outcomes(lane, from, end_offset)?,
-                reader.lane(lane)?.map_or(end_offset, |state| state.start),
+                reader.lane(lane)?.map_or(end_offset, |state| state.start_offset),
             ))
         };
         let (outcomes, start) = run_blocking(look_up_outcomes).await?;
-        let skipped_before = self.skipped_before(lane);
+        let transactions_skipped_before = self.skippable_before(lane);
         for batch in batches {
             let Some(producer) = transactional_producer(batch) else { continue };
             batch.transaction_status = match outcomes.status(producer, batch.base_offset) {
                 _ if batch.next_offset() <= start => TransactionStatus::Unknown,
-                TransactionStatus::Open if batch.base_offset < skipped_before => TransactionStatus::Unknown,
+                TransactionStatus::Open if batch.base_offset < transactions_skipped_before => {
+                    TransactionStatus::Unknown
+                }
                 outcome => outcome,
             };
         }
@@ -117,10 +124,10 @@ fn transactional_producer(batch: &LaneBatch) -> Option<ProducerId> {
 }
 
 /// Converts a read error to NOT_READY if it is transient, and to DAMAGED otherwise.
-pub(crate) fn read_error(error: &ReadError) -> ApiError {
+pub(crate) fn to_api_error(error: &ReadError) -> ApiError {
     if error.is_transient() {
         let message = format!("this node cannot read its files at the moment ({error}); use another node");
-        return ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER);
+        return ApiError::new(Reason::NotReady, message).retry_after(NOT_READY_RETRY_AFTER);
     }
     ApiError::new(Reason::Damaged, error.to_string())
 }
@@ -134,7 +141,7 @@ pub async fn run_blocking<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(read).await {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(read_error(&error)),
+        Ok(Err(error)) => Err(to_api_error(&error)),
         Err(_) => Err(ApiError::new(Reason::NotReady, "the node is stopping")),
     }
 }
@@ -152,10 +159,10 @@ mod tests {
     fn moved_directory_is_not_reported_as_damage() {
         let reason = |source| {
             let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
-            read_error(&ReadError::Volume(VolumeReadError::Io { location, source })).reason
+            to_api_error(&ReadError::Volume(VolumeReadError::Io { location, source })).reason
         };
-        let moved_error = DirectoryMovedError("volume".into());
-        assert_eq!(reason(io::Error::new(io::ErrorKind::NotFound, moved_error)), Reason::NotReady);
+        let directory_moved_error = DirectoryMovedError("volume".into());
+        assert_eq!(reason(io::Error::new(io::ErrorKind::NotFound, directory_moved_error)), Reason::NotReady);
         assert_eq!(reason(io::ErrorKind::NotFound.into()), Reason::Damaged, "a file of it is gone");
     }
 }

@@ -1,8 +1,8 @@
 //! Computes how much of a shard would be lost if this region were destroyed. Performs no I/O.
 //!
-//! Each other region reports a durable mark, the log position up to which it has stored the shard. Marks arrive when
-//! regions connect, so a node that has just started may not know how much of its existing log they have. Frames written
-//! since the start count as mirrored only if a mark covers them.
+//! Each other region reports a durable mark, the log position up to which that region has stored the shard. Marks
+//! arrive only when a region connects, so a node that has just started may not know how much of its existing log is
+//! mirrored. Frames written since the node started count as mirrored only if a mark covers them.
 
 use meridian_mirror::DurableMark;
 use meridian_shard::ShardTotals;
@@ -11,25 +11,28 @@ use meridian_types::Seq;
 /// The part of a shard that another region lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MissingFrames {
-    /// The last frame that the other region has.
+    /// The seq of the last frame that another region has durably stored. The frames after it are missing.
     pub last_mirrored_seq: Seq,
     /// The missing events and bytes.
     pub totals: ShardTotals,
 }
 
 impl MissingFrames {
-    /// Returns the part of the shard's log after `mark`, the position that another region has durably stored.
-    pub fn beyond(mark: DurableMark, local_totals: ShardTotals) -> Self {
+    /// Describes the frames that another region lacks: those after `mark`, the log position up to which that region has
+    /// durably stored the shard.
+    pub fn after_mark(mark: DurableMark, local_totals: ShardTotals) -> Self {
         let events = local_totals.events.saturating_sub(mark.totals.events);
-        let bytes = local_totals.bytes.saturating_sub(mark.totals.bytes);
-        Self { last_mirrored_seq: mark.seq, totals: ShardTotals { events, bytes } }
+        let missing_bytes = local_totals.payload_bytes.saturating_sub(mark.totals.payload_bytes);
+        Self { last_mirrored_seq: mark.seq, totals: ShardTotals { events, payload_bytes: missing_bytes } }
     }
 }
 
-/// Returns the part of a shard that no other region has, or `None` if that is unknown.
+/// Returns the frames of a shard that no other region has stored, or `None` if the reports so far are not enough to
+/// tell.
 ///
-/// `durable_marks` has the log position that each other region reported as stored, if any. `initial_end` is the log's
-/// end when this node started to receive these reports, or `None` if its replica is still incomplete.
+/// `durable_marks` has one entry per other region: the log position that the region reported as stored, if it has
+/// reported. `initial_end` is the log's end when this node started to receive these reports, or `None` if this node's
+/// replica is still incomplete.
 pub(crate) fn potential_loss(
     local_totals: ShardTotals,
     initial_end: Option<Seq>,
@@ -37,7 +40,7 @@ pub(crate) fn potential_loss(
 ) -> Option<MissingFrames> {
     let furthest_mark =
         durable_marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
-    let missing_frames = MissingFrames::beyond(furthest_mark, local_totals);
+    let missing_frames = MissingFrames::after_mark(furthest_mark, local_totals);
     let all_reported = durable_marks.iter().all(Option::is_some);
     let initial_end = initial_end?;
     (missing_frames.totals.events == 0 || all_reported || furthest_mark.seq >= initial_end)
@@ -50,14 +53,14 @@ mod tests {
 
     /// Returns the totals of a log with ten events per frame.
     fn totals(frame_count: u64) -> ShardTotals {
-        ShardTotals { events: 10 * frame_count, bytes: 100 * frame_count }
+        ShardTotals { events: 10 * frame_count, payload_bytes: 100 * frame_count }
     }
 
     fn durable_mark_at(frames: u64) -> Option<DurableMark> {
         Some(DurableMark { seq: Seq(frames), totals: totals(frames), ..DurableMark::default() })
     }
 
-    fn lost_events(
+    fn potentially_lost_events(
         local_totals: u64,
         initial_end: u64,
         durable_marks: &[Option<DurableMark>],
@@ -68,11 +71,19 @@ mod tests {
 
     #[test]
     fn loss_is_unknown_after_restart_until_regions_report() {
-        assert_eq!(lost_events(20, 20, &[None, None]), None);
-        assert_eq!(lost_events(20, 20, &[durable_mark_at(15), None]), None, "the other may have more");
-        assert_eq!(lost_events(20, 20, &[durable_mark_at(20), None]), Some(0), "one that has all is enough");
+        assert_eq!(potentially_lost_events(20, 20, &[None, None]), None);
         assert_eq!(
-            lost_events(20, 20, &[durable_mark_at(15), durable_mark_at(12)]),
+            potentially_lost_events(20, 20, &[durable_mark_at(15), None]),
+            None,
+            "the other may have more"
+        );
+        assert_eq!(
+            potentially_lost_events(20, 20, &[durable_mark_at(20), None]),
+            Some(0),
+            "one that has all is enough"
+        );
+        assert_eq!(
+            potentially_lost_events(20, 20, &[durable_mark_at(15), durable_mark_at(12)]),
             Some(50),
             "nobody else can have more"
         );
@@ -80,14 +91,14 @@ mod tests {
 
     #[test]
     fn unreachable_region_does_not_hide_new_loss() {
-        assert_eq!(lost_events(30, 20, &[durable_mark_at(21), None]), Some(90));
-        assert_eq!(lost_events(30, 20, &[durable_mark_at(19), None]), None);
+        assert_eq!(potentially_lost_events(30, 20, &[durable_mark_at(21), None]), Some(90));
+        assert_eq!(potentially_lost_events(30, 20, &[durable_mark_at(19), None]), None);
     }
 
     #[test]
-    fn single_region_loses_all_and_empty_log_loses_nothing() {
-        assert_eq!(lost_events(20, 20, &[]), Some(200));
-        assert_eq!(lost_events(0, 4, &[None]), Some(0), "its frames hold no events");
+    fn all_events_are_at_risk_without_other_regions_and_none_in_empty_log() {
+        assert_eq!(potentially_lost_events(20, 20, &[]), Some(200));
+        assert_eq!(potentially_lost_events(0, 4, &[None]), Some(0), "its frames hold no events");
     }
 
     #[test]

@@ -8,13 +8,13 @@ use meridian_wire::v1;
 
 use meridian_overview::DiskUsage;
 
-/// Node-level information and storage that the hosting process provides to the gateway.
+/// Gives the API services access to the node process: its start time, configuration, metrics, logs and data disk.
 pub trait NodeInfo: Send + Sync + 'static {
     /// Returns the start time of the process.
     fn started_at(&self) -> Timestamp;
 
     /// Returns the effective settings as a `node.toml`, without secrets.
-    fn configuration(&self) -> String;
+    fn effective_config_toml(&self) -> String;
 
     /// Returns the text that the admin listener serves at `/metrics`.
     fn metrics(&self) -> BoxFuture<'_, String>;
@@ -36,11 +36,11 @@ pub trait NodeInfo: Send + Sync + 'static {
     ///
     /// # Errors
     /// Any I/O error.
-    fn saved_reports(&self) -> io::Result<Vec<u8>>;
+    fn load_saved_usage_reports(&self) -> io::Result<Vec<u8>>;
 
-    /// Saves usage reports for the next run, replacing any saved earlier. Blocks.
+    /// Saves usage reports for the node's next start, replacing any saved earlier. This call blocks on disk I/O.
     ///
     /// # Errors
     /// Any I/O error.
-    fn save_reports(&self, reports: &[u8]) -> io::Result<()>;
+    fn save_usage_reports(&self, reports: &[u8]) -> io::Result<()>;
 }

@@ -39,7 +39,7 @@ pub fn node_usage(reads: &Reads) -> Option<v1::NodeUsage> {
         started_at_ms: reads.node_info().started_at().0,
         ..v1::NodeUsage::default()
     };
-    reads.overview_state().disk_samples.lock().fill_usage(usage)
+    reads.overview_state().disk_samples.lock().fill_disk_fields(usage)
 }
 
 /// Returns the ingest rate of the shards that this node leads, by origin region. `None` until there are enough samples.
@@ -55,7 +55,8 @@ fn ingest_rates(reads: &Reads) -> Option<v1::Arrivals> {
         }
     }
     let (state, samples) = (reads.catalog().state(), reads.overview_state().ingest_samples.lock());
-    // Return `None` without samples, even if the node leads no shard.
+    // Return `None` if there are too few samples. Check this first, so that it also applies to a node that leads no
+    // shard.
     let _ = samples.rate([])?;
     let to_ingest_rate = |(region, shards)| {
         let origin = state.region(region)?.name.to_string();
@@ -83,8 +84,8 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
         backlog: Some(v1::Backlog {
             events: status.lag_events,
             bytes: status.lag_bytes,
-            oldest_ms: status.oldest_missing_age.map_or(0, duration_to_ms),
-            age_unknown: status.oldest_missing_age.is_none(),
+            oldest_ms: status.oldest_missing_event_age.map_or(0, duration_to_ms),
+            age_unknown: status.oldest_missing_event_age.is_none(),
         }),
         known: Some(status.is_lag_known),
         round_trip_us: status

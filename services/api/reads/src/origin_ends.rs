@@ -1,9 +1,9 @@
 //! Fetches a stream's lane end offsets from their origin region, so that readers can tell an idle lane from a lagging
 //! mirror after a partition increase.
 //!
-//! The origin returns confirmed ends, which include every event acknowledged before a batch that was already read here.
-//! A third region forwards the call if the origin is not directly reachable. Readers never wait indefinitely for an
-//! unresponsive origin.
+//! The origin returns confirmed end offsets: if a batch has already been read in this region, the end offsets cover
+//! every event that was acknowledged before that batch. A third region forwards the call if the origin is not directly
+//! reachable. Readers never wait indefinitely for an unresponsive origin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,44 +17,47 @@ use tokio::time::Instant;
 use crate::origin_ends_cache::{OriginEnds, SharedOriginEnds};
 use crate::reads::Reads;
 
-/// How long readers wait for an origin that does not answer. Links need 10 s to switch to a relay.
-const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long readers wait for an origin that does not answer. This exceeds the 10 s that a link needs to switch to a
+/// relay.
+const ORIGIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest time between two lookups of one stream in one origin.
-const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// After a node of release 0.2.0 responds, which cannot report lane end offsets, batches are delivered without that
-/// check for this long.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long batches are delivered without being checked against the origin's lane end offsets, after a node of release
+/// 0.2.0 responds. That release cannot report end offsets.
 const UNSUPPORTED_BYPASS_MS: u64 = 60 * 1000;
 
 /// A node's response. `None` if the node runs release 0.2.0 or forwarded the call to one that does.
 type OriginEndsReply = Option<v1::ReadOriginEndsResponse>;
 
 impl Reads {
-    /// Starts the task that looks up ends for as long as readers request them.
+    /// Starts the task that asks `origin` for the end offsets of the stream's lanes. The task repeats the lookup for as
+    /// long as readers keep requesting it.
     pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared_ends: Arc<SharedOriginEnds>) {
         let reads = self.clone();
         tokio::spawn(async move {
             let lookup_loop = Box::pin(async {
                 let mut preferred_node = None;
                 loop {
-                    let ends = reads.look_up_origin(stream, origin, &shared_ends, &mut preferred_node).await;
-                    shared_ends.publish(ends, Instant::now());
-                    tokio::time::sleep(LOOKUP_INTERVAL).await;
-                    if !shared_ends.should_continue() {
+                    let origin_lane_ends =
+                        reads.look_up_origin_ends(stream, origin, &shared_ends, &mut preferred_node).await;
+                    shared_ends.publish(origin_lane_ends, Instant::now());
+                    tokio::time::sleep(MIN_LOOKUP_INTERVAL).await;
+                    if !shared_ends.should_look_up_again() {
                         return;
                     }
                 }
             });
             tokio::select! {
                 () = lookup_loop => {}
-                () = reads.until_draining() => {}
+                () = reads.wait_until_draining() => {}
             }
         });
     }
 
-    /// Requests the origin's lane ends until it responds or `ORIGIN_TIMEOUT` expires. `preferred_node` is the node that
-    /// responded last.
-    async fn look_up_origin(
+    /// Asks other regions for the end offsets of `origin`'s lanes, retrying until a node responds or `ORIGIN_RESPONSE_TIMEOUT`
+    /// expires. `preferred_node`, the node that responded last, is asked first.
+    async fn look_up_origin_ends(
         &self,
         stream: StreamId,
         origin: Origin,
@@ -74,12 +77,12 @@ impl Reads {
                 Some(node) => vec![node],
                 None => self.nodes_in(|region| region != local_region),
             };
-            match self.first_response(nodes, &request).await {
+            match self.query_for_first_response(nodes, &request).await {
                 Some((node, Some(response))) => {
-                    if let Ok(ends) = Cursor::from_bytes(&response.ends) {
+                    if let Ok(lane_ends) = Cursor::from_bytes(&response.ends) {
                         *preferred_node = Some(node);
                         return OriginEnds {
-                            ends,
+                            lane_ends,
                             covered_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))),
                         };
                     }
@@ -101,12 +104,12 @@ impl Reads {
             ) {
                 return self.fallback_ends(stream, origin, covered_hlc, shared_ends);
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(LOOKUP_RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns substitute lane end offsets for an unreachable origin region. They let readers deliver every batch that
-    /// this node has from that region, even if the region's clock is ahead.
+    /// Returns the lane end offsets to assume while the origin region is unreachable. With these offsets, readers can
+    /// deliver every batch that this node has from that region, even if the region's clock is ahead.
     fn fallback_ends(
         &self,
         stream: StreamId,
@@ -121,7 +124,7 @@ impl Reads {
         let replicas = region.shards_of(origin).filter_map(|shard| self.host().get(shard));
         let covered_hlc = replicas.map(|replica| replica.progress().hlc).fold(covered_hlc, Hlc::max);
         let previous_ends = shared_ends.latest();
-        if previous_ends.covered_hlc == Hlc::ZERO || previous_ends.ends.lanes().next().is_some() {
+        if previous_ends.covered_hlc == Hlc::ZERO || previous_ends.lane_ends.lanes().next().is_some() {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
@@ -134,16 +137,16 @@ impl Reads {
     }
 
     /// Queries all nodes concurrently, so that dead nodes add no delay. Returns `None` if every call fails.
-    async fn first_response(
+    async fn query_for_first_response(
         &self,
         nodes: Vec<NodeId>,
         request: &v1::ReadOriginEndsRequest,
     ) -> Option<(NodeId, OriginEndsReply)> {
-        let mut calls = FuturesUnordered::new();
+        let mut pending_calls = FuturesUnordered::new();
         for node in nodes {
-            calls.push(async move { (node, self.peers().origin_ends(node, request).await) });
+            pending_calls.push(async move { (node, self.peers().origin_ends(node, request).await) });
         }
-        while let Some((node, response)) = calls.next().await {
+        while let Some((node, response)) = pending_calls.next().await {
             match response {
                 Ok(response) => return Some((node, response)),
                 Err(error) => {
@@ -154,10 +157,11 @@ impl Reads {
         None
     }
 
-    /// Answers another region's lookup, or forwards it to the origin.
+    /// Answers another region's request for the end offsets of a stream's lanes, or forwards the request to the origin.
     ///
     /// # Errors
-    /// NOT_READY: the origin is unreachable, or does not know the stream yet. NOT_LEADER: a shard has no confirmed leader.
+    /// NOT_READY: the origin is unreachable, or does not know the stream yet. NOT_LEADER: a shard has no confirmed
+    /// leader.
     pub async fn handle_origin_ends(
         &self,
         mut request: v1::ReadOriginEndsRequest,
@@ -177,46 +181,47 @@ impl Reads {
             request.forwarded = true;
             let nodes = self.nodes_in(|region| region == origin.region);
             return self
-                .first_response(nodes, &request)
+                .query_for_first_response(nodes, &request)
                 .await
                 .map(|(_, response)| response)
                 .ok_or_else(not_ready_error);
         }
         let time_ms = self.clock().now().0;
         let stream_row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready_error)?;
-        let mut shards = self.shards_of_stream(&stream_row);
-        shards.retain(|shard| shard.origin == origin);
-        let mut ends = Cursor::start(stream);
-        for extent in self.confirmed_extents(stream, shards).await? {
-            // Report the lane as ending one event into an open transaction, so that a reader sees the transaction and
-            // can decide whether to wait.
-            let end = self
-                .blocked_at(&extent)
+        let mut origin_shards = self.shards_of_stream(&stream_row);
+        origin_shards.retain(|shard| shard.origin == origin);
+        let mut lane_ends = Cursor::start(stream);
+        for extent in self.confirmed_extents(stream, origin_shards).await? {
+            // If an open transaction blocks the lane, report an end offset just after the transaction's first event. A
+            // reader then sees the transaction and can decide whether to wait.
+            let lane_end_offset = self
+                .transaction_blocking_offset(&extent)
                 .map_or(extent.end_offset, |first_open_offset| first_open_offset.plus(1));
-            ends.set(origin, extent.lane.partition, end);
+            lane_ends.set(origin, extent.lane.partition, lane_end_offset);
         }
-        Ok(Some(v1::ReadOriginEndsResponse { ends: ends.to_bytes().into(), time_ms }))
+        Ok(Some(v1::ReadOriginEndsResponse { ends: lane_ends.to_bytes().into(), time_ms }))
     }
 }
 
-/// Returns the HLC up to which batches may be delivered after a failed lookup, or `None` if readers must keep waiting.
-/// `outage_duration` is how long the link has been down.
+/// Returns the HLC up to which batches may be delivered although the lookup at the origin failed, or `None` if readers
+/// must keep waiting. `wait_duration` is how long readers have waited, and `outage_duration` is how long the link has
+/// been down.
 ///
 /// Batches stored after the wait or the outage began are still delayed, because their arrival shows that the origin is
-/// back.
+/// reachable again.
 fn releasable_hlc_after_timeout(
     required_hlc: Hlc,
     now: Timestamp,
     wait_duration: Duration,
     outage_duration: Duration,
 ) -> Option<Hlc> {
-    let hlc_before_now = |time: Duration| {
+    let hlc_at_age = |time: Duration| {
         Hlc::at(Timestamp(now.0.saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))))
     };
-    if outage_duration >= ORIGIN_TIMEOUT && required_hlc <= hlc_before_now(outage_duration) {
-        return Some(hlc_before_now(outage_duration));
+    if outage_duration >= ORIGIN_RESPONSE_TIMEOUT && required_hlc <= hlc_at_age(outage_duration) {
+        return Some(hlc_at_age(outage_duration));
     }
-    (wait_duration >= ORIGIN_TIMEOUT).then(|| required_hlc.max(hlc_before_now(wait_duration)))
+    (wait_duration >= ORIGIN_RESPONSE_TIMEOUT).then(|| required_hlc.max(hlc_at_age(wait_duration)))
 }
 
 #[cfg(test)]
@@ -226,7 +231,7 @@ mod tests {
     #[test]
     fn readers_wait_for_unreachable_origin_until_timeout() {
         let hlc_at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
-        let watermark = |required_hlc, wait_duration, outage_duration| {
+        let releasable_hlc = |required_hlc, wait_duration, outage_duration| {
             releasable_hlc_after_timeout(
                 hlc_at(required_hlc),
                 Timestamp(100_000),
@@ -234,10 +239,10 @@ mod tests {
                 Duration::from_secs(outage_duration),
             )
         };
-        assert_eq!(watermark(10, 29, 29), None);
-        assert_eq!(watermark(10, 30, 0), Some(hlc_at(70)));
-        assert_eq!(watermark(200, 30, 0), Some(hlc_at(200)), "the origin's clock is ahead");
-        assert_eq!(watermark(10, 0, 60), Some(hlc_at(40)), "a new reader does not wait again");
-        assert_eq!(watermark(50, 0, 60), None, "the origin has stored this batch during the outage");
+        assert_eq!(releasable_hlc(10, 29, 29), None);
+        assert_eq!(releasable_hlc(10, 30, 0), Some(hlc_at(70)));
+        assert_eq!(releasable_hlc(200, 30, 0), Some(hlc_at(200)), "the origin's clock is ahead");
+        assert_eq!(releasable_hlc(10, 0, 60), Some(hlc_at(40)), "a new reader does not wait again");
+        assert_eq!(releasable_hlc(50, 0, 60), None, "the origin has stored this batch during the outage");
     }
 }

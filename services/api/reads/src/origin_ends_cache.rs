@@ -10,45 +10,50 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Refresh interval for ends that readers wait for. A refresh also shows whether the origin is still reachable.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Above this many entries, those without a reader are dropped.
+/// How often the origin's lane end offsets are looked up again while readers wait to reach them. Each lookup also shows
+/// whether the origin is still reachable.
+const ENDS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// When the cache has more entries than this, the entries that no reader uses are dropped.
 const MAX_CACHED_ENTRIES: usize = 1024;
 
-/// The result of one lookup.
+/// The end offsets of a stream's lanes in their origin region, as found by one lookup.
 #[derive(Debug)]
 pub struct OriginEnds {
-    /// The end of each lane, capped at one event into its oldest open transaction. Empty if the origin did not respond.
-    pub ends: Cursor,
-    /// Batches with an HLC up to this value can be delivered once their reader has reached `ends`.
+    /// The end offset of each lane. For a lane with open transactions, the end is at most the offset after the first
+    /// event of the oldest one. Empty if the origin did not respond.
+    pub lane_ends: Cursor,
+    /// A reader that has reached `ends` has read all of the origin's batches with an HLC up to this value, so such
+    /// batches can be delivered.
     pub covered_hlc: Hlc,
 }
 
 impl OriginEnds {
-    /// Creates a result without lane ends, which lets readers deliver batches up to `covered_hlc`.
+    /// Creates a value for an origin whose lane ends are unknown. Readers may then deliver batches up to `covered_hlc`
+    /// without waiting for that origin.
     pub fn unknown(stream: StreamId, covered_hlc: Hlc) -> Self {
-        Self { ends: Cursor::start(stream), covered_hlc }
+        Self { lane_ends: Cursor::start(stream), covered_hlc }
     }
 
     /// Returns a lower bound for the HLC of a lane's batches from `next_offset` on.
-    pub fn lower_bound(&self, lane: Lane, next_offset: Offset) -> Hlc {
-        let has_unread_events = next_offset < self.ends.next(lane.origin, lane.partition);
+    pub fn hlc_lower_bound(&self, lane: Lane, next_offset: Offset) -> Hlc {
+        let has_unread_events = next_offset < self.lane_ends.next(lane.origin, lane.partition);
         if has_unread_events { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
     }
 }
 
-/// The ends of one stream in one origin, and the readers that wait for newer ones.
+/// The cached end offsets of the lanes that one origin writes in one stream, and the readers that wait for newer
+/// offsets.
 #[derive(Debug)]
-pub struct SharedOriginEnds(Mutex<LookupState>);
+pub struct SharedOriginEnds(Mutex<OriginEndsLookupState>);
 
 #[derive(Debug)]
-struct LookupState {
+struct OriginEndsLookupState {
     latest_ends: Arc<OriginEnds>,
     refreshed_at: Option<Instant>,
-    /// The highest HLC of a batch that a reader is delaying until newer lane ends arrive.
-    requested_hlc: Hlc,
+    /// The highest HLC among the batches that readers are holding back while they wait for newer lane end offsets.
+    highest_held_hlc: Hlc,
     /// Whether a reader has requested a lookup since the last attempt began.
-    is_requested: bool,
+    is_lookup_requested: bool,
     has_lookup_task: bool,
     waiters: Vec<Arc<Notify>>,
 }
@@ -58,8 +63,9 @@ impl SharedOriginEnds {
         self.0.lock().latest_ends.clone()
     }
 
-    /// Requests lane end offsets newer than `seen_ends`, for a reader that cannot deliver a batch without them, and
-    /// registers `waiter`. Returns `true` if the caller must start the lookup task.
+    /// Requests a lookup of lane end offsets that are newer than `seen_ends`, for a reader that needs the newer offsets
+    /// to deliver a batch. Registers `waiter` to be notified of the result. Returns `true` if the caller must start the
+    /// lookup task.
     pub fn request_refresh(
         &self,
         seen_ends: &Arc<OriginEnds>,
@@ -72,25 +78,27 @@ impl SharedOriginEnds {
             waiter.notify_one();
             return false;
         }
-        let is_recent = state.refreshed_at.is_some_and(|refreshed_at| now < refreshed_at + REFRESH_INTERVAL);
+        let is_recent =
+            state.refreshed_at.is_some_and(|refreshed_at| now < refreshed_at + ENDS_REFRESH_INTERVAL);
         if held_hlc <= seen_ends.covered_hlc && is_recent {
             return false;
         }
-        (state.requested_hlc, state.is_requested) = (state.requested_hlc.max(held_hlc), true);
+        (state.highest_held_hlc, state.is_lookup_requested) = (state.highest_held_hlc.max(held_hlc), true);
         if !state.waiters.iter().any(|existing| Arc::ptr_eq(existing, waiter)) {
             state.waiters.push(waiter.clone());
         }
         !std::mem::replace(&mut state.has_lookup_task, true)
     }
 
-    /// Starts a lookup attempt. Returns the highest HLC of the batches that readers have delayed so far.
+    /// Starts an attempt to look up the origin's lane ends. Returns the HLC that the lookup must cover: the highest
+    /// among the batches that readers have held back so far.
     pub fn begin_attempt(&self) -> Hlc {
         let mut state = self.0.lock();
-        state.is_requested = false;
-        state.requested_hlc
+        state.is_lookup_requested = false;
+        state.highest_held_hlc
     }
 
-    /// Replaces the ends, and wakes the readers.
+    /// Replaces the cached end offsets of the origin's lanes, and wakes the waiting readers.
     pub fn publish(&self, ends: OriginEnds, now: Instant) {
         let mut state = self.0.lock();
         (state.latest_ends, state.refreshed_at) = (Arc::new(ends), Some(now));
@@ -99,15 +107,16 @@ impl SharedOriginEnds {
         }
     }
 
-    /// Whether another lookup was requested. If not, the task must end.
-    pub fn should_continue(&self) -> bool {
+    /// Returns whether another lookup was requested. If not, records that the lookup task has ended, and the task must
+    /// exit.
+    pub fn should_look_up_again(&self) -> bool {
         let mut state = self.0.lock();
-        state.has_lookup_task = state.is_requested;
+        state.has_lookup_task = state.is_lookup_requested;
         state.has_lookup_task
     }
 }
 
-/// The shared lane ends, per stream and origin.
+/// Caches the end offsets of each origin's lanes by stream and origin, so that readers share one lookup.
 #[derive(Debug, Default)]
 pub struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedOriginEnds>>>);
 
@@ -117,17 +126,17 @@ impl OriginEndsCache {
         if entries.len() >= MAX_CACHED_ENTRIES && !entries.contains_key(&(stream, origin)) {
             entries.retain(|_, shared_ends| Arc::strong_count(shared_ends) > 1);
         }
-        let new_entry = || {
-            Arc::new(SharedOriginEnds(Mutex::new(LookupState {
+        let create_entry = || {
+            Arc::new(SharedOriginEnds(Mutex::new(OriginEndsLookupState {
                 latest_ends: Arc::new(OriginEnds::unknown(stream, Hlc::ZERO)),
                 refreshed_at: None,
-                requested_hlc: Hlc::ZERO,
-                is_requested: false,
+                highest_held_hlc: Hlc::ZERO,
+                is_lookup_requested: false,
                 has_lookup_task: false,
                 waiters: Vec::new(),
             })))
         };
-        entries.entry((stream, origin)).or_insert_with(new_entry).clone()
+        entries.entry((stream, origin)).or_insert_with(create_entry).clone()
     }
 }
 
@@ -142,10 +151,10 @@ mod tests {
     #[test]
     fn lane_is_complete_at_origin_end() {
         let (lane, mut origin) = (Lane::default(), OriginEnds::unknown(STREAM, Hlc(9)));
-        assert_eq!(origin.lower_bound(lane, Offset::ZERO), Hlc(10), "an empty lane holds nothing back");
-        origin.ends.set(lane.origin, lane.partition, Offset(5));
-        assert_eq!(origin.lower_bound(lane, Offset(4)), Hlc::ZERO);
-        assert_eq!(origin.lower_bound(lane, Offset(5)), Hlc(10));
+        assert_eq!(origin.hlc_lower_bound(lane, Offset::ZERO), Hlc(10), "an empty lane holds nothing back");
+        origin.lane_ends.set(lane.origin, lane.partition, Offset(5));
+        assert_eq!(origin.hlc_lower_bound(lane, Offset(4)), Hlc::ZERO);
+        assert_eq!(origin.hlc_lower_bound(lane, Offset(5)), Hlc(10));
     }
 
     #[test]
@@ -158,18 +167,18 @@ mod tests {
         assert!(!shared_ends.request_refresh(&initial_ends, Hlc(7), &waiter, now) && !is_woken());
         shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
         assert!(
-            is_woken() && shared_ends.should_continue(),
+            is_woken() && shared_ends.should_look_up_again(),
             "the second batch was read after the lookup began"
         );
         assert_eq!(shared_ends.begin_attempt(), Hlc(7));
         shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
-        assert!(!shared_ends.should_continue());
+        assert!(!shared_ends.should_look_up_again());
         assert!(
             !shared_ends.request_refresh(&initial_ends, Hlc(8), &waiter, now) && is_woken(),
             "it has missed newer ends"
         );
-        let latest = shared_ends.latest();
-        assert!(!shared_ends.request_refresh(&latest, Hlc(8), &waiter, now));
-        assert!(shared_ends.request_refresh(&latest, Hlc(8), &waiter, now + REFRESH_INTERVAL));
+        let latest_ends = shared_ends.latest();
+        assert!(!shared_ends.request_refresh(&latest_ends, Hlc(8), &waiter, now));
+        assert!(shared_ends.request_refresh(&latest_ends, Hlc(8), &waiter, now + ENDS_REFRESH_INTERVAL));
     }
 }

@@ -29,7 +29,7 @@ pub struct OverviewState {
 }
 
 impl OverviewState {
-    /// The steady clock's time.
+    /// Returns the current time from the [`SteadyClock`].
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
@@ -45,15 +45,21 @@ impl OverviewState {
         self.status_received.send_replace(());
     }
 
-    /// Waits for the response to an in-flight status query, if there is one worth waiting for.
-    pub async fn until_response(&self, region: RegionId) {
-        let is_awaited =
-            || self.region_caches.lock().get(&region).is_some_and(|cache| cache.should_wait(self.now()));
-        // This cannot fail, because `self` owns the sender.
-        let _ = self.status_received.subscribe().wait_for(|()| !is_awaited()).await;
+    /// Waits for the response to an in-flight status query to `region`. Returns at once if the region's
+    /// [`RegionStatusCache`] says not to wait.
+    pub async fn wait_for_status_response(&self, region: RegionId) {
+        let should_keep_waiting = || {
+            self.region_caches
+                .lock()
+                .get(&region)
+                .is_some_and(|cache| cache.should_wait_for_query(self.now()))
+        };
+        // Ignore the result. The wait fails only if the channel's sender is dropped, and `self` owns the sender.
+        let _ = self.status_received.subscribe().wait_for(|()| !should_keep_waiting()).await;
     }
 
-    /// Returns the status of `region` from its [`RegionStatusCache`].
+    /// Returns the last cached status report of `region`, with its samples after `after_ms`, and the current error from
+    /// querying that region.
     pub fn cached_status(&self, region: RegionId, after_ms: u64) -> (Option<RegionWord>, String) {
         self.region_caches.lock().entry(region).or_default().snapshot(self.now(), after_ms)
     }

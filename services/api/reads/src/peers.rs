@@ -28,7 +28,8 @@ use meridian_types::RegionId;
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for calls that read little data.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for an entire call to another region, whose nodes send no heartbeats here.
+/// Timeout for an entire call to a node in another region. Such a node sends no heartbeats to this node, so only a
+/// timeout can detect its failure.
 const REMOTE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Client for calls to other nodes.
@@ -42,8 +43,8 @@ impl Reads {
     }
 
     pub fn nodes_in(&self, region_filter: impl Fn(RegionId) -> bool) -> Vec<NodeId> {
-        let state = self.catalog().state();
-        state.nodes().filter(|node| region_filter(node.region)).map(|node| node.id).collect()
+        let catalog_state = self.catalog().state();
+        catalog_state.nodes().filter(|node| region_filter(node.region)).map(|node| node.id).collect()
     }
 }
 
@@ -80,8 +81,8 @@ impl Peers<'_> {
         Some(v1::ReadCall { from: Some(self.0.local_node().to_hello()), to_node: node.0 })
     }
 
-    /// Awaits `response` while the node sends heartbeats, or until `REMOTE_RESPONSE_TIMEOUT` if it is in another
-    /// region.
+    /// Awaits `response`, but gives up if `node` stops sending heartbeats. A node in another region sends no heartbeats
+    /// to this node, so that wait ends after `REMOTE_RESPONSE_TIMEOUT` instead.
     async fn await_while_alive<T>(
         self,
         node: NodeId,
@@ -89,11 +90,11 @@ impl Peers<'_> {
     ) -> Result<T, PeerError> {
         tokio::select! {
             response = response => Ok(response?),
-            () = self.until_unreachable(node) => Err(PeerError::Unreachable(format!("node {node} is not sending heartbeats"))),
+            () = self.wait_until_unreachable(node) => Err(PeerError::Unreachable(format!("node {node} is not sending heartbeats"))),
         }
     }
 
-    async fn until_unreachable(self, node: NodeId) {
+    async fn wait_until_unreachable(self, node: NodeId) {
         if self.0.is_remote_node(node) {
             return tokio::time::sleep(REMOTE_RESPONSE_TIMEOUT).await;
         }
@@ -159,8 +160,8 @@ impl Peers<'_> {
         Ok((frame.seq > 0).then_some((Seq(frame.seq), Hlc(frame.hlc))))
     }
 
-    /// Queries another node's index of a lane.
-    pub async fn lane_index(
+    /// Queries a lane in the storage index of `node`.
+    pub async fn query_lane_index(
         self,
         node: NodeId,
         lane: Lane,
@@ -230,7 +231,8 @@ impl Peers<'_> {
         self.await_while_alive(node, response).await
     }
 
-    /// Returns the extents of a stream's lanes in shards that `node` leads, confirmed after the call arrives.
+    /// Returns the extents of a stream's lanes in shards that `node` leads. The node confirms its leadership after
+    /// receiving the call, so the extents are up to date.
     pub async fn confirmed_extents(
         self,
         node: NodeId,
@@ -244,8 +246,8 @@ impl Peers<'_> {
         self.await_while_alive(node, response).await
     }
 
-    /// Fetches an origin's lane end offsets from a node in another region. Returns `None` if it runs release 0.2.0,
-    /// which lacks the call.
+    /// Fetches an origin's lane end offsets from a node in another region. Returns `None` if that node runs release
+    /// 0.2.0, which lacks the call.
     pub async fn origin_ends(
         self,
         node: NodeId,
@@ -275,16 +277,16 @@ impl Peers<'_> {
     }
 
     /// Returns the digests of `ranges`, in the same order.
-    pub async fn digests(
+    pub async fn fetch_digests(
         self,
         node: NodeId,
         ranges: &[LaneRange],
         progress: &DigestProgress,
     ) -> Result<Vec<Outcome>, PeerError> {
         let progress_part = progress.add_part();
-        let outcomes = match self.digests_batched(node, ranges, progress, progress_part).await {
+        let outcomes = match self.digest_in_one_call(node, ranges, progress, progress_part).await {
             Ok(Some(outcomes)) => Ok(outcomes),
-            Ok(None) => self.digests_sequential(node, ranges, progress, progress_part).await,
+            Ok(None) => self.fetch_digests_sequentially(node, ranges, progress, progress_part).await,
             Err(error) => Err(error),
         };
         if outcomes.is_err() {
@@ -293,15 +295,16 @@ impl Peers<'_> {
         outcomes
     }
 
-    /// Digests all ranges in one call. Returns `None` if the node is too old to support that.
-    async fn digests_batched(
+    /// Asks `node` for the digests of all `ranges` in one call. Returns `None` if the node's version does not support
+    /// that call.
+    async fn digest_in_one_call(
         self,
         node: NodeId,
         ranges: &[LaneRange],
         progress: &DigestProgress,
         part: DigestPartIndex,
     ) -> Result<Option<Vec<Outcome>>, PeerError> {
-        let range = |range: &LaneRange| v1::LaneRange {
+        let encode_range = |range: &LaneRange| v1::LaneRange {
             lane: Some(range.lane.into()),
             start: range.start.0,
             end: range.end.0,
@@ -309,7 +312,7 @@ impl Peers<'_> {
         };
         let request = v1::ReadDigestsRequest {
             call: self.call_header(node),
-            ranges: ranges.iter().map(range).collect(),
+            ranges: ranges.iter().map(encode_range).collect(),
         };
         let mut client = self.client(node)?;
         self.await_while_alive(node, async {
@@ -332,7 +335,7 @@ impl Peers<'_> {
         .await
     }
 
-    async fn digests_sequential(
+    async fn fetch_digests_sequentially(
         self,
         node: NodeId,
         ranges: &[LaneRange],
@@ -359,7 +362,7 @@ impl Peers<'_> {
     }
 
     /// Returns the data in `shards` that other regions have not mirrored yet.
-    pub async fn at_risk(
+    pub async fn query_data_at_risk(
         self,
         node: NodeId,
         shards: &[ShardId],
@@ -434,10 +437,12 @@ async fn with_timeout<T>(response: impl Future<Output = Result<T, Status>>) -> R
     tokio::time::timeout(RESPONSE_TIMEOUT, response).await.unwrap_or_else(timeout_error)
 }
 
-/// Pending updates from a watched node. Their size is bounded by the number of lanes.
+/// Pending updates from a node whose lanes are being watched. Updates are merged, so their total size is bounded by the
+/// number of lanes.
 #[derive(Debug, Default)]
 pub struct LaneUpdates {
-    /// Shards that the node serves and in which any lane may have new events.
+    /// Shards that the node has confirmed that it serves. Any lane of these shards may have new events, even if the
+    /// lane is not in `appended_lanes`.
     pub served_shards: BTreeSet<ShardId>,
     /// Shards that the node does not serve.
     pub unserved_shards: BTreeSet<ShardId>,
@@ -449,19 +454,19 @@ pub struct LaneUpdates {
 
 impl LaneUpdates {
     fn merge(&mut self, response: &v1::WatchLanesResponse) -> Result<(), Status> {
-        let error = |error: meridian_wire::WireError| Status::from(ApiError::from(error));
+        let to_status = |error: meridian_wire::WireError| Status::from(ApiError::from(error));
         for shard in &response.here {
-            let shard = ShardId::try_from(shard).map_err(error)?;
+            let shard = ShardId::try_from(shard).map_err(to_status)?;
             self.unserved_shards.remove(&shard);
             self.served_shards.insert(shard);
         }
         for shard in &response.not_here {
-            let shard = ShardId::try_from(shard).map_err(error)?;
+            let shard = ShardId::try_from(shard).map_err(to_status)?;
             self.served_shards.remove(&shard);
             self.unserved_shards.insert(shard);
         }
         for lane in &response.grown {
-            self.appended_lanes.insert(Lane::try_from(lane).map_err(error)?);
+            self.appended_lanes.insert(Lane::try_from(lane).map_err(to_status)?);
         }
         Ok(())
     }
@@ -476,14 +481,18 @@ pub struct PeerWatch {
 
 impl PeerWatch {
     pub fn add_shard(&self, shard: ShardId) {
-        let watch = vec![shard.into()];
+        let shards_to_watch = vec![shard.into()];
         // A lost connection is reported through `is_disconnected`.
-        let _ = self.requests.send(v1::WatchLanesRequest { watch, ..v1::WatchLanesRequest::default() });
+        let _ = self
+            .requests
+            .send(v1::WatchLanesRequest { watch: shards_to_watch, ..v1::WatchLanesRequest::default() });
     }
 
     pub fn remove_shard(&self, shard: ShardId) {
-        let leave = vec![shard.into()];
-        let _ = self.requests.send(v1::WatchLanesRequest { leave, ..v1::WatchLanesRequest::default() });
+        let shards_to_leave = vec![shard.into()];
+        let _ = self
+            .requests
+            .send(v1::WatchLanesRequest { leave: shards_to_leave, ..v1::WatchLanesRequest::default() });
     }
 
     /// Takes the updates since the last call.

@@ -16,7 +16,8 @@ pub enum ReadSource {
     Peer(NodeId),
 }
 
-/// Prefers this node, then the leader (which has all the data), then the current source, then any other replica.
+/// Chooses the replica to read a shard from. Prefers this node, then the leader (which has all the data), then the
+/// current source, then any other replica.
 pub fn choose_source(
     current_source: ReadSource,
     replicas: &ReadableReplicas,

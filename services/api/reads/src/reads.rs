@@ -10,21 +10,22 @@ use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
 use crate::overview_state::OverviewState;
-use crate::shard_ages::ShardAges;
+use crate::shard_ages::FrameAgesByShard;
 use crate::unreachable_nodes::UnreachableNodes;
 
-/// Memory for lanes that are being digested, over all calls: a little more than one full pass.
+/// Memory for the lanes whose digests are being computed, shared by all calls. It is a little more than one full-size
+/// digest pass needs.
 const DIGEST_LANE_BUDGET_BYTES: u64 = 32 << 20;
-/// Total memory for digests, including the read buffer.
+/// The total memory for computing lane digests, including the buffer for reading frames.
 pub const DIGEST_MEMORY_BYTES: u64 = DIGEST_LANE_BUDGET_BYTES + MAX_MESSAGE_BYTES as u64;
 
 struct Inner {
     node: NodeContext,
-    drops_oldest: bool,
+    drops_oldest_when_full: bool,
     digest_budget: Arc<ByteBudget>,
     unreachable_nodes: UnreachableNodes,
     origin_ends: OriginEndsCache,
-    shard_ages: ShardAges,
+    shard_ages: FrameAgesByShard,
     overview_state: OverviewState,
 }
 
@@ -35,20 +36,20 @@ pub struct Reads(ErasedArc<Inner>);
 impl Reads {
     /// Creates the read service. `drops_oldest` says whether a full disk deletes old events before their retention
     /// ends.
-    pub fn new(node: NodeContext, drops_oldest: bool) -> Self {
+    pub fn new(node: NodeContext, drops_oldest_when_full: bool) -> Self {
         Self(ErasedArc::new(Inner {
             node,
-            drops_oldest,
+            drops_oldest_when_full,
             digest_budget: ByteBudget::new(DIGEST_LANE_BUDGET_BYTES),
             unreachable_nodes: UnreachableNodes::default(),
             origin_ends: OriginEndsCache::default(),
-            shard_ages: ShardAges::default(),
+            shard_ages: FrameAgesByShard::default(),
             overview_state: OverviewState::default(),
         }))
     }
 
-    pub fn drops_oldest(&self) -> bool {
-        self.0.drops_oldest
+    pub fn drops_oldest_events(&self) -> bool {
+        self.0.drops_oldest_when_full
     }
 
     pub fn digest_budget(&self) -> &Arc<ByteBudget> {
@@ -63,7 +64,7 @@ impl Reads {
         &self.0.origin_ends
     }
 
-    pub fn shard_ages(&self) -> &ShardAges {
+    pub fn shard_ages(&self) -> &FrameAgesByShard {
         &self.0.shard_ages
     }
 

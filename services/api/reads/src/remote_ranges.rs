@@ -21,45 +21,51 @@ pub struct RemoteRange {
     pub end_offset: Offset,
 }
 
-/// The remote ranges of each lane.
+/// For each lane, the offset ranges that must be read from other regions.
 pub type RemoteRanges = BTreeMap<Lane, Vec<RemoteRange>>;
 
-/// Describes the events before a lane's first local offset that this region should have but does not.
+/// The older events that this region is missing: events that it should have, but that precede the first local offset of
+/// their lane.
 #[derive(Debug, Default)]
 pub struct MissingHistory {
     /// The gaps in this region's copy of the stream, sorted by lane and offset.
     gaps: Vec<Gap>,
     /// The first offset of each lane in any other region.
-    remote_starts: BTreeMap<Lane, Offset>,
-    /// Events received before this time are ignored.
-    since: Timestamp,
+    remote_start_offsets: BTreeMap<Lane, Offset>,
+    /// Events received before this time do not count as missing.
+    earliest_receive_time: Timestamp,
     trim_cursor: Option<Cursor>,
 }
 
 impl MissingHistory {
-    /// Returns the offset at which a reader starts, given the lane's first local offset `start`. Earlier events are
-    /// fetched from other regions, or reported as gaps if no region has them.
-    pub fn reader_start(&self, lane: Lane, start: Offset) -> Offset {
-        let remote_start = self.remote_starts.get(&lane).copied();
+    /// Returns the offset at which a reader starts, given the lane's first local offset `start`. The result can be
+    /// lower than `start`: events before `start` are fetched from other regions, or reported as gaps if no region has
+    /// them.
+    pub fn reader_start_offset(&self, lane: Lane, start: Offset) -> Offset {
+        let remote_start_offset = self.remote_start_offsets.get(&lane).copied();
         let mut offset = start;
-        for gap in
-            self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest_received_at >= self.since)
+        for gap in self
+            .gaps
+            .iter()
+            .rev()
+            .filter(|gap| gap.lane == lane && gap.newest_received_at >= self.earliest_receive_time)
         {
-            // Ignore a gap that begins before `since` if another region stores its end, because that region knows the
-            // exact start offset.
-            let is_stored_remotely = gap.earliest_received_at() < self.since
-                && remote_start.is_some_and(|first| first < gap.end_offset);
+            // Ignore a gap that begins before the time `since` if another region stores the last events of the gap.
+            // That region knows the exact offset at which the events from `since` onwards start.
+            let is_stored_remotely = gap.earliest_received_at() < self.earliest_receive_time
+                && remote_start_offset.is_some_and(|first| first < gap.end_offset);
             if gap.end_offset >= offset && !is_stored_remotely {
                 offset = offset.min(gap.start_offset);
             }
         }
-        let offset = remote_start.map_or(offset, |first| offset.min(first));
+        let offset = remote_start_offset.map_or(offset, |first| offset.min(first));
         offset.max(trim_offset(self.trim_cursor.as_ref(), lane)).min(start)
     }
 
-    /// The first offset that can be read, here or in another region, of a lane that this region has from `start` on.
-    pub fn first_available(&self, lane: Lane, start: Offset) -> Offset {
-        let remote_start = self.remote_starts.get(&lane).copied().unwrap_or(start);
+    /// Returns the lane's first offset that can be read in this region or another. `start` is the first offset that
+    /// this region has.
+    pub fn first_available_offset(&self, lane: Lane, start: Offset) -> Offset {
+        let remote_start = self.remote_start_offsets.get(&lane).copied().unwrap_or(start);
         remote_start.max(trim_offset(self.trim_cursor.as_ref(), lane)).min(start)
     }
 }
@@ -71,8 +77,8 @@ impl Reads {
         self.catalog().state().node(node).is_some_and(|row| row.region != local_region)
     }
 
-    /// Returns the ranges of a stream that reachable other regions store in the given shards, optionally only from
-    /// `since`.
+    /// Asks the reachable nodes of other regions which ranges of `stream` they store in `shards`. If `since` is set,
+    /// the ranges start at that time.
     pub async fn remote_ranges(
         &self,
         stream: StreamId,
@@ -112,28 +118,30 @@ impl Reads {
         ranges
     }
 
-    /// Returns the missing events that a reader from the start, or from `since`, must receive or be notified of.
+    /// Returns the events of `stream` that this region lacks. A reader that starts at the beginning of the stream, or
+    /// at `since`, must either receive those events or be told that it missed them.
     pub async fn missing_history(&self, stream: StreamId, since: Option<Timestamp>) -> MissingHistory {
         let (state, gaps) = (self.catalog().state(), self.missed_gaps(stream));
-        let may_lack_events = self.drops_oldest() || !gaps.is_empty();
+        let may_lack_events = self.drops_oldest_events() || !gaps.is_empty();
         let Some(row) = state.stream(stream).filter(|_| may_lack_events) else {
             return MissingHistory::default();
         };
         let retention = state.retention_policy(stream, self.host().local_origin().region);
         let since = self.retained_since(stream).max(since);
         let ranges_by_lane = match retention.max_bytes_per_lane {
-            // With a size limit, only this region knows how much of a lane it would retain.
+            // If retention has a size limit, do not ask other regions, because only this region knows how much of a
+            // lane it would retain.
             Some(_) => RemoteRanges::new(),
             None => self.remote_ranges(stream, &self.shards_of_stream(row), since).await,
         };
         let lane_start = |(lane, ranges): (Lane, Vec<RemoteRange>)| {
             Some((lane, ranges.iter().map(|range| range.start_offset).min()?))
         };
-        let remote_starts = ranges_by_lane.into_iter().filter_map(lane_start).collect();
+        let remote_start_offsets = ranges_by_lane.into_iter().filter_map(lane_start).collect();
         MissingHistory {
             gaps,
-            remote_starts,
-            since: since.unwrap_or_default(),
+            remote_start_offsets,
+            earliest_receive_time: since.unwrap_or_default(),
             trim_cursor: retention.trim_cursor,
         }
     }
@@ -148,25 +156,25 @@ impl Reads {
     }
 
     /// The first offset of a lane that was not trimmed.
-    pub fn first_untrimmed(&self, lane: Lane) -> Offset {
+    pub fn first_untrimmed_offset(&self, lane: Lane) -> Offset {
         let retention =
             self.catalog().state().retention_policy(lane.stream, self.host().local_origin().region);
         trim_offset(retention.trim_cursor.as_ref(), lane)
     }
 
-    /// Returns the gaps that are still relevant, each with its status.
+    /// Returns the gaps whose status is not `Obsolete`, each with its status.
     pub fn active_gaps(&self) -> Vec<(Gap, GapStatus)> {
         let (state, local_region, now) =
             (self.catalog().state(), self.host().local_origin().region, self.clock().now());
-        let status = |gap: Gap| {
+        let with_status = |gap: Gap| {
             let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
         };
-        let gaps = self.region().gaps().all_gaps().into_iter().map(status);
+        let gaps = self.region().gaps().all_gaps().into_iter().map(with_status);
         gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect()
     }
 
-    /// Returns a stream's gaps whose events this region would still retain.
+    /// Returns a stream's gaps, except those whose events this region would have deleted by now anyway.
     pub fn missed_gaps(&self, stream: StreamId) -> Vec<Gap> {
         let is_missed =
             |(gap, status): &(Gap, GapStatus)| gap.lane.stream == stream && *status == GapStatus::Missed;
@@ -189,7 +197,7 @@ mod tests {
     fn reader_starts_where_region_should_have_events() {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         // In this test, an event's receive time equals its offset.
-        let dropped_gap = |first, next| Gap {
+        let build_dropped_gap = |first, next| Gap {
             lane,
             start_offset: Offset(first),
             end_offset: Offset(next),
@@ -198,28 +206,38 @@ mod tests {
             unreachable_regions: Vec::new(),
             cause: GapCause::DroppedEarly { period_start: Timestamp(first) },
         };
-        let reader_start = |start, since, remote_starts: Option<u64>| {
-            let gaps = vec![dropped_gap(0, 10), dropped_gap(20, 30), dropped_gap(30, 40)];
-            let remote_starts = remote_starts.map(|first| (lane, Offset(first))).into_iter().collect();
-            MissingHistory { gaps, remote_starts, since: Timestamp(since), trim_cursor: None }
-                .reader_start(lane, Offset(start))
-                .0
+        let find_reader_start = |start, since, remote_start_offsets: Option<u64>| {
+            let gaps = vec![build_dropped_gap(0, 10), build_dropped_gap(20, 30), build_dropped_gap(30, 40)];
+            let remote_start_offsets =
+                remote_start_offsets.map(|first| (lane, Offset(first))).into_iter().collect();
+            MissingHistory {
+                gaps,
+                remote_start_offsets,
+                earliest_receive_time: Timestamp(since),
+                trim_cursor: None,
+            }
+            .reader_start_offset(lane, Offset(start))
+            .0
         };
-        assert_eq!(reader_start(40, 0, None), 20, "all drops up to here are reported");
-        assert_eq!(reader_start(40, 0, Some(35)), 20, "also where another region has a part");
-        assert_eq!(reader_start(40, 0, Some(5)), 5);
-        assert_eq!(reader_start(50, 0, None), 50, "retention has gone on behind them");
+        assert_eq!(find_reader_start(40, 0, None), 20, "all drops up to here are reported");
+        assert_eq!(find_reader_start(40, 0, Some(35)), 20, "also where another region has a part");
+        assert_eq!(find_reader_start(40, 0, Some(5)), 5);
+        assert_eq!(find_reader_start(50, 0, None), 50, "retention has gone on behind them");
         assert_eq!(
-            (reader_start(40, 25, None), reader_start(40, 25, Some(25)), reader_start(40, 30, None)),
+            (
+                find_reader_start(40, 25, None),
+                find_reader_start(40, 25, Some(25)),
+                find_reader_start(40, 30, None)
+            ),
             (20, 25, 30)
         );
         let mut trim_cursor = Cursor::start(lane.stream);
         trim_cursor.set(lane.origin, lane.partition, Offset(33));
         let history = MissingHistory {
-            gaps: vec![dropped_gap(30, 40)],
+            gaps: vec![build_dropped_gap(30, 40)],
             trim_cursor: Some(trim_cursor),
             ..MissingHistory::default()
         };
-        assert_eq!(history.reader_start(lane, Offset(40)), Offset(33));
+        assert_eq!(history.reader_start_offset(lane, Offset(40)), Offset(33));
     }
 }

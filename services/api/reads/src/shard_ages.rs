@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 
 /// The frame arrival times of each shard.
 #[derive(Debug, Default)]
-pub struct ShardAges {
+pub struct FrameAgesByShard {
     clock: SteadyClock,
     frame_ages: Mutex<BTreeMap<ShardId, FrameAges>>,
 }
 
-impl ShardAges {
+impl FrameAgesByShard {
     /// Samples a replica's applied position, once it has caught up with everything that its region acknowledged.
-    pub fn observe(&self, shard: &ShardHandle) {
+    pub fn sample_applied_seq(&self, shard: &ShardHandle) {
         let progress = shard.progress();
         let mut frame_ages = self.frame_ages.lock();
         if progress.is_caught_up || frame_ages.contains_key(&shard.id) {
-            frame_ages.entry(shard.id).or_default().observe(progress.applied, self.clock.now());
+            frame_ages.entry(shard.id).or_default().record_log_end(progress.applied, self.clock.now());
         }
     }
 
@@ -30,7 +30,7 @@ impl ShardAges {
         self.frame_ages.lock().get(&shard).cloned().unwrap_or_default()
     }
 
-    /// The steady clock's time.
+    /// Returns the current time on the [`SteadyClock`] that measures the frame ages.
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }

@@ -14,10 +14,11 @@ use crate::local_replicas::run_blocking;
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
-/// How long a confirmed read waits for a leader before it reads any replica instead.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a read that should be confirmed as current by the shard's leader waits for that leader, before it falls
+/// back to any replica.
+const LEADER_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Selects a page of rows.
+/// A query for one page of state rows from each shard.
 #[derive(Clone, Debug, Default)]
 pub struct StateRowQuery {
     /// The prefix of the keys.
@@ -50,14 +51,18 @@ impl Reads {
     ) -> Result<RowsByShard, ApiError> {
         let query_local = |shards| self.read_local_rows(shards, query.clone());
         let query_remote = |node, shards| self.read_remote_rows(node, shards, query);
-        // Do not wait for unserved shards, because they are mostly mirrors of a region that has never connected.
+        // Use a zero timeout, so as not to wait for shards that no node serves. Most such shards are mirrors of a
+        // region that has never connected.
         let GatherResult { responses, .. } =
-            self.gather(shards, Duration::ZERO, query_local, query_remote).await?;
+            self.gather_from_shards(shards, Duration::ZERO, query_local, query_remote).await?;
         Ok(responses.concat())
     }
 
-    /// Like [`Reads::read_rows`], but includes every change that this region acknowledged before the call. A shard
-    /// without a confirmed leader is read from any replica, so the call also works without a majority.
+    /// Like [`Reads::read_rows`], but asks each shard's leader, so that the rows include every change that this region
+    /// acknowledged before the call.
+    ///
+    /// A shard without a confirmed leader is read from any replica instead, without that guarantee, so that the call
+    /// also works without a majority.
     pub async fn confirmed_rows(
         &self,
         mut shards: BTreeSet<ShardId>,
@@ -74,7 +79,7 @@ impl Reads {
         }
         let leader_reads = shards_by_leader.into_iter().map(|(leader, led_shards)| async move {
             let leader_read =
-                tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led_shards, query));
+                tokio::time::timeout(LEADER_READ_TIMEOUT, self.rows_at_leader(leader, led_shards, query));
             leader_read.await.ok().flatten().unwrap_or_default()
         });
         let mut rows = join_all(leader_reads).await.concat();
@@ -94,39 +99,41 @@ impl Reads {
         query: &StateRowQuery,
     ) -> Option<RowsByShard> {
         // Pass a dummy stream id, because only the leadership confirmation is needed.
-        let no_stream = StreamId(0);
+        let dummy_stream_id = StreamId(0);
         if leader == self.local_node().node {
-            let (_, unconfirmed_shards) = self.local_confirmed_extents(no_stream, &shards).await.ok()?;
+            let (_, unconfirmed_shards) =
+                self.local_confirmed_extents(dummy_stream_id, &shards).await.ok()?;
             shards.retain(|shard| !unconfirmed_shards.contains(shard));
             self.read_local_rows(shards, query.clone()).await.ok()
         } else {
-            let response = self.peers().confirmed_extents(leader, no_stream, &shards).await.ok()?;
+            let response = self.peers().confirmed_extents(leader, dummy_stream_id, &shards).await.ok()?;
             let unconfirmed_shards = unserved_shards(&response.not_here);
             shards.retain(|shard| !unconfirmed_shards.contains(shard));
             Some(self.read_remote_rows(leader, shards, query).await.ok()?.0)
         }
     }
 
-    /// Returns the rows in another node's replicas, and the shards that it does not serve.
+    /// Reads the state rows of `shards` from `node`. Also returns the shards that `node` does not serve.
     async fn read_remote_rows(
         &self,
         node: NodeId,
         shards: Vec<ShardId>,
         query: &StateRowQuery,
     ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
-        // Send one request per shard, because a message may only fit the rows of one.
+        // Send one request per shard, because the rows of several shards may not fit in one response.
         let fetch_shard_rows =
             |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
         let responses = try_join_all(shards.into_iter().map(fetch_shard_rows)).await?;
         let parse_shard_rows = |rows: v1::KeptRows| {
             let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
-            let row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
-            Some((shard, rows.rows.into_iter().map(row).collect()))
+            let to_state_row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
+            Some((shard, rows.rows.into_iter().map(to_state_row).collect()))
         };
-        let unserved = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
+        let unserved_shard_ids =
+            responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
         let rows: RowsByShard =
             responses.into_iter().flat_map(|response| response.shards).filter_map(parse_shard_rows).collect();
-        Ok((rows, unserved))
+        Ok((rows, unserved_shard_ids))
     }
 
     /// Reads rows from this node's replicas.
@@ -137,21 +144,21 @@ impl Reads {
     ) -> Result<RowsByShard, ApiError> {
         let reader = self.host().reader();
         run_blocking(move || {
-            let read_shard = |shard: ShardId| {
+            let read_shard_rows = |shard: ShardId| {
                 let StateRowQuery { key_prefix, after_key, max_rows_per_shard } = &query;
                 Ok((shard, reader.state_rows(shard, key_prefix, after_key.as_deref(), *max_rows_per_shard)?))
             };
-            shards.into_iter().map(read_shard).collect()
+            shards.into_iter().map(read_shard_rows).collect()
         })
         .await
     }
 }
 
 pub fn rows_to_wire(rows: RowsByShard) -> Vec<v1::KeptRows> {
-    let row = |StateRow { key, value }: StateRow| v1::KeptRow { key, value };
+    let row_to_wire = |StateRow { key, value }: StateRow| v1::KeptRow { key, value };
     let to_wire = |(shard, rows): (ShardId, Vec<StateRow>)| v1::KeptRows {
         shard: Some(shard.into()),
-        rows: rows.into_iter().map(row).collect(),
+        rows: rows.into_iter().map(row_to_wire).collect(),
     };
     rows.into_iter().map(to_wire).collect()
 }

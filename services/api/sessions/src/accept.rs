@@ -20,9 +20,10 @@ pub struct AcceptedConnection {
 impl AcceptedConnection {
     fn from_stream(stream: ClientStream) -> Option<Self> {
         let connection = stream.connection();
-        let identity_of = |names: &CertificateNames| names.principal().unwrap_or_else(|| names.to_string());
+        let extract_identity =
+            |names: &CertificateNames| names.principal().unwrap_or_else(|| names.to_string());
         let certificate_name =
-            connection.certificate().map(|certificate_name| identity_of(certificate_name.names()));
+            connection.certificate().map(|certificate_name| extract_identity(certificate_name.names()));
         Some(Self { peer_addr: connection.remote_address()?, certificate_name, stream })
     }
 }
@@ -30,16 +31,16 @@ impl AcceptedConnection {
 /// Maps each incoming connection to its handshake future, so that handshakes can run concurrently.
 ///
 /// A future yields `None` if `tls` rejected the connection and logged the reason, or if the connection limit is
-/// reached. In that case the connection is closed immediately, because not every protocol has an error for it.
-pub fn handshakes(
+/// reached. A connection over the limit is closed immediately, because not every protocol has an error for that case.
+pub fn handshake_futures(
     incoming: impl Stream<Item = io::Result<NewConnection>> + Send + 'static,
-    tls: ServerTls,
+    tls_config: ServerTls,
 ) -> impl Stream<Item = impl Future<Output = Option<AcceptedConnection>> + Send + 'static> + Send + 'static {
     incoming.map(move |connection| {
-        let tls = tls.clone();
+        let tls_config = tls_config.clone();
         async move {
             let connection = connection.ok().filter(|connection| !connection.is_rejected())?;
-            AcceptedConnection::from_stream(connection.negotiate_tls(&tls).await?)
+            AcceptedConnection::from_stream(connection.negotiate_tls(&tls_config).await?)
         }
     })
 }
@@ -61,7 +62,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let incoming = accept(listener, "test", ConnectionSlots::new(2), Arc::default());
         let finished_handshakes =
-            handshakes(incoming, ServerTls::disabled(ListenerAudience::Clients)).buffer_unordered(9);
+            handshake_futures(incoming, ServerTls::disabled(ListenerAudience::Clients)).buffer_unordered(9);
         let mut accepted_connections = std::pin::pin!(finished_handshakes.filter_map(std::future::ready));
         let _idle_client = TcpStream::connect(address).await.unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();

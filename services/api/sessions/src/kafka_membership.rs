@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_coordination::stored::GroupId;
-use meridian_groups::group_service::unexpected_response;
+use meridian_groups::group_service::unexpected_response_error;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -17,17 +17,19 @@ use super::session::ProtocolSession;
 const MEMBERSHIP_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ProtocolSession {
-    /// Whether the cluster's feature level allows storing Kafka group members. Storing them earlier would leave
-    /// outdated members behind after a downgrade to 0.2.0. Groups never raise the level themselves, so they do not
-    /// prevent a downgrade.
+    /// Returns whether the cluster's feature level allows storing Kafka group members. Storing members at a lower level
+    /// would leave outdated members behind after a downgrade to 0.2.0. Groups never raise the feature level themselves,
+    /// so using a group does not prevent a downgrade.
     pub fn can_store_membership(&self) -> bool {
-        self.0.groups.catalog().state().has_level(FeatureLevel::V0_3)
+        self.0.group_manager.catalog().state().has_feature_level(FeatureLevel::V0_3)
     }
 
-    /// Reads or replaces the stored members of a Kafka group of the client's tenant. Does nothing below level 13.
+    /// Reads or replaces the stored members of a Kafka group in the client's tenant. Does nothing if the cluster's
+    /// feature level is below 13.
     ///
     /// # Errors
-    /// VERSION_CONFLICT if the expected version was replaced; NOT_LEADER or NOT_READY if the shard is unavailable.
+    /// VERSION_CONFLICT if the stored version is no longer the expected one; NOT_LEADER or NOT_READY if the shard is
+    /// unavailable.
     pub async fn kafka_membership(
         &self,
         group: &str,
@@ -42,7 +44,7 @@ impl ProtocolSession {
         let tenant =
             gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
-        let groups = self.0.groups.with_gateway(gateway.clone());
+        let groups = self.0.group_manager.with_gateway(gateway.clone());
         let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));
         let response = timeout(MEMBERSHIP_REQUEST_TIMEOUT, response).await.map_err(|_| {
             ApiError::new(
@@ -52,7 +54,7 @@ impl ProtocolSession {
         })?;
         match response? {
             Answer::KafkaMembership(membership) => Ok(membership),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 }

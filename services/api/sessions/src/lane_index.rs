@@ -1,8 +1,8 @@
-//! Timestamp and producer lookups in a lane, answered by any node of the region that stores it.
+//! Looks up offsets by timestamp, and producers, in a lane. Any node in the region that stores the lane can answer.
 
 use std::collections::BTreeSet;
 
-use meridian_reads::lane_index::local_lane_index;
+use meridian_reads::lane_index::query_local_lane_index;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::{ApiError, v1};
 
@@ -57,9 +57,9 @@ impl ProtocolSession {
                 // A batch is acknowledged before it is indexed, so wait for the leader's index.
                 reads.confirmed_extents(lane.stream, BTreeSet::from([shard])).await?;
             }
-            let query_local = |_| local_lane_index(reads, lane, request);
+            let query_local = |_| query_local_lane_index(reads, lane, request);
             let query_remote = |node, _| async move {
-                Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))
+                Ok((reads.peers().query_lane_index(node, lane, request).await?, BTreeSet::new()))
             };
             reads
                 .gather_all([shard], query_local, query_remote)

@@ -13,7 +13,7 @@ pub mod read;
 pub mod session;
 pub mod transactions;
 
-pub use accept::{AcceptedConnection, handshakes};
+pub use accept::{AcceptedConnection, handshake_futures};
 pub use quotas::TrafficDirection;
 pub use read::{FetchedLane, LaneExtent, LaneFetch};
 pub use session::{ProtocolSession, ProtocolSessions};

@@ -54,18 +54,21 @@ impl ProtocolSession {
         let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.
         let order_guard = publish_lock.lock().await;
-        let late_frames = &self.0.shared.under_replicated_frames;
-        // If an earlier frame has not reached enough regions, wait for it first. Frames are mirrored in order, so each
-        // retry appended behind it would only store another duplicate.
-        let late_frame = require_regions.then(|| late_frames.lock().get(&shard).copied()).flatten();
+        let under_replicated_frames = &self.0.shared.under_replicated_frames;
+        // If an earlier frame of this shard has not reached enough regions, wait for that frame before appending.
+        // Frames are mirrored in order, so this batch could not be acknowledged sooner, and each client retry would
+        // only store another duplicate.
+        let late_frame =
+            require_regions.then(|| under_replicated_frames.lock().get(&shard).copied()).flatten();
         if let Some(frame) = late_frame {
             gateway.wait_for_regions(frame, min_regions, deadline).await;
-            if gateway.durable_regions(frame).len() < min_regions as usize {
+            if gateway.regions_storing_frame(frame).len() < min_regions as usize {
                 return Err(too_few_regions_error(&stream_row, "the batch was not stored"));
             }
         }
         let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
-        let permit = gateway.budgets().requests.acquire_with_timeout(needed_bytes, "requests").await?;
+        let permit =
+            gateway.budgets().request_messages.acquire_with_timeout(needed_bytes, "requests").await?;
         // Copy the batch, because it may stay cached for readers and would otherwise keep the whole request buffer
         // alive.
         let batch = Bytes::copy_from_slice(&batch);
@@ -87,7 +90,7 @@ impl ProtocolSession {
         let first_batch_ack =
             publish_result.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
         if require_regions && first_batch_ack.missing_regions > 0 {
-            late_frames.lock().extend(frame.map(|frame| (frame.shard, frame)));
+            under_replicated_frames.lock().extend(frame.map(|frame| (frame.shard, frame)));
             let storage_outcome =
                 format!("the batch is stored only in {}", first_batch_ack.regions.join(" and "));
             return Err(

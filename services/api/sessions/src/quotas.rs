@@ -9,7 +9,7 @@ use meridian_wire::Reason;
 use super::session::ProtocolSession;
 use meridian_gateway::gateway::quota_table::account::CallerQuotas;
 use meridian_gateway::gateway::quota_table::limit::{FETCH_LIMITS, LimitKind, PUBLISH_LIMITS};
-use meridian_gateway::quotas::accounting::meter_read;
+use meridian_gateway::quotas::accounting::charge_for_read;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 
 /// Delay before the next check for a session that is far over a rate quota or over the connection quota.
@@ -53,9 +53,11 @@ impl ProtocolSession {
             .map_or(Duration::ZERO, |quotas| quotas.wait_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT))
     }
 
-    /// Waits until the next request in this direction may be read. A publisher waits indefinitely: its requests are
-    /// pipelined, so rejecting one would reorder its events. A reader that is far over its quota gets empty responses,
-    /// which keeps its connection usable.
+    /// Waits until the quota allows the next request in the direction `traffic` to be read.
+    ///
+    /// A publisher waits indefinitely, because its requests are pipelined and rejecting one would reorder its events. A
+    /// consumer's wait is limited, to keep its connection usable: a consumer that is far over its quota gets empty
+    /// responses.
     pub async fn wait_for_quota(&self, traffic: TrafficDirection) {
         let gateway = self.0.describe_call.gateway();
         let max_wait = if traffic == TrafficDirection::Ingress { Duration::MAX } else { MAX_THROTTLE_WAIT };
@@ -79,7 +81,7 @@ impl ProtocolSession {
     pub fn record_egress(&self, stream: StreamId, bytes: u64) {
         let gateway = self.0.read_call.gateway();
         if let Some(row) = gateway.catalog().state().stream(stream) {
-            meter_read(gateway, (row.tenant, stream), bytes, 1);
+            charge_for_read(gateway, (row.tenant, stream), bytes, 1);
         }
     }
 }

@@ -42,7 +42,7 @@ const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TRACKED_LANES: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.
 const MAX_CONCURRENT_TIME_LOOKUPS: usize = 16;
-/// How long readers are notified that a skipped transaction has committed after all.
+/// How long readers are still told that a transaction committed, after this region had skipped that transaction.
 const COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
 
 /// A request to read from one lane.
@@ -86,28 +86,29 @@ pub struct LaneExtent {
     pub end_offset: Offset,
     /// The first offset of the oldest open transaction, or `end_offset` if no transaction is open.
     pub stable_offset: Offset,
-    /// The first offset at or after the requested time, or `None` if there is no such event.
-    pub time_offset: Option<Offset>,
+    /// The offset of the first event whose timestamp is at or after the requested time, or `None` if there is no such
+    /// event.
+    pub offset_at_time: Option<Offset>,
     /// Size of the batches that this region retains.
     pub retained_bytes: u64,
 }
 
-/// A lane's start, stable and end offsets.
+/// A lane's start offset, last stable offset (as in Kafka) and end offset, or the error from looking them up.
 type LaneBounds = Result<(Offset, Offset, Offset), ApiError>;
 
 impl ProtocolSession {
-    /// Reads lanes without waiting, with one result per lane. A result has no batches if there are no new events, the
-    /// node lacks memory, or the session is far over a quota.
+    /// Reads lanes without waiting for new events, and returns one result per lane. A result has no batches if the lane
+    /// has no new events, the node lacks memory, or the session has greatly exceeded a quota.
     pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
         let mut holds_memory_permit = false;
         for (fetch, bounds) in fetches.iter().zip(self.lane_bounds(fetches).await) {
-            let read = match bounds {
+            let fetch_result = match bounds {
                 Ok(bounds) => self.fetch_lane(fetch, bounds, holds_memory_permit).await,
                 Err(error) => Err(error),
             };
-            holds_memory_permit |= read.as_ref().is_ok_and(|results| !results.batches.is_empty());
-            results.push(read.map_err(|error| self.0.read_call.record_rejection(error)));
+            holds_memory_permit |= fetch_result.as_ref().is_ok_and(|results| !results.batches.is_empty());
+            results.push(fetch_result.map_err(|error| self.0.read_call.record_rejection(error)));
         }
         results
     }
@@ -135,23 +136,23 @@ impl ProtocolSession {
         let (local_lanes, remote_lanes): (Vec<Lane>, Vec<Lane>) =
             allowed_lanes.partition(|lane| serves_lane(gateway, *lane));
         self.record_read_seqs(gateway, &local_lanes);
-        let mut bounds = local_bounds(gateway, local_lanes).await;
+        let mut bounds_by_lane = local_lane_bounds(gateway, local_lanes).await;
         if !remote_lanes.is_empty() {
-            bounds.extend(remote_bounds(gateway, remote_lanes).await);
+            bounds_by_lane.extend(remote_bounds(gateway, remote_lanes).await);
         }
         let unreachable_error = |lane: Lane| Err(lane_unreachable_error(gateway, lane));
-        let bounds_of = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
+        let lane_bounds_for = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
-                let bounds =
-                    bounds.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
-                bounds.map(|(start, stable, end)| {
+                let bounds_by_lane =
+                    bounds_by_lane.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
+                bounds_by_lane.map(|(start, stable, end)| {
                     let start = first_readable_offset(gateway, fetch.lane, start, end);
                     (start, gateway.reads().stable_offset(fetch.lane, stable, end).max(start), end)
                 })
             }
         };
-        fetches.iter().map(bounds_of).collect()
+        fetches.iter().map(lane_bounds_for).collect()
     }
 
     /// Remembers how far each lane's shard has applied its log, so that `wait_for_events` can detect events appended
@@ -159,8 +160,8 @@ impl ProtocolSession {
     fn record_read_seqs(&self, gateway: &Gateway, lanes: &[Lane]) {
         let mut last_read_seqs = self.0.last_read_seqs.lock();
         if last_read_seqs.len() > MAX_TRACKED_LANES {
-            // Forgetting these positions is harmless: a wait on a forgotten lane only wakes up early and finds no
-            // events.
+            // Clearing the last read seqs is safe: at worst, a reader that waits on one of these lanes wakes up early
+            // and finds no events.
             last_read_seqs.clear();
         }
         let applied_seq =
@@ -176,23 +177,23 @@ impl ProtocolSession {
     ) -> Result<FetchedLane, ApiError> {
         let LaneFetch { lane, from_offset, max_bytes, read_committed } = *fetch;
         let is_blocked = stable_offset <= from_offset && stable_offset < end_offset;
-        let transaction_notices = |batches: &[LaneBatch]| match read_committed {
+        let notices_for = |batches: &[LaneBatch]| match read_committed {
             true => transactions_to_report(self.0.read_call.gateway(), lane, is_blocked, batches),
             false => Vec::new(),
         };
-        let empty_result = move |start_offset| FetchedLane {
+        let make_empty_result = move |start_offset| FetchedLane {
             batches: Vec::new(),
             start_offset,
             end_offset,
             stable_offset,
             aborted_offsets: Vec::new(),
-            transaction_notices: transaction_notices(&[]),
+            transaction_notices: notices_for(&[]),
             memory_permit: Box::new(()),
         };
         if from_offset < start_offset
-            && from_offset < self.0.read_call.gateway().reads().first_untrimmed(lane)
+            && from_offset < self.0.read_call.gateway().reads().first_untrimmed_offset(lane)
         {
-            return Ok(empty_result(start_offset));
+            return Ok(make_empty_result(start_offset));
         }
         // Events that this region has deleted may still be readable from another region.
         let mut gap = (from_offset < start_offset).then_some(LocalGap {
@@ -203,16 +204,19 @@ impl ProtocolSession {
         let start_offset = start_offset.min(from_offset);
         let readable_end = if read_committed { stable_offset } else { end_offset };
         if max_bytes == 0 || from_offset >= readable_end {
-            return Ok(empty_result(start_offset));
+            return Ok(make_empty_result(start_offset));
         }
         let gateway = self.0.read_call.authenticated_gateway()?;
         let quotas = self.caller_quotas();
-        if quotas.as_ref().is_some_and(|quotas| quotas.check(FETCH_LIMITS, MAX_THROTTLE_WAIT).is_err()) {
-            return Ok(empty_result(start_offset));
+        if quotas
+            .as_ref()
+            .is_some_and(|quotas| quotas.check_rate_limits(FETCH_LIMITS, MAX_THROTTLE_WAIT).is_err())
+        {
+            return Ok(make_empty_result(start_offset));
         }
         let reader_budgets = quotas.as_ref().and_then(|quotas| quotas.reader_budgets());
-        let memory_budget =
-            reader_budgets.map_or(&gateway.budgets().delivery, |reader_budgets| &reader_budgets.delivery);
+        let memory_budget = reader_budgets
+            .map_or(&gateway.budgets().delivery_memory, |reader_budgets| &reader_budgets.delivery_budget);
         let reader = LaneReader {
             reads: gateway.reads(),
             lane,
@@ -224,17 +228,20 @@ impl ProtocolSession {
             memory_budget,
             holds_memory: holds_memory_permit,
         };
-        let read = reader.read(&mut gap).await.map_err(|error| match error {
+        let read_result = reader.read(&mut gap).await.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
             PeerError::Rejected(error) => error,
         })?;
-        let Some((mut batches, end_after_read, permit)) = read else { return Ok(empty_result(start_offset)) };
+        let Some((mut batches, end_after_read, permit)) = read_result else {
+            return Ok(make_empty_result(start_offset));
+        };
         if let Some(first) = batches.first().filter(|first| first.base_offset > from_offset) {
             // Return only the new start offset, because Kafka clients would mistake a jump in offsets for compaction
             // and not report the missing events.
-            return Ok(empty_result(first.base_offset));
+            return Ok(make_empty_result(first.base_offset));
         }
-        // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
+        // Adjust `stable_offset` and `end_offset` to match the batches, which may have been read later than those
+        // offsets, or from another node.
         let first_open_offset = batches
             .iter()
             .find(|batch| batch.transaction_status == TransactionStatus::Open)
@@ -251,14 +258,14 @@ impl ProtocolSession {
             matches!(batch.transaction_status, TransactionStatus::Aborted | TransactionStatus::Unknown)
         };
         let aborted_offsets = batches.iter().filter(is_aborted).map(|batch| batch.base_offset).collect();
-        let transaction_notices = transaction_notices(&batches);
+        let transaction_notices = notices_for(&batches);
         let (mut events, mut max_bytes) = (0, 0);
-        let count_and_unwrap = |batch: LaneBatch| {
+        let count_and_extract_batch = |batch: LaneBatch| {
             events += u64::from(batch.event_count);
             max_bytes += batch.batch.len() as u64;
             batch.batch
         };
-        let batches = batches.into_iter().map(count_and_unwrap).collect();
+        let batches = batches.into_iter().map(count_and_extract_batch).collect();
         count_delivered(gateway, lane.stream, events, max_bytes);
         Ok(FetchedLane {
             batches,
@@ -345,8 +352,8 @@ fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
     gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves_reads(shard))
 }
 
-/// Returns the transaction notices to send to a read-committed reader with `batches`. `is_blocked` means that the
-/// reader has reached an open transaction.
+/// Returns the notices about stalled or skipped transactions that a read-committed reader should receive together with
+/// `batches`. `is_blocked` means that the reader has reached an open transaction.
 fn transactions_to_report(
     gateway: &Gateway,
     lane: Lane,
@@ -356,11 +363,13 @@ fn transactions_to_report(
     let (placement, now) = (gateway.region().placement(), gateway.clock().now());
     let mut notices = Vec::new();
     if is_blocked && is_stalled(gateway, lane) {
-        // Use a fixed offset, so that a stalled lane yields the same notice at any reader position.
+        // Report offset zero instead of the reader's position, so that the notice for a stalled lane is the same for
+        // every read.
         notices.push((State::Stalled, Offset::ZERO));
     }
     for batch in batches.iter().filter(|batch| batch.transaction_status == TransactionStatus::Unknown) {
-        // The skipped transaction may have no record, if its end marker was lost or the origin region was restored.
+        // Placement may not list the skipped transaction, if the transaction's end marker was lost or the origin
+        // region was restored.
         let skipped_transaction = placement.skips_in_lane(lane).find(|skipped_transaction| {
             (skipped_transaction.first_offset..skipped_transaction.lane_end_offset)
                 .contains(&batch.base_offset)
@@ -382,14 +391,15 @@ fn transactions_to_report(
     notices
 }
 
-/// Whether the lane's open transactions cannot finish because their origin region is unreachable. Only a node with a
-/// replica of the lane can tell whether its data still arrives through a relay region.
+/// Whether the lane's open transactions cannot finish because their origin region is unreachable. A node without a
+/// replica of the lane checks only reachability, because that node cannot tell whether the lane's events still arrive
+/// through a relay region.
 fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
     let (overview, has_replica) = (gateway.reads().overview_state(), serves_lane(gateway, lane));
     let now = overview.now();
     let stalls = overview.stalls.lock();
     match has_replica {
-        true => stalls.stalled_for(lane, now).is_some(),
+        true => stalls.stall_duration(lane, now).is_some(),
         false => stalls.is_unreachable(lane.origin.region, now),
     }
 }
@@ -397,7 +407,7 @@ fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
 /// Returns a lane's start offset for readers. Trimmed events disappear immediately, although their space is freed
 /// later.
 fn first_readable_offset(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
-    start.max(gateway.reads().first_untrimmed(lane).min(end))
+    start.max(gateway.reads().first_untrimmed_offset(lane).min(end))
 }
 
 fn lane_unreachable_error(gateway: &Gateway, lane: Lane) -> ApiError {
@@ -408,17 +418,22 @@ fn lane_unreachable_error(gateway: &Gateway, lane: Lane) -> ApiError {
 }
 
 /// Returns the bounds of lanes in this node's replicas.
-async fn local_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
+async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
     let (reader, requested_lanes) = (gateway.host().reader(), lanes.clone());
-    let read = run_blocking(move || {
-        let bounds = |lane: Lane| {
+    let bounds_future = run_blocking(move || {
+        let read_lane_bounds = |lane: Lane| {
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
-            Ok((lane, Ok((state.start, reader.last_stable_offset(lane, &state)?, state.end))))
+            Ok((lane, Ok((state.start_offset, reader.last_stable_offset(lane, &state)?, state.end))))
         };
-        requested_lanes.into_iter().map(bounds).collect::<Result<BTreeMap<Lane, LaneBounds>, ReadError>>()
+        requested_lanes
+            .into_iter()
+            .map(read_lane_bounds)
+            .collect::<Result<BTreeMap<Lane, LaneBounds>, ReadError>>()
     });
-    read.await.unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
+    bounds_future
+        .await
+        .unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
 }
 
 /// Returns the bounds of lanes on other nodes. Lanes that no reachable node serves are omitted.
@@ -488,10 +503,12 @@ async fn current_extents(
             Extent { start_offset, end_offset, offset_at_time, last_stable_offset, retained_bytes, .. },
         )| async move {
             let readable_start = first_readable_offset(gateway, lane, start_offset, end_offset);
-            let (start_offset, offset_at_time) =
-                (missing_history.first_available(lane, readable_start), offset_at_time.max(readable_start));
+            let (start_offset, offset_at_time) = (
+                missing_history.first_available_offset(lane, readable_start),
+                offset_at_time.max(readable_start),
+            );
             let offset_at_time =
-                match (since, missing_history.reader_start(lane, offset_at_time).max(start_offset)) {
+                match (since, missing_history.reader_start_offset(lane, offset_at_time).max(start_offset)) {
                     (Some(_), earlier) if earlier < offset_at_time => Some(earlier),
                     (Some(since), _) if offset_at_time < end_offset => {
                         Some(seek_time_in_batch(gateway, lane, offset_at_time, since).await?)
@@ -503,7 +520,7 @@ async fn current_extents(
                 start_offset,
                 end_offset,
                 stable_offset: last_stable_offset.max(readable_start),
-                time_offset: offset_at_time,
+                offset_at_time,
                 retained_bytes,
             })
         },
@@ -511,24 +528,24 @@ async fn current_extents(
     resolved_extents.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// Returns the offset of the first event with a timestamp of at least `since`. `batch_offset` locates the first batch
-/// that contains such an event.
+/// Returns the offset of the first event with a timestamp of at least `since`. `batch_offset` must be an offset in the
+/// first batch that contains such an event.
 async fn seek_time_in_batch(
     gateway: &Gateway,
     lane: Lane,
     batch_offset: Offset,
     since: Timestamp,
 ) -> Result<Offset, ApiError> {
-    let read = || read_in_region(gateway.reads(), lane, batch_offset, 1);
-    let (batches, _, _permit) = read_with_permit(&gateway.budgets().delivery, 1, read).await?;
+    let read_batch = || read_in_region(gateway.reads(), lane, batch_offset, 1);
+    let (batches, _, _permit) = read_with_permit(&gateway.budgets().delivery_memory, 1, read_batch).await?;
     let Some(LaneBatch { base_offset, batch, .. }) =
-        batches.into_iter().find(|batch| batch.event_count > 0 && !batch.is_hidden())
+        batches.into_iter().find(|batch| batch.event_count > 0 && !batch.is_marker_or_aborted())
     else {
         return Ok(batch_offset);
     };
-    let _decode_permit = gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+    let _decode_permit = gateway.budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
     let find_offset = move || {
-        let mut records = decode(clear_transactional_flag(batch), &Limits::STORED)
+        let mut records = decode(clear_transactional_flag(batch), &Limits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
         let matching_record =
             records.find(|record| record.offset >= batch_offset && record.event.timestamp >= since);
@@ -537,8 +554,8 @@ async fn seek_time_in_batch(
     tokio::task::spawn_blocking(find_offset).await.map_err(|_| gateway.not_ready_error())?
 }
 
-/// Pairs each lane with its offset range from `gathered`. A lane with no reported range is empty if its shard
-/// responded, and is omitted otherwise.
+/// Pairs each lane with its offset range from `gathered_extents`. A lane without a reported range gets an empty range
+/// if its shard responded, and is omitted if the shard did not.
 fn extents_by_lane(
     gathered_extents: GatherResult<Vec<Extent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,
@@ -547,7 +564,7 @@ fn extents_by_lane(
     let GatherResult { responses, unreachable_shards } = gathered_extents;
     let extents: BTreeMap<Lane, Extent> =
         responses.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
-    let has_responded =
+    let has_shard_responded =
         |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
     let empty_extent = |lane| Extent {
         lane,
@@ -557,6 +574,7 @@ fn extents_by_lane(
         offset_at_time: Offset::ZERO,
         last_stable_offset: Offset::ZERO,
     };
-    let extent_of = |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| empty_extent(lane)));
-    lanes.into_iter().filter(has_responded).map(extent_of).collect()
+    let lane_with_extent =
+        |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| empty_extent(lane)));
+    lanes.into_iter().filter(has_shard_responded).map(lane_with_extent).collect()
 }

@@ -1,5 +1,5 @@
-//! Authenticates clients of other protocols and gives them authorized, in-process access to the client listener's
-//! services.
+//! Authenticates clients of non-gRPC protocols, such as Kafka, and gives those clients authorized, in-process access to
+//! the node's gRPC services.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ use meridian_gateway::publish::durability::FramePosition;
 use meridian_reads::lane_reader::RemoteRangesCache;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_transport::connections::Connection;
-use meridian_transport::metering::Metering;
+use meridian_transport::metering::MeteringService;
 
 const DESCRIBE_PATH: &str = "/meridian.v1.StreamService/GetStream";
 const PUBLISH_PATH: &str = "/meridian.v1.EventService/PublishBatches";
@@ -36,15 +36,16 @@ const READ_PATH: &str = "/meridian.v1.EventService/Read";
 /// Creates sessions by authenticating clients. Clones share their state.
 #[derive(Clone)]
 pub struct ProtocolSessions {
-    groups: GroupManager,
-    services: Metering<Routes>,
+    group_manager: GroupManager,
+    services: MeteringService<Routes>,
     shared: Arc<SharedSessionState>,
 }
 
 /// State shared by all sessions of a node.
 #[derive(Default)]
 pub(super) struct SharedSessionState {
-    /// For each shard, the latest frame that did not reach its stream's `min_regions` in time.
+    /// For each shard, the latest frame that was not mirrored to its stream's `min_regions` regions before the publish
+    /// timed out.
     pub under_replicated_frames: Mutex<HashMap<ShardId, FramePosition>>,
     pub remote_ranges: RemoteRangesCache,
 }
@@ -53,7 +54,7 @@ impl ProtocolSessions {
     /// Creates a session factory whose calls go to `routes`.
     pub fn new(groups: &GroupManager, routes: Routes) -> Self {
         let services = groups.gateway().metering().layer(routes);
-        Self { groups: groups.clone(), services, shared: Arc::default() }
+        Self { group_manager: groups.clone(), services, shared: Arc::default() }
     }
 
     /// Authenticates a client by its API key, or else by the name in its TLS certificate.
@@ -67,33 +68,36 @@ impl ProtocolSessions {
         api_key: Option<&str>,
     ) -> Result<ProtocolSession, ApiError> {
         let login = match (api_key, certificate) {
-            _ if !self.groups.gateway().config().auth_required => None,
+            _ if !self.group_manager.gateway().config().auth_required => None,
             (Some(api_key), _) => {
-                let api_key = self.groups.gateway().log_in(api_key, peer_addr)?;
+                let api_key = self.group_manager.gateway().log_in(api_key, peer_addr)?;
                 Some((api_key.principal.clone(), SessionCredential::Key(api_key.id)))
             }
             (None, Some(name)) => {
-                let principal = self.groups.gateway().log_in_with_certificate(name, peer_addr)?;
+                let principal = self.group_manager.gateway().log_in_with_certificate(name, peer_addr)?;
                 Some((principal.clone(), SessionCredential::Certificate(principal)))
             }
             (None, None) => {
-                return Err(self.groups.gateway().reject_login(AuthError::MissingCredentials, peer_addr));
+                return Err(self
+                    .group_manager
+                    .gateway()
+                    .reject_login(AuthError::MissingCredentials, peer_addr));
             }
         };
         self.open_session(peer_addr, login)
     }
 
-    /// Authenticates a client by a SCRAM proof. Also returns the server signature.
+    /// Authenticates a client by a SCRAM proof. Returns the session and the SCRAM server signature.
     ///
     /// # Errors
-    /// See [`ProtocolSessions::authenticate`].
+    /// The same errors as [`ProtocolSessions::authenticate`].
     pub fn authenticate_scram(
         &self,
         peer_addr: SocketAddr,
         proof: &ScramProof,
     ) -> Result<(ProtocolSession, Signature), ApiError> {
-        let (key, signature) = self.groups.gateway().log_in_with_proof(proof, peer_addr)?;
-        let requires_auth = self.groups.gateway().config().auth_required;
+        let (key, signature) = self.group_manager.gateway().log_in_with_proof(proof, peer_addr)?;
+        let requires_auth = self.group_manager.gateway().config().auth_required;
         let login = requires_auth.then(|| (key.principal.clone(), SessionCredential::Key(key.id)));
         Ok((self.open_session(peer_addr, login)?, signature))
     }
@@ -107,13 +111,18 @@ impl ProtocolSessions {
         let authorize_call = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {
-                None => self.groups.gateway().on_behalf_of(Caller::Anonymous(connection)),
+                None => self.group_manager.gateway().on_behalf_of(Caller::Anonymous(connection)),
                 Some((principal, login)) => {
                     let method = match login {
                         SessionCredential::Key(id) => AuthMethod::Key(*id),
                         SessionCredential::Certificate(_) => AuthMethod::Certificate,
                     };
-                    self.groups.gateway().admit_principal(path, principal.clone(), method, connection)?
+                    self.group_manager.gateway().admit_principal(
+                        path,
+                        principal.clone(),
+                        method,
+                        connection,
+                    )?
                 }
             };
             Ok::<_, ApiError>(AuthorizedCall { path, peer_addr, gateway })
@@ -122,7 +131,7 @@ impl ProtocolSessions {
             (authorize_call(DESCRIBE_PATH)?, authorize_call(PUBLISH_PATH)?, authorize_call(READ_PATH)?);
         Ok(ProtocolSession(Arc::new(Inner {
             services: self.services.clone(),
-            groups: self.groups.clone(),
+            group_manager: self.group_manager.clone(),
             shared: self.shared.clone(),
             connection,
             credential: login.map(|(_, login)| login),
@@ -142,8 +151,8 @@ pub struct ProtocolSession(pub(super) Arc<Inner>);
 type PublishLock = Arc<tokio::sync::Mutex<()>>;
 
 pub(super) struct Inner {
-    services: Metering<Routes>,
-    pub groups: GroupManager,
+    services: MeteringService<Routes>,
+    pub group_manager: GroupManager,
     pub shared: Arc<SharedSessionState>,
     connection: Connection,
     credential: Option<SessionCredential>,
@@ -264,7 +273,8 @@ impl ProtocolSession {
         gateway.can_see_stream(&tenant.name, &stream_row.name).then(|| stream_row.clone())
     }
 
-    /// Like [`Self::visible_stream`], but looks the stream up by id.
+    /// Returns the stream with this id, if the stream is in this node's catalog, belongs to the client's tenant and is
+    /// visible to the client.
     pub fn visible_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamRow>> {
         let (gateway, state, tenant) = self.tenant_context()?;
         let stream_row = state.stream(id).filter(|stream_row| stream_row.tenant == tenant.id)?;
@@ -279,7 +289,8 @@ impl ProtocolSession {
         Some((gateway, state, tenant))
     }
 
-    /// Resolves a stream name. If this node does not know it, the lookup is repeated against the current catalog.
+    /// Resolves a stream name. If this node's replica of the catalog does not have the name, the lookup is repeated
+    /// against the up-to-date catalog.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
@@ -323,7 +334,7 @@ impl ProtocolSession {
             .map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
         // Any stream id will do, because the stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
-        match gateway.region().route(self.0.groups.shard_of_group(&id)) {
+        match gateway.region().route(self.0.group_manager.shard_of_group(&id)) {
             Route::Local(_) => Some(gateway.local_node().node),
             Route::Remote(node) => Some(node),
             Route::NoLeader => None,

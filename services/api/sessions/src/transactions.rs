@@ -26,7 +26,7 @@ impl ProtocolSession {
             (transactional_id, self.0.publish_call.authenticated_gateway())
         {
             let principal = self.principal().map(ToString::to_string).unwrap_or_default();
-            self.0.groups.transaction_log().log_if_rejected(&transactional_id, &principal, &result);
+            self.0.group_manager.transaction_log().log_if_rejected(&transactional_id, &principal, &result);
         }
         result.map_err(|error| self.0.publish_call.record_rejection(error))
     }
@@ -35,17 +35,17 @@ impl ProtocolSession {
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let read_only = is_read_only(&request);
-        let gateway = if read_only {
+        let is_read_only_request = is_read_only(&request);
+        let gateway = if is_read_only_request {
             self.0.describe_call.authenticated_gateway()?
         } else {
             self.0.publish_call.authenticated_gateway()?
         };
         gateway.check_ready()?;
-        if read_only && !gateway.transactions_enabled() {
+        if is_read_only_request && !gateway.transactions_enabled() {
             return Ok(v1::TransactionResponse::default());
         }
-        if !read_only && !(1..=MAX_TRANSACTIONAL_ID_BYTES).contains(&request.id.len()) {
+        if !is_read_only_request && !(1..=MAX_TRANSACTIONAL_ID_BYTES).contains(&request.id.len()) {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 format!("invalid transactional id: expected 1 to {MAX_TRANSACTIONAL_ID_BYTES} bytes"),
@@ -56,7 +56,7 @@ impl ProtocolSession {
             gateway.catalog().state().tenant_by_name(&tenant_name).map_or(TenantId::DEFAULT, |row| row.id);
         match &request.ask {
             Some(Ask::Init(_)) => gateway.require_feature_level(FeatureLevel::Transactions).await?,
-            Some(Ask::Add(add)) => self.authorize_add(add)?,
+            Some(Ask::Add(add)) => self.authorize_add_to_transaction(add)?,
             Some(Ask::Commit(_) | Ask::MovingGroup(_) | Ask::List(_)) => {}
             Some(Ask::Lingering(_)) | None => {
                 return Err(ApiError::new(
@@ -67,7 +67,7 @@ impl ProtocolSession {
         }
         let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();
         let is_privileged = gateway.can_see(&Resource::Tenant(tenant_name));
-        let groups = self.0.groups.with_gateway(gateway.clone());
+        let groups = self.0.group_manager.with_gateway(gateway.clone());
         groups
             .call_transaction_coordinator(
                 tenant,
@@ -85,7 +85,7 @@ impl ProtocolSession {
             .is_ok()
     }
 
-    fn authorize_add(&self, add: &Add) -> Result<(), ApiError> {
+    fn authorize_add_to_transaction(&self, add: &Add) -> Result<(), ApiError> {
         for lane in &add.lanes {
             self.0.publish_call.authorized_stream(StreamId(lane.stream_id))?;
         }

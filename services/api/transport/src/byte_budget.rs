@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// How long a request waits for room in the memory budget before it is rejected.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The retry delay suggested to a rejected client.
-pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
+pub(crate) const SUGGESTED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A fixed number of bytes to acquire permits from. Waiters are served in FIFO order, so that small requests cannot
 /// starve large ones.
@@ -31,8 +31,11 @@ impl ByteBudget {
         })
     }
 
-    /// Returns a sub-budget whose users together may hold at most `bytes` of this budget, or a single larger permit.
-    /// Its users wait for the sub-budget first, so they do not block users of the parent.
+    /// Returns a sub-budget, which lets its users together hold at most `bytes` of this budget. One permit may exceed
+    /// `bytes` if it is the only permit held.
+    ///
+    /// A user waits for the sub-budget before it waits for the parent budget, so that it does not block the parent's
+    /// other users.
     pub fn sub_budget(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         let sub_budget = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
@@ -43,11 +46,12 @@ impl ByteBudget {
         })
     }
 
-    pub fn capacity(&self) -> u64 {
+    pub fn capacity_bytes(&self) -> u64 {
         self.capacity_bytes
     }
 
-    /// Returns the bytes in use, including those reserved for the first waiter.
+    /// Returns the bytes in use, including the bytes already set aside for the first request that is waiting for a
+    /// permit.
     pub fn used_bytes(&self) -> u64 {
         self.capacity_bytes - self.semaphore.available_permits() as u64
     }
@@ -68,7 +72,8 @@ impl ByteBudget {
             .map(|permit| BytePermit(Some(permit), sub_budget))
     }
 
-    /// Waits for `bytes`. Returns `None` if that exceeds the capacity. Cancel safe.
+    /// Waits until `bytes` bytes of the budget are free, and returns a permit for them. Returns `None` if `bytes`
+    /// exceeds the budget's capacity. Cancel safe.
     pub async fn acquire(&self, bytes: u64) -> Option<BytePermit> {
         let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity_bytes)?;
         let sub_budget = match &self.sub_budget_limit {
@@ -98,7 +103,7 @@ impl ByteBudget {
             );
             ApiError::new(Reason::Overloaded, message)
                 .with("limit_bytes", limit_bytes)
-                .retry_after(RETRY_AFTER)
+                .retry_after(SUGGESTED_RETRY_DELAY)
         })
     }
 }
@@ -120,7 +125,8 @@ impl BytePermit {
                 Some(permit) if Arc::ptr_eq(permit.semaphore(), extra_permit.semaphore()) => {
                     permit.merge(extra_permit)
                 }
-                // There is no permit yet, or it belongs to a sub-budget that is no longer used.
+                // Replace the current permit: either there is none, or it belongs to a sub-budget that is no longer
+                // used.
                 other => *other = Some(extra_permit),
             }
         }
@@ -130,8 +136,8 @@ impl BytePermit {
     #[must_use]
     pub fn split(&mut self, bytes: u64) -> Self {
         let bytes = usize::try_from(bytes.min(self.bytes())).unwrap_or(usize::MAX);
-        let split = |permit: &mut OwnedSemaphorePermit| permit.split(bytes.min(permit.num_permits()));
-        Self(self.0.as_mut().and_then(split), self.1.as_mut().and_then(split))
+        let split_permit = |permit: &mut OwnedSemaphorePermit| permit.split(bytes.min(permit.num_permits()));
+        Self(self.0.as_mut().and_then(split_permit), self.1.as_mut().and_then(split_permit))
     }
 }
 
@@ -148,20 +154,20 @@ mod tests {
         assert!(budget.try_acquire(41).is_none());
         let second_permit = budget.try_acquire(40).unwrap();
         assert_eq!(budget.used_bytes(), 100);
-        let half_permit = first_permit.split(30);
-        assert_eq!((first_permit.bytes(), half_permit.bytes()), (30, 30));
+        let split_permit = first_permit.split(30);
+        assert_eq!((first_permit.bytes(), split_permit.bytes()), (30, 30));
         drop(first_permit);
         assert_eq!(budget.used_bytes(), 70);
-        let mut half_permit = half_permit;
-        let remaining_permit = half_permit.split(1000);
+        let mut split_permit = split_permit;
+        let remaining_permit = split_permit.split(1000);
         assert_eq!(
-            (half_permit.bytes(), remaining_permit.bytes(), BytePermit::default().split(5).bytes()),
+            (split_permit.bytes(), remaining_permit.bytes(), BytePermit::default().split(5).bytes()),
             (0, 30, 0)
         );
-        half_permit.merge(second_permit);
-        half_permit.merge(BytePermit::default());
-        assert_eq!(half_permit.bytes(), 40);
-        drop(half_permit);
+        split_permit.merge(second_permit);
+        split_permit.merge(BytePermit::default());
+        assert_eq!(split_permit.bytes(), 40);
+        drop(split_permit);
         assert_eq!(budget.used_bytes(), 30);
         drop(remaining_permit);
         assert_eq!(budget.used_bytes(), 0);

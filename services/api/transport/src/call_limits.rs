@@ -8,19 +8,20 @@ use meridian_wire::{ApiError, Reason};
 pub const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
 /// Memory that a batch uses in the shard and writer queues, in addition to its own bytes.
 pub const BATCH_OVERHEAD_BYTES: u64 = 2048;
-/// Number of batches for which a `Publish` call reserves `BATCH_OVERHEAD_BYTES` before decoding. The unused part is
-/// released afterwards.
+/// The number of batches that a `Publish` call is assumed to contain until it is decoded. The call reserves
+/// `BATCH_OVERHEAD_BYTES` for each, and releases the unused memory after decoding.
 pub const RESERVED_PUBLISH_BATCHES: u64 = 32;
 /// Size limit of a request with a cursor: 16 bytes per lane plus room for the other fields.
-const MAX_SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
+const MAX_CURSOR_REQUEST_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
 /// Size limit of a `DigestLanes` request: a 48-byte range per lane plus room for the other fields.
-const MAX_DIGEST_LANES_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
+const MAX_DIGEST_REQUEST_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
 /// Size limit of a `PutOrganisation` request, enough for the maximum number of tenants and labels.
-const MAX_ORGANISATION_BYTES: usize = 2 * 1024 * 1024;
-/// Twice the largest rate card, so that a slightly oversized card gets the specific rate card error.
+const MAX_ORGANISATION_REQUEST_BYTES: usize = 2 * 1024 * 1024;
+/// Size limit of a request that carries a rate card. It is twice the maximum card size, so that a slightly oversized
+/// card is rejected with the specific rate card error.
 const MAX_RATE_CARD_BYTES: usize = 2 * MAX_CARD_BYTES;
-/// Size limit of requests that have no limit of their own. The largest of them, a stream's settings with all labels, is
-/// about 20 KiB.
+/// The default size limit of a request message. The largest request under this limit, a stream's settings with all
+/// labels, is about 20 KiB.
 const MAX_SMALL_MESSAGE_BYTES: usize = 32 * 1024;
 /// Non-publish messages up to this size need no memory permit, so that flow-control credit and health checks do not
 /// queue behind a flood of publishes. The fixed memory allowance of each request covers them.
@@ -37,7 +38,7 @@ pub enum CallKind {
     Subscribe,
     /// A read with a single request message and no flow-control messages.
     Read,
-    /// A call with one request message that may be as large as a cursor.
+    /// A call with one request message of at most `MAX_CURSOR_REQUEST_BYTES`, which leaves room for a cursor.
     Cursor,
     /// A call with one request message that lists an offset range per lane.
     DigestLanes,
@@ -67,8 +68,8 @@ impl CallKind {
             | "/meridian.v1.BackupService/RestoreQueue"
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
-            // `Settle` needs the larger limit because it may carry the outcomes of a thousand events, each with a
-            // reason.
+            // `Settle` shares the larger size limit of calls that carry a cursor, because it may carry the outcomes of
+            // a thousand events, each with a reason.
             | "/meridian.v1.QueueService/Settle" => Self::Cursor,
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,
             "/meridian.v1.BillingService/PutOrganisation" => Self::Organisation,
@@ -80,7 +81,7 @@ impl CallKind {
     }
 
     /// Whether the client may send one message only.
-    pub fn has_one_message(self) -> bool {
+    pub fn has_single_request_message(self) -> bool {
         !matches!(self, Self::PublishBatches | Self::Subscribe | Self::SmallMessages)
     }
 
@@ -89,16 +90,16 @@ impl CallKind {
         matches!(self, Self::Publish | Self::PublishBatches | Self::Subscribe)
     }
 
-    /// Returns the size of the permit needed for a message of `bytes`.
+    /// Returns the size of the permit needed for a message of `message_bytes` bytes.
     ///
     /// # Errors
     /// Fails if the message exceeds this call's size limit.
     pub fn permit_bytes(self, message_bytes: u64) -> Result<u64, ApiError> {
         let limit_bytes = match self {
             Self::Publish | Self::PublishBatches => MAX_MESSAGE_BYTES,
-            Self::Subscribe | Self::Read | Self::Cursor => MAX_SUBSCRIBE_BYTES,
-            Self::DigestLanes => MAX_DIGEST_LANES_BYTES,
-            Self::Organisation => MAX_ORGANISATION_BYTES,
+            Self::Subscribe | Self::Read | Self::Cursor => MAX_CURSOR_REQUEST_BYTES,
+            Self::DigestLanes => MAX_DIGEST_REQUEST_BYTES,
+            Self::Organisation => MAX_ORGANISATION_REQUEST_BYTES,
             Self::RateCard => MAX_RATE_CARD_BYTES,
             Self::SmallMessages | Self::SmallMessage => MAX_SMALL_MESSAGE_BYTES,
         };
@@ -128,9 +129,9 @@ mod tests {
     #[test]
     fn only_publishes_need_permits_for_small_messages() {
         let publish_kind = CallKind::from_path("/meridian.v1.EventService/Publish");
-        let publish_batches = CallKind::from_path("/meridian.v1.EventService/PublishBatches");
+        let publish_batches_kind = CallKind::from_path("/meridian.v1.EventService/PublishBatches");
         assert_eq!(publish_kind.permit_bytes(10), Ok(10 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES));
-        assert_eq!(publish_batches.permit_bytes(10), Ok(10 + BATCH_OVERHEAD_BYTES));
+        assert_eq!(publish_batches_kind.permit_bytes(10), Ok(10 + BATCH_OVERHEAD_BYTES));
         for path in [
             "/meridian.v1.EventService/Subscribe",
             "/meridian.v1.EventService/InitProducer",
@@ -153,7 +154,8 @@ mod tests {
                 "{path}"
             );
         }
-        // A cursor of many partitions is larger than other small messages.
+        // These requests contain a cursor, which can exceed `MAX_SMALL_MESSAGE_BYTES` for a stream with many
+        // partitions.
         let group_methods =
             ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call_kind| ("GroupService", call_kind));
         for (service, method) in
@@ -161,7 +163,7 @@ mod tests {
         {
             let call_kind = CallKind::from_path(&format!("/meridian.v1.{service}/{method}"));
             assert!(
-                call_kind.has_one_message()
+                call_kind.has_single_request_message()
                     && call_kind.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64 + 1).is_ok(),
                 "{method}"
             );
@@ -169,12 +171,13 @@ mod tests {
         for method in ["PutOrganisation", "PutRateCard"] {
             let call_kind = CallKind::from_path(&format!("/meridian.v1.BillingService/{method}"));
             assert!(
-                call_kind.has_one_message() && call_kind.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(),
+                call_kind.has_single_request_message()
+                    && call_kind.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(),
                 "{method}"
             );
         }
         assert_eq!(
-            publish_batches.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason,
+            publish_batches_kind.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason,
             Reason::BatchTooLarge
         );
     }

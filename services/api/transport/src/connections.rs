@@ -27,15 +27,16 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// A new connection that sends nothing for this long is closed to free its slot. Once it has sent data, HTTP/2 pings
 /// detect a dead client instead.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// HTTP/2's receive queue is drained into the request buffers after this many bytes.
-const COALESCE_AFTER_BYTES: usize = 8 * 1024;
+/// Number of bytes read from a connection after which the HTTP/2 receive queue is drained into the request buffers.
+const COALESCE_THRESHOLD_BYTES: usize = 8 * 1024;
 /// How long a connection over the limit stays open, so that its client can read the error.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum rejected connections open at once. Further ones are closed immediately.
-pub const MAX_REJECTED_CONNECTIONS: usize = 32;
+/// Maximum number of connections over the connection limit that stay open so that their requests can be answered with
+/// an error. Any further connection is closed immediately.
+pub const MAX_OPEN_REJECTED_CONNECTIONS: usize = 32;
 /// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
 /// TCP reset and lose the last responses.
-const CLOSE_LINGER: Duration = Duration::from_millis(500);
+const CLOSE_LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handle to a client connection, stored in the extensions of its requests.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +45,7 @@ pub struct Connection(Arc<ConnectionState>);
 #[derive(Debug, Default)]
 struct ConnectionState {
     /// Whether bytes were received since the last call to `take_activity`.
-    has_received: AtomicBool,
+    has_received_bytes: AtomicBool,
     /// Whether bytes were sent since the last call to `take_activity`.
     has_sent: AtomicBool,
     receive_buffers: ReceiveBuffers,
@@ -82,7 +83,8 @@ impl Connection {
         self.0.first_byte.get().copied()
     }
 
-    /// Acquires or confirms a slot in a connection quota. Returns `false` if the quota has no slot for this connection.
+    /// Acquires a slot in a connection quota, unless this connection already holds one. Returns `false` if the quota
+    /// has no slot for this connection.
     pub fn acquire_quota_slot(&self, slots: &Arc<ConnectionLimiter>) -> bool {
         slots.ensure_permit(&mut self.0.quota_slots.lock())
     }
@@ -103,7 +105,8 @@ impl Connection {
 
     /// Returns whether bytes were both sent and received since the previous call, and clears both flags.
     pub(crate) fn take_activity(&self) -> bool {
-        self.0.has_received.swap(false, Ordering::Relaxed) & self.0.has_sent.swap(false, Ordering::Relaxed)
+        self.0.has_received_bytes.swap(false, Ordering::Relaxed)
+            & self.0.has_sent.swap(false, Ordering::Relaxed)
     }
 
     fn record_write(&self, write_result: &Poll<io::Result<usize>>) {
@@ -121,7 +124,8 @@ impl Connection {
         &self.0.receive_buffers
     }
 
-    /// Returns the error for every call on this connection, if it is over the limit.
+    /// If this connection exceeded the node's connection limit, returns the error with which to reject each of its
+    /// calls.
     pub(crate) fn rejection(&self) -> Option<ApiError> {
         let connection_limit = self.0.exceeded_limit?;
         let message = format!(
@@ -160,12 +164,12 @@ pub fn accept_with_retry(
 #[derive(Clone, Debug)]
 pub struct ConnectionSlots {
     max_connections: usize,
-    semaphore: Arc<Semaphore>,
+    free_slots: Arc<Semaphore>,
 }
 
 impl ConnectionSlots {
     pub fn new(max_connections: usize) -> Self {
-        Self { max_connections, semaphore: Arc::new(Semaphore::new(max_connections)) }
+        Self { max_connections, free_slots: Arc::new(Semaphore::new(max_connections)) }
     }
 }
 
@@ -177,27 +181,35 @@ pub fn accept(
     slots: ConnectionSlots,
     metrics: Arc<Metrics>,
 ) -> impl Stream<Item = io::Result<NewConnection>> + Send + 'static {
-    let ConnectionSlots { max_connections, semaphore: slots } = slots;
-    let rejected_slots = Arc::new(Semaphore::new(MAX_REJECTED_CONNECTIONS));
+    let ConnectionSlots { max_connections, free_slots: slots } = slots;
+    let rejected_connection_slots = Arc::new(Semaphore::new(MAX_OPEN_REJECTED_CONNECTIONS));
     let mut limit_tracker = ConnectionLimitTracker::new(max_connections);
     accept_with_retry(listener, name).filter_map(move |accepted| {
         let admit_connection = |stream| {
             let free_slots = slots.available_permits();
-            if let Ok(slot) = slots.clone().try_acquire_owned() {
+            if let Ok(rejection_permit) = slots.clone().try_acquire_owned() {
                 if let Some(rejected) = limit_tracker.on_admitted(free_slots) {
                     tracing::info!(max_connections, rejected, "accepting new connections again");
                 }
-                return Some(NewConnection { stream, slot, exceeded_limit: None });
+                return Some(NewConnection {
+                    stream,
+                    connection_slot: rejection_permit,
+                    exceeded_limit: None,
+                });
             }
             metrics.refused_connections.inc();
-            if limit_tracker.on_rejected() {
+            if limit_tracker.record_rejection() {
                 tracing::warn!(
                     max_connections,
                     "reached `limits.connections`: new connections are rejected until others close"
                 );
             }
-            let slot = rejected_slots.clone().try_acquire_owned().ok()?;
-            Some(NewConnection { stream, slot, exceeded_limit: Some(max_connections) })
+            let rejection_permit = rejected_connection_slots.clone().try_acquire_owned().ok()?;
+            Some(NewConnection {
+                stream,
+                connection_slot: rejection_permit,
+                exceeded_limit: Some(max_connections),
+            })
         };
         std::future::ready(accepted.map(admit_connection).transpose())
     })
@@ -216,8 +228,8 @@ impl ConnectionLimitTracker {
         Self { max_connections, rejected_count: None }
     }
 
-    /// Counts a rejection. Returns `true` for the first one since the limit was reached.
-    fn on_rejected(&mut self) -> bool {
+    /// Counts a rejected connection. Returns `true` for the first rejection since the connection limit was reached.
+    fn record_rejection(&mut self) -> bool {
         *self.rejected_count.get_or_insert(0) += 1;
         self.rejected_count == Some(1)
     }
@@ -233,7 +245,7 @@ impl ConnectionLimitTracker {
 #[derive(Debug)]
 pub struct NewConnection {
     stream: TcpStream,
-    slot: OwnedSemaphorePermit,
+    connection_slot: OwnedSemaphorePermit,
     exceeded_limit: Option<usize>,
 }
 
@@ -246,13 +258,13 @@ impl NewConnection {
     /// Detects TLS or plaintext and performs any handshake. Returns `None` if the client disconnected or `tls` rejected
     /// it.
     pub async fn negotiate_tls(self, tls: &ServerTls) -> Option<ClientStream> {
-        let peer = self.stream.peer_addr().ok()?;
-        let handshake = tls.accept(self.stream, peer);
+        let peer_address = self.stream.peer_addr().ok()?;
+        let handshake = tls.accept(self.stream, peer_address);
         let stream = match self.exceeded_limit {
             Some(_) => tokio::time::timeout(REJECTION_GRACE_PERIOD, handshake).await.ok()?,
             None => handshake.await,
         };
-        Some(ClientStream::new(stream.ok()?, self.slot, self.exceeded_limit))
+        Some(ClientStream::new(stream.ok()?, self.connection_slot, self.exceeded_limit))
     }
 }
 
@@ -260,7 +272,8 @@ impl NewConnection {
 pub struct ClientStream {
     stream: MaybeTlsStream<TcpStream>,
     connection: Connection,
-    /// Closes the connection when it fires. Cancelled by the first byte received, unless the connection is rejected.
+    /// Timer that closes the connection. The first byte received cancels the timer, unless the connection was rejected
+    /// for exceeding a limit.
     close_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes received since HTTP/2's receive queue was last emptied.
     uncoalesced_bytes: usize,
@@ -305,8 +318,9 @@ impl AsyncRead for ClientStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.uncoalesced_bytes >= COALESCE_AFTER_BYTES {
-            // Draining the receive queue is safe here, because h2 has parsed all received bytes and holds no lock.
+        if self.uncoalesced_bytes >= COALESCE_THRESHOLD_BYTES {
+            // It is safe to move h2's queued DATA frames into the receive buffers here, because h2 has parsed all
+            // received bytes and holds no lock.
             self.connection.receive_buffers().coalesce();
             self.uncoalesced_bytes = 0;
         }
@@ -326,7 +340,7 @@ impl AsyncRead for ClientStream {
         if received_bytes > 0 {
             self.uncoalesced_bytes += received_bytes;
             self.connection.0.first_byte.get_or_init(|| buffer.filled()[filled_before]);
-            self.connection.0.has_received.store(true, Ordering::Relaxed);
+            self.connection.0.has_received_bytes.store(true, Ordering::Relaxed);
             if !is_rejected {
                 self.close_timer = None;
             }
@@ -370,7 +384,7 @@ impl AsyncWrite for ClientStream {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
         }
         let linger_timer =
-            this.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_LINGER)));
+            this.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_LINGER_TIMEOUT)));
         let mut discard_buffer = [0; 4096];
         while linger_timer.as_mut().poll(context).is_pending() {
             let mut discard_buffer = ReadBuf::new(&mut discard_buffer);
@@ -391,7 +405,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn sending_client_receives_final_bytes() {
+    async fn client_that_is_still_sending_receives_final_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let slots = ConnectionSlots::new(1);
@@ -413,16 +427,16 @@ mod tests {
     fn logs_connection_limit_once_per_overload() {
         let mut limit_tracker = ConnectionLimitTracker::new(100);
         assert_eq!(limit_tracker.on_admitted(100), None, "there was room all the time");
-        assert!(limit_tracker.on_rejected());
+        assert!(limit_tracker.record_rejection());
         for _ in 0..5 {
-            assert!(!limit_tracker.on_rejected());
+            assert!(!limit_tracker.record_rejection());
             assert_eq!(limit_tracker.on_admitted(1), None, "one went, and one came");
         }
         assert_eq!(limit_tracker.on_admitted(11), Some(6));
-        assert!(limit_tracker.on_rejected(), "that is news again");
-        // The end of congestion is also reported with a limit of one connection.
+        assert!(limit_tracker.record_rejection(), "that is news again");
+        // Even when the limit is a single connection, the tracker reports that connections are admitted again.
         let mut limit_tracker = ConnectionLimitTracker::new(1);
-        assert!(limit_tracker.on_rejected());
+        assert!(limit_tracker.record_rejection());
         assert_eq!(limit_tracker.on_admitted(1), Some(1));
     }
 }

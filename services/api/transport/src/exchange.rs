@@ -21,11 +21,11 @@ const SLOW_CLIENT_RESET_CODE: Reason = Reason::ENHANCE_YOUR_CALM;
 
 /// Resets a call whose client does not read its response. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
-pub struct ResetHandle(Arc<ResetState>);
+pub struct ResetHandle(Arc<StreamResetState>);
 
 #[derive(Debug, Default)]
-struct ResetState {
-    reset_now: Notify,
+struct StreamResetState {
+    reset_signal: Notify,
     /// How long the client may go without reading. Set once the response is complete.
     drain_timeout: SetOnce<Duration>,
 }
@@ -34,32 +34,33 @@ impl ResetHandle {
     /// Resets the call and frees its HTTP/2 buffers. Other calls on the connection are unaffected.
     pub fn reset_now(&self) {
         tracing::info!("cancelling a call: the client is not reading the response");
-        self.0.reset_now.notify_one();
+        self.0.reset_signal.notify_one();
     }
 
     /// Resets the call if the client stops reading the rest of the response for `timeout`.
     pub fn set_drain_timeout(&self, timeout: Duration) {
-        // The first timeout set wins.
+        // Ignore the error if a timeout is already set, because the first timeout applies.
         let _ = self.0.drain_timeout.set(timeout);
     }
 
-    /// Resolves once the drain timeout has been set and has elapsed since this call.
-    async fn drain_timed_out(&self) {
+    /// Waits until the drain timeout is set, and then sleeps for that timeout.
+    async fn wait_for_drain_timeout(&self) {
         let timeout = *self.0.drain_timeout.wait().await;
         tokio::time::sleep(timeout).await;
         tracing::info!("cancelling a call: the client is not reading the end of the response");
     }
 
-    /// Waits until the call must be reset. Meant for servers that cannot report being blocked on the client: a stall is
-    /// detected when `poll_count`, the number of polls of the response body, stops growing.
+    /// Waits until the call must be reset, either on request or because the client has stopped reading the response.
+    /// For servers that cannot report being blocked on the client: the client counts as stalled when `poll_count`, the
+    /// number of polls of the response body, stops growing.
     pub async fn wait_for_reset(&self, poll_count: &AtomicU64) {
         let wait_for_stall = async {
             let timeout = *self.0.drain_timeout.wait().await;
             let mut previous_polls = poll_count.load(Ordering::Relaxed);
             loop {
                 tokio::time::sleep(timeout).await;
-                let current_polls = poll_count.load(Ordering::Relaxed);
-                if std::mem::replace(&mut previous_polls, current_polls) == current_polls {
+                let current_poll_count = poll_count.load(Ordering::Relaxed);
+                if std::mem::replace(&mut previous_polls, current_poll_count) == current_poll_count {
                     return tracing::info!(
                         "cancelling a call: the client is not reading the end of the response"
                     );
@@ -67,7 +68,7 @@ impl ResetHandle {
             }
         };
         tokio::select! {
-            () = self.0.reset_now.notified() => {}
+            () = self.0.reset_signal.notified() => {}
             () = wait_for_stall => {}
         }
     }
@@ -116,13 +117,13 @@ pub(crate) async fn serve_request<S>(
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
-            () = reset_handle.drain_timed_out() => Err(SLOW_CLIENT_RESET_CODE),
+            () = reset_handle.wait_for_drain_timeout() => Err(SLOW_CLIENT_RESET_CODE),
         }
     };
     let reset_reason = tokio::select! {
         biased;
         send_response = send_response => send_response.err(),
-        () = reset_handle.0.reset_now.notified() => Some(SLOW_CLIENT_RESET_CODE),
+        () = reset_handle.0.reset_signal.notified() => Some(SLOW_CLIENT_RESET_CODE),
     };
     if let Some(reason) = reset_reason {
         send_stream.send_reset(reason);
@@ -143,7 +144,7 @@ async fn send_body(
             Poll::Ready(_) => Poll::Ready(None),
             Poll::Pending => Pin::new(&mut body).poll_frame(context).map(Some),
         });
-        // Failing to send means that the client is gone.
+        // A failed send below means that the client has disconnected, so it is not reported as an error.
         match next_frame.await {
             None => return Ok(()),
             Some(None) => {
@@ -157,7 +158,7 @@ async fn send_body(
                     let is_stream_open = tokio::select! {
                         biased;
                         is_stream_open = wait_for_send_capacity(send_stream, &data) => is_stream_open,
-                        () = reset_handle.drain_timed_out() => return Err(SLOW_CLIENT_RESET_CODE),
+                        () = reset_handle.wait_for_drain_timeout() => return Err(SLOW_CLIENT_RESET_CODE),
                     };
                     if !is_stream_open || send_stream.send_data(data, is_last_frame).is_err() || is_last_frame
                     {
@@ -176,8 +177,8 @@ async fn send_body(
     }
 }
 
-/// Waits until the client's flow-control window is open, so that HTTP/2 buffers no more than `data`. Returns `false` if
-/// the call was cancelled.
+/// Waits until the client's flow-control window is open, so that HTTP/2 never has to buffer more than the one chunk in
+/// `data`. Returns `false` if the call was cancelled.
 async fn wait_for_send_capacity(send_stream: &mut SendStream<Bytes>, data: &Bytes) -> bool {
     if data.is_empty() {
         return true;

@@ -1,5 +1,5 @@
-//! Detects Kafka clients that connect to the gRPC port. Their protocol cannot carry an explanation, so the node logs
-//! the correct port.
+//! Detects Kafka clients that connect to the gRPC port. The Kafka protocol has no way to tell a client about this
+//! mistake, so the node logs a warning with the correct port.
 
 use std::time::Duration;
 

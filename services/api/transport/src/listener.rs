@@ -23,18 +23,18 @@ use crate::kafka_detector::KafkaClientDetector;
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 /// A connection is closed if a ping goes unanswered for this long.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time that streams on an expired connection get to finish. The grace period is a tenth of the maximum age if
-/// that is less.
-const MAX_AGE_GRACE: Duration = Duration::from_secs(60);
-/// How long a client may take to send the HTTP/2 connection preface. Needed because pings cannot detect a dead client
-/// until then.
+/// Upper limit on the grace period in which open streams can finish after their connection has reached its maximum age.
+/// The grace period is a tenth of the maximum age, up to this limit.
+const MAX_AGED_CONNECTION_GRACE: Duration = Duration::from_secs(60);
+/// How long a client may take to send the HTTP/2 connection preface. Before the preface arrives, pings cannot detect a
+/// dead client.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection with no calls for this long is closed gracefully. The client reconnects for its next call.
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
-/// Limit on h2's overhead for queued small DATA frames. A frame costs 256 bytes minus its size, and h2 closes the
-/// connection above this total. The limit is several times the cost that can accumulate before the queue is next
-/// drained.
+/// Limit on the overhead that the `h2` crate counts for queued small DATA frames, above which `h2` closes the
+/// connection. Each frame counts as 256 bytes minus its size. The limit is several times the overhead that can
+/// accumulate before the queue is next drained.
 const DATA_FRAME_BUDGET_BYTES: usize = 512 * 1024;
 
 /// HTTP/2 flow control and connection lifetime settings for clients.
@@ -44,7 +44,7 @@ pub struct HttpLimits {
     pub flow_window_bytes: u32,
     pub max_frame_bytes: u32,
     /// Maximum concurrent requests per connection.
-    pub max_requests: u32,
+    pub max_concurrent_requests: u32,
     /// Maximum age of a TLS connection, which bounds how long a connection can outlive its certificate.
     pub max_connection_age: Duration,
 }
@@ -109,7 +109,7 @@ async fn serve_connection<S>(
         .initial_window_size(limits.flow_window_bytes / 2)
         .initial_connection_window_size(limits.flow_window_bytes)
         .max_frame_size(limits.max_frame_bytes)
-        .max_concurrent_streams(limits.max_requests)
+        .max_concurrent_streams(limits.max_concurrent_requests)
         .max_header_list_size(MAX_HEADER_BYTES)
         .data_frame_budget(DATA_FRAME_BUDGET_BYTES);
     let handshake = tokio::select! {
@@ -131,8 +131,8 @@ async fn serve_connection<S>(
     let unresponsive_watch = wait_until_unresponsive(pings, &connection);
     let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &stop_accepting_calls);
     tokio::pin!(unresponsive_watch, max_age_enforcer);
-    let mut idle_checks = tokio::time::interval(IDLE_CONNECTION_TIMEOUT);
-    // `was_used` starts as true, because the first idle check fires immediately.
+    let mut idle_check_timer = tokio::time::interval(IDLE_CONNECTION_TIMEOUT);
+    // `was_used` starts as true, because the first idle check fires immediately and must not close the new connection.
     let (mut is_closing, mut was_used) = (false, true);
     loop {
         tokio::select! {
@@ -147,7 +147,7 @@ async fn serve_connection<S>(
                 None => return,
             },
             () = &mut unresponsive_watch => return tracing::debug!("a client stopped responding"),
-            _ = idle_checks.tick() => {
+            _ = idle_check_timer.tick() => {
                 if !was_used {
                     stop_accepting_calls.cancel();
                 }
@@ -162,8 +162,8 @@ async fn serve_connection<S>(
     }
 }
 
-/// Retires an encrypted connection at its maximum age. New calls are rejected first, and open streams end after a grace
-/// period. The connection closes with its last call.
+/// Shuts down an encrypted connection gracefully when it reaches its maximum age. New calls are rejected first, and
+/// open streams are ended after a grace period. The connection closes when its last call has ended.
 async fn enforce_max_age(
     connection: &Connection,
     max_age: Duration,
@@ -173,7 +173,7 @@ async fn enforce_max_age(
         // Add jitter, so that clients that connected together do not all reconnect together.
         tokio::time::sleep(max_age.mul_f64(rand::random_range(0.9..1.0))).await;
         stop_accepting_calls.cancel();
-        tokio::time::sleep((max_age / 10).min(MAX_AGE_GRACE)).await;
+        tokio::time::sleep((max_age / 10).min(MAX_AGED_CONNECTION_GRACE)).await;
         connection.end_streams();
     }
     std::future::pending().await

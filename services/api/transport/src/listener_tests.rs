@@ -20,13 +20,13 @@ use super::*;
 use crate::connections::{ConnectionSlots, accept};
 use crate::exchange::{ResetHandle, UnsentResponseGuard};
 use crate::response_body::ResponseBody;
-use crate::response_stream::{chain_status, response_stream};
+use crate::response_stream::{append_final_status, response_stream};
 
 const MAX_CONNECTION_AGE: Duration = Duration::from_millis(300);
 const HTTP_LIMITS: HttpLimits = HttpLimits {
     flow_window_bytes: 1 << 20,
     max_frame_bytes: 16 * 1024,
-    max_requests: 16,
+    max_concurrent_requests: 16,
     max_connection_age: MAX_CONNECTION_AGE,
 };
 /// A credit message, the smallest message that clients send frequently.
@@ -117,17 +117,18 @@ fn empty_response() -> Response<Body> {
     Response::new(Body::empty())
 }
 
-/// Simulates a shard without a leader, where messages queue up until the flow-control window is full.
+/// Simulates publishing to a shard without a leader: the handler reads nothing, so messages queue up until the
+/// flow-control window is full.
 #[tokio::test]
 async fn many_queued_tiny_messages_do_not_close_connection() {
-    let (release, released) = watch::channel(false);
+    let (release, released_rx) = watch::channel(false);
     let mut fixture = ListenerFixture::start(move |request| {
-        let mut released = released.clone();
+        let mut released_rx = released_rx.clone();
         async move {
             if request.uri().path() == "/other" {
                 return empty_response();
             }
-            released.wait_for(|released| *released).await.unwrap();
+            released_rx.wait_for(|released_rx| *released_rx).await.unwrap();
             let (mut body, mut received) = (request.into_body(), Vec::new());
             while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
                 received.extend_from_slice(&frame.unwrap().into_data().unwrap());
@@ -203,8 +204,8 @@ impl http_body::Body for EndlessBody {
 async fn reset_frees_unread_response_and_spares_other_calls() {
     let (reset_tx, mut resets) = mpsc::channel(1);
     let (drop_tracker, mut all_dropped) = mpsc::channel(1);
-    // The first call takes the original sender, so that the channel closes once its response body and chunks are
-    // dropped.
+    // `Option` lets the first call take the only sender. The channel then closes once that call's response body and
+    // chunks are dropped.
     let drop_tracker = std::sync::Arc::new(parking_lot::Mutex::new(Some(drop_tracker)));
     let mut fixture = ListenerFixture::start(move |request| {
         let (reset_tx, drop_tracker) = (reset_tx.clone(), drop_tracker.clone());
@@ -258,7 +259,8 @@ impl http_body::Body for SizedChunksBody {
     }
 }
 
-/// The flow-control windows of both request and response are full, so without a reset the client would wait forever.
+/// The server must reset a finished HTTP/2 stream whose client does not read. The flow-control windows of both the
+/// request and the response are full, so the client would otherwise wait forever.
 #[tokio::test]
 async fn resets_finished_stream_that_client_does_not_read() {
     const CHUNK_BYTES: usize = 40_000;
@@ -268,7 +270,7 @@ async fn resets_finished_stream_that_client_does_not_read() {
         let slots = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
         let observed_slots = slots.clone();
         let mut fixture = ListenerFixture::start(move |request| {
-            let slot = slots.clone().try_acquire_owned().unwrap();
+            let slot_permit = slots.clone().try_acquire_owned().unwrap();
             let unsent_guard = request.extensions().get::<UnsentResponseGuard>().cloned();
             let reset_handle = request.extensions().get::<ResetHandle>().cloned();
             async move {
@@ -278,8 +280,8 @@ async fn resets_finished_stream_that_client_does_not_read() {
                     outgoing.sender.send(CHUNK_BYTES).await.unwrap();
                 }
                 outgoing.end_with_status(tonic::Status::resource_exhausted("no room for the next request"));
-                let body = Body::new(SizedChunksBody(chain_status(response_rx, end).boxed()));
-                Response::new(Body::new(ResponseBody::new(body, None, None, (slot, unsent_guard))))
+                let body = Body::new(SizedChunksBody(append_final_status(response_rx, end).boxed()));
+                Response::new(Body::new(ResponseBody::new(body, None, None, (slot_permit, unsent_guard))))
             }
         })
         .await;
@@ -324,10 +326,10 @@ async fn shutdown_completes_in_flight_requests() {
 
 /// Creates a server TLS configuration and a client configuration that trusts it.
 fn create_tls_configs(dir: &std::path::Path) -> (ServerTls, ClientTls) {
-    let authority = CertificateAuthority::new("test", Validity::lasting(TEST_TIMEOUT)).unwrap();
+    let authority = CertificateAuthority::new("test", Validity::from_now_for(TEST_TIMEOUT)).unwrap();
     let ca_files = TlsFiles { key: None, ..authority.certificate_and_key().write(dir, "ca").unwrap() };
     let server = authority
-        .issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), Validity::lasting(TEST_TIMEOUT));
+        .issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), Validity::from_now_for(TEST_TIMEOUT));
     let server_files = server.unwrap().write(dir, "server").unwrap();
     let client_files = TlsFiles { ca: ca_files.certificate, ..TlsFiles::default() };
     (
@@ -342,9 +344,9 @@ async fn aged_connection_drains_and_ends_streams() {
     let (tls, client) = create_tls_configs(dir.path());
     let (request_tx, mut request_rx) = mpsc::channel(1);
     let (release, released) = watch::channel(false);
-    let connect =
+    let connect_tls =
         async |stream| client.connect(stream, &ServerIdentity::Host("127.0.0.1".into())).await.unwrap();
-    let mut fixture = ListenerFixture::start_with_tls(tls, connect, move |request| {
+    let mut fixture = ListenerFixture::start_with_tls(tls, connect_tls, move |request| {
         let (request_tx, mut released) = (request_tx.clone(), released.clone());
         async move {
             request_tx.send(request.extensions().get::<Connection>().unwrap().clone()).await.unwrap();
@@ -386,11 +388,11 @@ async fn detects_client_that_ignores_pings() {
             }
         });
         let mut server = h2::server::handshake(server_io).await.unwrap();
-        let pings = server.ping_pong().unwrap();
+        let ping_pong = server.ping_pong().unwrap();
         let server_task = tokio::spawn(async move { while server.accept().await.is_some() {} });
         let result = tokio::time::timeout(
             Duration::from_secs(3600),
-            wait_until_unresponsive(pings, &Connection::default()),
+            wait_until_unresponsive(ping_pong, &Connection::default()),
         )
         .await;
         assert_eq!(result.is_err(), responds);

@@ -1,5 +1,5 @@
-//! Limits open requests and the bytes of their messages before anything is decoded, so that a flood exhausts the budget
-//! instead of memory.
+//! Limits the number of open requests and the total size of their messages before anything is decoded, so that a flood
+//! of requests cannot exhaust the node's memory.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::byte_budget::{ByteBudget, RETRY_AFTER};
+use crate::byte_budget::{ByteBudget, SUGGESTED_RETRY_DELAY};
 use crate::call_limits::CallKind;
 use crate::connections::Connection;
 use crate::exchange::UnsentResponseGuard;
@@ -77,27 +77,27 @@ impl MeteringLayer {
                 format!("this node has reached its limit of {max_open_requests} open requests; try again"),
             )
             .with("limit", max_open_requests)
-            .retry_after(RETRY_AFTER)
+            .retry_after(SUGGESTED_RETRY_DELAY)
         })
     }
 }
 
 impl<S> tower::Layer<S> for MeteringLayer {
-    type Service = Metering<S>;
+    type Service = MeteringService<S>;
 
-    fn layer(&self, inner: S) -> Metering<S> {
-        Metering { inner, limits: self.clone() }
+    fn layer(&self, inner: S) -> MeteringService<S> {
+        MeteringService { inner, layer: self.clone() }
     }
 }
 
 /// A service wrapped by [`MeteringLayer`], which limits open requests and their memory.
 #[derive(Clone)]
-pub struct Metering<S> {
+pub struct MeteringService<S> {
     inner: S,
-    limits: MeteringLayer,
+    layer: MeteringLayer,
 }
 
-impl<S> tower::Service<http::Request<TonicBody>> for Metering<S>
+impl<S> tower::Service<http::Request<TonicBody>> for MeteringService<S>
 where
     S: tower::Service<http::Request<TonicBody>, Response = http::Response<TonicBody>>,
     S::Future: Send + 'static,
@@ -116,10 +116,10 @@ where
         let rejection = (!request.uri().path().starts_with("/grpc.health."))
             .then(|| request.extensions().get::<Connection>()?.rejection())
             .flatten();
-        let request_slot = match rejection.map_or_else(|| self.limits.acquire_slot(), Err) {
+        let request_slot = match rejection.map_or_else(|| self.layer.acquire_slot(), Err) {
             Ok(request_slot) => request_slot,
             Err(error) => {
-                self.limits.metrics.count_rejection(&error);
+                self.layer.metrics.count_rejection(&error);
                 let rejection = Status::from(error).into_http();
                 return Box::pin(std::future::ready(Ok(rejection)));
             }
@@ -129,7 +129,7 @@ where
         let request_messages = RequestMessages::default();
         parts.extensions.insert(request_messages.clone());
         let unsent_guard = parts.extensions.remove::<UnsentResponseGuard>();
-        let (budget, metrics) = (self.limits.memory_budget.clone(), self.limits.metrics.clone());
+        let (budget, metrics) = (self.layer.memory_budget.clone(), self.layer.metrics.clone());
         let body = RequestBody::new(
             body,
             CallKind::from_path(parts.uri.path()),

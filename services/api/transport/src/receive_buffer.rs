@@ -1,7 +1,9 @@
-//! Buffers request bodies that were received but not read yet, bounded by the HTTP/2 windows.
+//! Buffers request bodies that have been received but not yet read. The HTTP/2 flow-control windows limit the buffered
+//! bytes.
 //!
-//! h2 stores each DATA frame separately, at many times the size of a small message, and closes a connection that has
-//! too many. Frames are therefore moved here and coalesced before more is read.
+//! The h2 crate stores each DATA frame separately, using many times the size of a small message, and closes a
+//! connection that has too many stored frames. This module therefore takes the frames from h2 and merges them before
+//! more data is read from the connection.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -33,7 +35,7 @@ impl ByteQueue {
         self.total_bytes += chunk.len();
         let is_small_frame = chunk.len() <= MAX_SMALL_FRAME_BYTES;
         if !is_small_frame || self.coalesced_tail.len() + chunk.len() > MAX_COALESCED_BYTES {
-            self.seal_coalesced();
+            self.flush_coalesced_tail();
         }
         if is_small_frame {
             self.coalesced_tail.extend_from_slice(&chunk);
@@ -43,7 +45,7 @@ impl ByteQueue {
     }
 
     /// Moves the coalesced frames to `chunks`, so that later frames start a new buffer.
-    fn seal_coalesced(&mut self) {
+    fn flush_coalesced_tail(&mut self) {
         if !self.coalesced_tail.is_empty() {
             self.chunks.push_back(std::mem::take(&mut self.coalesced_tail).into());
         }
@@ -51,7 +53,7 @@ impl ByteQueue {
 
     fn pop(&mut self) -> Option<Bytes> {
         if self.chunks.is_empty() {
-            self.seal_coalesced();
+            self.flush_coalesced_tail();
         }
         let chunk = self.chunks.pop_front()?;
         self.total_bytes -= chunk.len();
@@ -63,14 +65,14 @@ impl ByteQueue {
 struct ReceiveBuffer {
     stream: RecvStream,
     queue: ByteQueue,
-    /// Whether the request body ended normally or with an error. `None` until its end is received.
+    /// How the request body ended: `Ok` for a normal end, or the error. `None` while the body is still open.
     end_result: Option<Result<(), h2::Error>>,
     /// Wakes the task that reads the body.
     waker: Waker,
 }
 
 impl ReceiveBuffer {
-    fn coalesce(&mut self) {
+    fn coalesce_ready_chunks(&mut self) {
         let waker = self.waker.clone();
         while self.end_result.is_none() {
             match self.stream.poll_data(&mut Context::from_waker(&waker)) {
@@ -140,7 +142,7 @@ impl ReceiveBuffers {
         self.0.lock().retain(|buffer| {
             let buffer = buffer.upgrade();
             if let Some(buffer) = &buffer {
-                buffer.lock().coalesce();
+                buffer.lock().coalesce_ready_chunks();
             }
             buffer.is_some()
         });

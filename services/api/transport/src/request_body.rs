@@ -1,8 +1,9 @@
-//! A request body that acquires a byte budget permit for each message before reading it from the connection.
+//! A request body that limits memory use: each message needs a permit from the byte budget before it is read from the
+//! connection.
 //!
-//! The permit covers the whole message and is acquired as soon as the length prefix arrives. Two half-read messages
-//! therefore never wait for each other, and waiting data is bounded by the HTTP/2 windows. A complete message is passed
-//! on before the next one waits.
+//! The permit covers the whole message and is acquired as soon as the length prefix arrives, so two half-read messages
+//! cannot deadlock on the budget. The HTTP/2 windows bound the data that waits for a permit. A complete message is
+//! passed on before the next message waits for its permit.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,20 +18,20 @@ use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::byte_budget::{ByteBudget, BytePermit, RETRY_AFTER};
+use crate::byte_budget::{ByteBudget, BytePermit, SUGGESTED_RETRY_DELAY};
 use crate::call_limits::CallKind;
 use crate::metrics::Metrics;
 use crate::request_messages::{RequestMessage, RequestMessages};
 
-/// Time allowed to receive a message once it has its memory permit; one second per MiB is added. A single-message
-/// request must also arrive within this time.
+/// Base time allowed to receive a message, counted from when its memory permit is granted. One second is added per MiB
+/// of the message. For a single-message request, this timeout also runs from the start of the request.
 const MESSAGE_RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The empty message that tonic decodes in place of each message that bypasses it.
 const PLACEHOLDER_MESSAGE: [u8; GRPC_PREFIX_BYTES] = [0; GRPC_PREFIX_BYTES];
 
 fn receive_timeout_error() -> ApiError {
     ApiError::new(Reason::Overloaded, "timed out receiving the request message from the client; try again")
-        .retry_after(RETRY_AFTER)
+        .retry_after(SUGGESTED_RETRY_DELAY)
 }
 
 /// The compression flag and length of a gRPC message, possibly incomplete.
@@ -81,7 +82,8 @@ pub(crate) struct RequestBody {
     metrics: Arc<Metrics>,
     complete_messages: RequestMessages,
     length_prefix: LengthPrefix,
-    /// The length of a message that is waiting for its permit, and the future that acquires it.
+    /// The length of a message that is waiting for a permit from the memory budget, and the future that acquires the
+    /// permit.
     pending_permit: Option<(usize, BoxFuture<'static, Result<BytePermit, ApiError>>)>,
     partial_message: Option<PartialMessage>,
     /// Received bytes that are not yet part of a message, for example because the message is waiting for its permit.
@@ -90,7 +92,7 @@ pub(crate) struct RequestBody {
     deadline: Option<Instant>,
     /// Fires at `deadline`. Created lazily, because most messages arrive in one frame.
     deadline_timer: Option<Pin<Box<Sleep>>>,
-    /// The number of messages that have been given a permit.
+    /// The number of request messages for which a memory budget permit has been acquired.
     message_count: u64,
     has_ended: bool,
 }
@@ -121,7 +123,7 @@ impl RequestBody {
             message_count: 0,
             has_ended: false,
         };
-        if call_kind.has_one_message() {
+        if call_kind.has_single_request_message() {
             body.set_deadline(MESSAGE_RECEIVE_TIMEOUT);
         }
         body
@@ -150,31 +152,31 @@ impl RequestBody {
     }
 
     /// Acquires the permit for a message of `len` bytes, or starts waiting for it.
-    fn start_message(&mut self, len: usize) -> Result<(), ApiError> {
-        if self.call_kind.has_one_message() && self.message_count > 0 {
+    fn acquire_message_permit(&mut self, len: usize) -> Result<(), ApiError> {
+        if self.call_kind.has_single_request_message() && self.message_count > 0 {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 "this gRPC method accepts one message per call, but the client sent a second message",
             ));
         }
-        let permit_bytes = self.call_kind.permit_bytes(len as u64)?;
+        let acquire_permit = self.call_kind.permit_bytes(len as u64)?;
         let message_gate = self.complete_messages.take_gate();
-        let permit = match permit_bytes {
+        let permit = match acquire_permit {
             _ if message_gate.is_some() => None,
             0 => Some(BytePermit::default()),
-            _ => self.budget.try_acquire(permit_bytes),
+            _ => self.budget.try_acquire(acquire_permit),
         };
         match permit {
             Some(permit) => self.admit_message(len, permit),
             None => {
                 let budget = self.budget.clone();
-                let permit_bytes = async move {
+                let acquire_permit = async move {
                     if let Some(message_gate) = message_gate {
                         message_gate.await?;
                     }
-                    budget.acquire_with_timeout(permit_bytes, "requests").await
+                    budget.acquire_with_timeout(acquire_permit, "requests").await
                 };
-                self.pending_permit = Some((len, Box::pin(permit_bytes)));
+                self.pending_permit = Some((len, Box::pin(acquire_permit)));
             }
         }
         Ok(())
@@ -193,7 +195,7 @@ impl RequestBody {
             self.unparsed_bytes.split_to(partial_message.remaining_bytes.min(self.unparsed_bytes.len()));
         partial_message.remaining_bytes -= chunk.len();
         let is_complete = partial_message.remaining_bytes == 0;
-        if is_complete && !self.call_kind.has_one_message() {
+        if is_complete && !self.call_kind.has_single_request_message() {
             self.deadline = None;
         }
         if !self.call_kind.bypasses_tonic() {
@@ -246,13 +248,14 @@ impl Body for RequestBody {
                 }
             }
             if !this.unparsed_bytes.is_empty() {
-                let message_started = match this.length_prefix.read_from(&mut this.unparsed_bytes) {
-                    Ok(Some(len)) => this.start_message(len).map(|()| true),
+                let start_message_result = match this.length_prefix.read_from(&mut this.unparsed_bytes) {
+                    Ok(Some(len)) => this.acquire_message_permit(len).map(|()| true),
                     Ok(None) => Ok(false),
                     Err(error) => Err(error),
                 };
-                match message_started {
-                    // tonic needs the prefix of any message that it decodes itself.
+                match start_message_result {
+                    // Pass on the gRPC length prefix, because tonic needs the prefix for every message that tonic
+                    // decodes.
                     Ok(true) if !this.call_kind.bypasses_tonic() => {
                         return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(
                             &this.length_prefix.bytes,
@@ -322,7 +325,7 @@ mod tests {
         wire_bytes
     }
 
-    fn body(
+    fn request_body(
         call: CallKind,
         budget: &Arc<ByteBudget>,
         chunks: impl IntoIterator<Item = Vec<u8>>,
@@ -357,8 +360,8 @@ mod tests {
         let stream: Vec<u8> = message_sizes.iter().flat_map(|&size| framed_message(size)).collect();
         let budget = ByteBudget::new(1 << 20);
         for chunk_len in [1, 2, 3, 4, 5, 6, 7, 64, 1000, stream.len()] {
-            let chunks = || stream.chunks(chunk_len).map(<[u8]>::to_vec);
-            let mut batches = body(CallKind::PublishBatches, &budget, chunks(), true);
+            let split_into_chunks = || stream.chunks(chunk_len).map(<[u8]>::to_vec);
+            let mut batches = request_body(CallKind::PublishBatches, &budget, split_into_chunks(), true);
             for size in message_sizes {
                 assert_eq!(
                     expect_data(poll(&mut batches)),
@@ -376,8 +379,10 @@ mod tests {
             }
             assert!(matches!(poll(&mut batches), Poll::Ready(None)) && batches.is_end_stream());
             assert_eq!(budget.used_bytes(), 0);
-            // Messages that do not bypass tonic are passed through unchanged.
-            let mut passthrough_body = body(CallKind::SmallMessages, &budget, chunks(), true);
+            // Small messages are left for tonic to decode, so their bytes pass through unchanged and use no memory
+            // budget.
+            let mut passthrough_body =
+                request_body(CallKind::SmallMessages, &budget, split_into_chunks(), true);
             let mut wire_bytes = Vec::new();
             while let Poll::Ready(Some(Ok(frame))) = poll(&mut passthrough_body) {
                 wire_bytes.extend_from_slice(&frame.into_data().unwrap());
@@ -397,7 +402,7 @@ mod tests {
             (CallKind::Publish, framed_message(9)[..13].to_vec(), Reason::InvalidArgument),
             (CallKind::Subscribe, vec![0, 0], Reason::InvalidArgument),
         ] {
-            let mut body = body(call, &budget, [bytes.clone()], true);
+            let mut body = request_body(call, &budget, [bytes.clone()], true);
             assert_eq!(expect_error_reason(poll(&mut body)), expected, "{call:?} {bytes:?}");
             assert_eq!((budget.used_bytes(), body.is_end_stream()), (0, true));
         }
@@ -408,17 +413,18 @@ mod tests {
     async fn message_does_not_wait_for_next_permit() {
         let budget = ByteBudget::new(10_000);
         let two_messages = [framed_message(4_000), framed_message(4_000)].concat();
-        let mut body = body(CallKind::PublishBatches, &budget, [two_messages], false);
-        assert_eq!(expect_data(poll(&mut body)), PLACEHOLDER_MESSAGE.as_slice());
-        let first_message = body.complete_messages.pop_message().unwrap();
-        assert!(poll(&mut body).is_pending(), "there is no room for two");
+        let mut request_body = request_body(CallKind::PublishBatches, &budget, [two_messages], false);
+        assert_eq!(expect_data(poll(&mut request_body)), PLACEHOLDER_MESSAGE.as_slice());
+        let first_message = request_body.complete_messages.pop_message().unwrap();
+        assert!(poll(&mut request_body).is_pending(), "there is no room for two");
         assert_eq!(first_message.bytes.len(), 4_000);
         drop(first_message);
-        assert_eq!(expect_data(next_frame(&mut body).await), PLACEHOLDER_MESSAGE.as_slice());
-        // A third message that gets no permit is rejected after a timeout.
-        let _second_message = body.complete_messages.pop_message().unwrap();
+        assert_eq!(expect_data(next_frame(&mut request_body).await), PLACEHOLDER_MESSAGE.as_slice());
+        // While the second message holds its memory permit, a third message gets no permit and is rejected after a
+        // timeout.
+        let _second_message = request_body.complete_messages.pop_message().unwrap();
         let mut third_body =
-            super::tests::body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
+            super::tests::request_body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
         assert_eq!(expect_error_reason(next_frame(&mut third_body).await), Reason::Overloaded);
     }
 
@@ -427,7 +433,7 @@ mod tests {
         let budget = ByteBudget::new(1 << 20);
         for chunks in [vec![], vec![framed_message(100)], vec![framed_message(100)[..50].to_vec()]] {
             let started_at = Instant::now();
-            let mut body = body(CallKind::Publish, &budget, chunks.clone(), false);
+            let mut body = request_body(CallKind::Publish, &budget, chunks.clone(), false);
             let mut poll_result = next_frame(&mut body).await;
             if chunks == [framed_message(100)] {
                 assert_eq!(expect_data(poll_result), PLACEHOLDER_MESSAGE.as_slice());
@@ -440,12 +446,12 @@ mod tests {
             assert_eq!(budget.used_bytes(), 0);
         }
         // A streaming call may be idle between messages.
-        let mut stream = body(CallKind::PublishBatches, &budget, [framed_message(100)], false);
+        let mut stream = request_body(CallKind::PublishBatches, &budget, [framed_message(100)], false);
         assert_eq!(expect_data(next_frame(&mut stream).await), PLACEHOLDER_MESSAGE.as_slice());
         tokio::time::sleep(10 * MESSAGE_RECEIVE_TIMEOUT).await;
         assert!(poll(&mut stream).is_pending());
         let mut two_message_body =
-            body(CallKind::Publish, &budget, [framed_message(1), framed_message(1)], true);
+            request_body(CallKind::Publish, &budget, [framed_message(1), framed_message(1)], true);
         assert_eq!(expect_data(poll(&mut two_message_body)), PLACEHOLDER_MESSAGE.as_slice());
         assert_eq!(
             expect_error_reason(poll(&mut two_message_body)),

@@ -1,7 +1,7 @@
-//! Passes complete request messages from the request body to the service.
+//! Passes complete request messages from the request body to the service, bypassing tonic's decoder.
 //!
-//! The messages bypass tonic, whose buffer stays as large as a stream's largest message for the life of the stream.
-//! tonic decodes an empty placeholder for each one.
+//! The bypass saves memory: tonic's buffer grows to the size of a gRPC stream's largest message and never shrinks.
+//! tonic decodes only an empty placeholder for each message.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::byte_budget::BytePermit;
 /// A request message with its reservation in the memory budget. The permit must live as long as the message.
 #[derive(Debug, Default)]
 pub struct RequestMessage {
-    /// The encoded message, in its own allocation.
+    /// The encoded message, which does not share its buffer with other data.
     pub bytes: Bytes,
     pub permit: BytePermit,
 }
@@ -32,7 +32,7 @@ pub struct RequestMessages(Arc<Mutex<MessageQueue>>);
 #[derive(Default)]
 struct MessageQueue {
     messages: VecDeque<RequestMessage>,
-    gate: Option<MessageGate>,
+    next_message_gate: Option<MessageGate>,
 }
 
 impl RequestMessages {
@@ -45,9 +45,9 @@ impl RequestMessages {
         self.0.lock().messages.push_back(message);
     }
 
-    /// Takes the gate that the next message must await, if any.
+    /// Takes the gate, if one is set. The next message must not be read until the gate completes.
     pub fn take_gate(&self) -> Option<MessageGate> {
-        self.0.lock().gate.take()
+        self.0.lock().next_message_gate.take()
     }
 
     /// Takes the oldest message.
@@ -62,20 +62,21 @@ impl RequestMessages {
 
 /// The decoded messages of a client's request stream.
 pub struct RequestStream<T> {
-    /// tonic's stream, which yields an empty placeholder for each complete message.
-    placeholders: Streaming<T>,
+    /// tonic's request stream. It yields only an empty placeholder for each complete message; the message itself is in
+    /// `complete_messages`.
+    placeholder_messages: Streaming<T>,
     complete_messages: RequestMessages,
 }
 
 impl<T: Message + Default> RequestStream<T> {
     pub fn new(request: Request<Streaming<T>>) -> Self {
         let complete_messages = RequestMessages::from_extensions(request.extensions());
-        Self { placeholders: request.into_inner(), complete_messages }
+        Self { placeholder_messages: request.into_inner(), complete_messages }
     }
 
     /// Delays reading the next message until `gate` completes, so that HTTP/2 flow control slows the client down.
     pub fn delay_next_message(&self, gate: MessageGate) {
-        self.complete_messages.0.lock().gate = Some(gate);
+        self.complete_messages.0.lock().next_message_gate = Some(gate);
     }
 
     /// Returns the next message and its permit, or `None` if the client has closed the stream. Cancel safe.
@@ -83,7 +84,7 @@ impl<T: Message + Default> RequestStream<T> {
     /// # Errors
     /// Fails if the message was rejected or cannot be decoded.
     pub async fn message(&mut self) -> Result<Option<(T, BytePermit)>, Status> {
-        if self.placeholders.message().await?.is_none() {
+        if self.placeholder_messages.message().await?.is_none() {
             return Ok(None);
         }
         let RequestMessage { bytes, permit } = self.complete_messages.pop_message()?;

@@ -25,8 +25,9 @@ const MIN_ZERO_COPY_BYTES: usize = 16 * 1024;
 /// Messages with their gRPC prefixes in one buffer, and their permit.
 type FramedMessages = (Bytes, BytePermit);
 
-/// Response messages that bypass tonic, whose buffer stays as large as the largest message for the life of the stream.
-/// Stored in the response's extensions and sent before anything that tonic encodes.
+/// Response messages that bypass tonic's encoder, because tonic's buffer grows to the largest message and never shrinks
+/// while the stream is open.
+/// The messages are stored in the response's extensions, and are sent before anything that tonic encodes.
 #[derive(Clone)]
 pub struct ResponseMessages(Arc<Mutex<Option<BoxStream<'static, FramedMessages>>>>);
 
@@ -49,11 +50,13 @@ impl ResponseMemory {
 /// The request's concurrency slot and its [`UnsentResponseGuard`], both kept until HTTP/2 has sent the whole response.
 pub(crate) type RequestGuards = (OwnedSemaphorePermit, Option<UnsentResponseGuard>);
 
-/// A response body that yields bounded chunks, each of which holds the request's guards.
+/// A response body that yields chunks of limited size. Each chunk shares the [`RequestGuards`], so the request keeps
+/// its concurrency slot until the last chunk is sent.
 pub(crate) struct ResponseBody {
     inner: TonicBody,
     messages: Option<BoxStream<'static, FramedMessages>>,
-    /// The uncopied part of the last message or of tonic's last chunk.
+    /// The bytes of the latest message, or of tonic's latest chunk, that have not yet been copied into a chunk of this
+    /// body.
     uncopied_bytes: Bytes,
     /// The memory reservation for `uncopied_bytes`.
     permit: BytePermit,
@@ -94,7 +97,8 @@ impl ResponseBody {
     }
 }
 
-/// Response bytes that keep their request's guards alive.
+/// Response bytes that hold their request's `RequestGuards`, so that the guards are not released before the bytes are
+/// dropped.
 struct GuardedBytes<B> {
     bytes: B,
     _guards: Arc<RequestGuards>,
@@ -126,8 +130,8 @@ impl Body for ResponseBody {
             && let Some(messages) = &mut this.messages
         {
             match messages.poll_next_unpin(context) {
-                // Send a medium-sized buffer without copying, because it is already a copy and keeps no batch in
-                // memory.
+                // Send a medium-sized buffer as it is. The buffer is already a copy of the batch data, so holding it
+                // does not keep a batch in memory.
                 Poll::Ready(Some((messages, _released)))
                     if output.is_empty()
                         && (MIN_ZERO_COPY_BYTES..=MAX_CHUNK_BYTES).contains(&messages.len()) =>
@@ -162,8 +166,8 @@ impl Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let only_inner_remains = self.messages.is_none() && self.uncopied_bytes.is_empty();
-        if only_inner_remains { self.inner.size_hint() } else { SizeHint::default() }
+        let only_inner_body_remains = self.messages.is_none() && self.uncopied_bytes.is_empty();
+        if only_inner_body_remains { self.inner.size_hint() } else { SizeHint::default() }
     }
 }
 

@@ -21,26 +21,27 @@ pub struct ResponseStream<T> {
     _drain_guard: DrainGuard,
 }
 
-/// Starts the drain timeout when the response stream is dropped. The timeout is needed because a client that stops
-/// reading ties up memory, and may itself be blocked on sending.
+/// When the response stream is dropped, starts the timeout within which the client must read the remaining responses.
+/// Without the timeout, a client that stops reading would tie up memory, and could itself stay blocked on sending.
 struct DrainGuard {
-    reset: Option<ResetHandle>,
+    reset_handle: Option<ResetHandle>,
     drain_timeout: Duration,
 }
 
 impl Drop for DrainGuard {
     fn drop(&mut self) {
-        if let Some(reset_handle) = &self.reset {
+        if let Some(reset_handle) = &self.reset_handle {
             reset_handle.set_drain_timeout(self.drain_timeout);
         }
     }
 }
 
-/// The status that ends a stream, if it is an error.
+/// Yields the error status with which a response stream ended, or nothing if the response stream ended without an
+/// error.
 pub type FinalStatus = BoxStream<'static, Status>;
 
 /// Creates a queue for `capacity` responses and returns its sender, its receiver and the final status. After the stream
-/// ends, a client that reads nothing for `timeout` is reset.
+/// ends, it is reset if the client reads nothing for `drain_timeout`.
 pub fn response_stream<T: Send + 'static>(
     capacity: usize,
     reset_handle: Option<ResetHandle>,
@@ -52,14 +53,14 @@ pub fn response_stream<T: Send + 'static>(
         .filter_map(|final_status| std::future::ready(final_status.ok()))
         .boxed();
     (
-        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset: reset_handle, drain_timeout } },
+        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset_handle, drain_timeout } },
         ReceiverStream::new(receiver),
         final_status,
     )
 }
 
 /// Returns a stream that yields the queued responses and then the error status, if any.
-pub fn chain_status<T: Send + 'static>(
+pub fn append_final_status<T: Send + 'static>(
     receiver: ReceiverStream<T>,
     final_status: FinalStatus,
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
@@ -97,7 +98,7 @@ impl<T: Send + 'static> ResponseStream<T> {
     }
 
     /// Ends the stream with SLOW_READER, for a client that has read nothing for `timeout`.
-    pub fn end_slow_reader(self, timeout: Duration, metrics: &Metrics) {
+    pub fn end_as_slow_reader(self, timeout: Duration, metrics: &Metrics) {
         let error = ApiError::new(
             Reason::SlowReader,
             format!(
@@ -117,7 +118,7 @@ mod tests {
     #[tokio::test]
     async fn sends_queued_responses_before_status() {
         let (responses, receiver, final_status) = response_stream::<u32>(4, None, Duration::ZERO);
-        let stream = chain_status(receiver, final_status);
+        let stream = append_final_status(receiver, final_status);
         responses.sender.send(1).await.unwrap();
         let late_permit = responses.sender.clone().reserve_owned().await.unwrap();
         responses.end_with_error(ApiError::new(Reason::NotReady, "stopping"));
@@ -136,7 +137,7 @@ mod tests {
     #[tokio::test]
     async fn ends_with_ok_when_dropped() {
         let (responses, receiver, final_status) = response_stream::<u32>(1, None, Duration::ZERO);
-        let stream = chain_status(receiver, final_status);
+        let stream = append_final_status(receiver, final_status);
         responses.sender.send(1).await.unwrap();
         drop(responses);
         assert_eq!(stream.map(|item| item.unwrap()).collect::<Vec<_>>().await, [1]);

@@ -1,5 +1,5 @@
-//! A response body for HTTP/1.1 clients such as browsers. The server would keep an unread body indefinitely, so
-//! resetting the call drops the unsent part to free its memory.
+//! A response body that can be dropped before it is fully sent, for HTTP/1.1 clients such as browsers. The HTTP server
+//! would keep an unread body indefinitely, so resetting the call drops the unsent part to free its memory.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ pub struct RevocableBody {
 }
 
 impl RevocableBody {
-    /// Wraps `inner` so that it is dropped when `reset` fires.
+    /// Wraps `inner`, and drops it as soon as `reset_handle` signals a reset.
     pub fn new(inner: TonicBody, reset_handle: ResetHandle) -> Self {
         let (inner, poll_count) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
         let (alive, body_dropped) = oneshot::channel();

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use meridian_ledger::{CardVersion, Ledger, OrganisationHistory};
-use meridian_rating::{BillingTerms, Card, Counted, Day, Meter, Month, RateError};
+use meridian_rating::{BillingTerms, Day, Meter, Month, RateCard, RateError, UsageQuantity};
 use meridian_types::{TenantId, Timestamp, counted};
 use meridian_wire::v1::invoice::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -21,7 +21,8 @@ pub(crate) struct Account<'a> {
     pub(crate) first_month: Month,
     history: &'a OrganisationHistory,
     invoices: BTreeMap<Month, &'a v1::Invoice>,
-    /// Each tenant, with the latest version of the organisation that includes it.
+    /// For each tenant, the latest version of the organisation in which the tenant is listed, and the tenant's entry in
+    /// that version.
     tenants: OnceCell<BTreeMap<TenantId, (&'a v1::Organisation, &'a v1::OrganisationTenant)>>,
 }
 
@@ -29,7 +30,7 @@ pub(crate) struct Account<'a> {
 pub(crate) struct RateCardPrices<'a> {
     pub(crate) name: &'a str,
     pub(crate) version: u64,
-    pub(crate) card: &'a Card,
+    pub(crate) card: &'a RateCard,
 }
 
 /// A tenant's usage of one meter in one region, on the days of a month on which it belonged to the organisation.
@@ -38,25 +39,26 @@ pub(crate) struct TenantUsage {
     pub(crate) meter: Meter,
     pub(crate) region: String,
     pub(crate) month: Month,
-    pub(crate) daily_quantities: [Counted; 31],
+    pub(crate) daily_quantities: [UsageQuantity; 31],
 }
 
-pub(crate) fn saturating_sum(amounts: impl IntoIterator<Item = Counted>) -> Counted {
-    amounts.into_iter().fold(0, Counted::saturating_add)
+pub(crate) fn saturating_sum(amounts: impl IntoIterator<Item = UsageQuantity>) -> UsageQuantity {
+    amounts.into_iter().fold(0, UsageQuantity::saturating_add)
 }
 
 impl TenantUsage {
     /// Iterates over the days that have usage.
-    pub(crate) fn days_with_usage(&self) -> impl Iterator<Item = (Day, Counted)> {
+    pub(crate) fn days_with_usage(&self) -> impl Iterator<Item = (Day, UsageQuantity)> {
         self.month.days().zip(self.daily_quantities).filter(|(_, quantity)| *quantity > 0)
     }
 
-    pub(crate) fn total(&self) -> Counted {
+    pub(crate) fn total(&self) -> UsageQuantity {
         saturating_sum(self.daily_quantities)
     }
 
-    /// Returns the quantity of this usage that the invoice line `subject` bills. The line must be for the same month.
-    pub(crate) fn quantity_billed_on(&self, subject: &LineSubject, rate_card: &Card) -> Counted {
+    /// Returns how much of this usage is billed on the invoice line identified by `subject`. The line and the usage
+    /// must be for the same month.
+    pub(crate) fn quantity_billed_on(&self, subject: &LineSubject, rate_card: &RateCard) -> UsageQuantity {
         if !subject.covers(self.meter, &self.region, rate_card) {
             return 0;
         }
@@ -68,15 +70,15 @@ impl TenantUsage {
     }
 }
 
-fn not_found(message: String) -> ApiError {
+fn billing_not_found_error(message: String) -> ApiError {
     ApiError::new(Reason::BillingNotFound, message)
 }
 
 /// Looks up an invoice or credit note by its case-insensitive number.
 pub(crate) fn find_sealed_invoice<'a>(ledger: &'a Ledger, number: &str) -> Result<&'a v1::Invoice, ApiError> {
-    let invoice = ledger.facts().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
+    let invoice = ledger.billing_history().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
     invoice.ok_or_else(|| {
-        not_found(format!(
+        billing_not_found_error(format!(
             "invoice {number:?} does not exist; run `meridian invoice list` to see the existing invoices"
         ))
     })
@@ -86,7 +88,7 @@ pub(crate) fn find_sealed_invoice<'a>(ledger: &'a Ledger, number: &str) -> Resul
 pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiError> {
     let index = (line as usize).checked_sub(1).filter(|index| *index < invoice.lines.len());
     index.ok_or_else(|| {
-        not_found(format!(
+        billing_not_found_error(format!(
             "line {line} does not exist: the invoice has {}",
             counted(invoice.lines.len(), "line")
         ))
@@ -97,7 +99,7 @@ impl<'a> Account<'a> {
     fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
         let organisation_id = history.newest_version().id;
         let org_invoices = ledger
-            .facts()
+            .billing_history()
             .invoices_of(organisation_id)
             .iter()
             .filter(|invoice| invoice.kind() == Kind::Invoice);
@@ -115,27 +117,33 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn new(ledger: &'a Ledger, id: u64) -> Result<Self, ApiError> {
-        let history =
-            ledger.facts().organisation(id).ok_or_else(|| Self::not_found_error(&format!("#{id}")))?;
+        let history = ledger
+            .billing_history()
+            .organisation(id)
+            .ok_or_else(|| Self::not_found_error(&format!("#{id}")))?;
         Ok(Self::from_history(ledger, history))
     }
 
     /// Iterates over all organisations, including deleted ones.
     pub(crate) fn all_accounts(ledger: &'a Ledger) -> impl Iterator<Item = Self> {
-        ledger.facts().organisations().map(|history| Self::from_history(ledger, history))
+        ledger.billing_history().organisations().map(|history| Self::from_history(ledger, history))
     }
 
-    /// Finds the newest organisation of this name that existed in `month`, or else the newest of this name.
+    /// Finds the account of the newest organisation called `name` that existed in `month`. If none existed then, uses
+    /// the newest organisation with that name.
     pub(crate) fn by_name(ledger: &'a Ledger, name: &str, month: Month) -> Result<Self, ApiError> {
         let newest_account = Self::from_history(
             ledger,
-            ledger.facts().organisation_named(name).ok_or_else(|| Self::not_found_error(name))?,
+            ledger
+                .billing_history()
+                .find_organisation_by_name(name)
+                .ok_or_else(|| Self::not_found_error(name))?,
         );
         if newest_account.first_month <= month {
             return Ok(newest_account);
         }
         let same_name_histories =
-            ledger.facts().organisations().filter(|history| history.newest_version().name == name);
+            ledger.billing_history().organisations().filter(|history| history.newest_version().name == name);
         Ok(same_name_histories
             .map(|history| Self::from_history(ledger, history))
             .filter(|account| account.existed_in(month))
@@ -144,7 +152,7 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn not_found_error(name: &str) -> ApiError {
-        not_found(format!(
+        billing_not_found_error(format!(
             "organisation {name:?} does not exist; run `meridian organisation list` to see the existing \
              organisations"
         ))
@@ -164,7 +172,8 @@ impl<'a> Account<'a> {
 
     /// Returns the earliest time at which the organisation can have usage.
     pub(crate) fn metered_since(&self) -> Timestamp {
-        let metering_start_ms = self.ledger.facts().metering().map_or(0, |metering| metering.since_ms);
+        let metering_start_ms =
+            self.ledger.billing_history().metering_config().map_or(0, |metering| metering.since_ms);
         Day::of(created_at(self.history)).start().max(Timestamp(metering_start_ms))
     }
 
@@ -181,13 +190,14 @@ impl<'a> Account<'a> {
                 .deleted_at()
                 .filter(|_| self.first_month <= month)
                 .map_or(("created", created_at(self.history)), |event_time| ("deleted", event_time));
-            return Err(not_found(format!(
+            return Err(billing_not_found_error(format!(
                 "organisation {} was {action} on {}, so it has no invoice for {month}",
                 self.name(),
                 Day::of(event_time)
             )));
         }
-        let watermarks = self.ledger.facts().regions().map(|(region, _)| self.ledger.watermark(region));
+        let watermarks =
+            self.ledger.billing_history().regions().map(|(region, _)| self.ledger.watermark(region));
         let latest_known_time = watermarks
             .chain(self.history.versions().last().map(|(event_time, _)| *event_time))
             .max()
@@ -216,22 +226,22 @@ impl<'a> Account<'a> {
 
     pub(crate) fn credit_notes(&self) -> impl Iterator<Item = &'a v1::Invoice> + use<'a> {
         self.ledger
-            .facts()
+            .billing_history()
             .invoices_of(self.organisation_id)
             .iter()
             .map(AsRef::as_ref)
             .filter(|invoice| invoice.kind() == Kind::CreditNote)
     }
 
-    /// Returns the name of the rate card for `month`, and whether the card was assigned in that month. This is the last
-    /// card assigned in the month, or else the first one assigned later.
-    pub(crate) fn card_name(&self, month: Month) -> Option<(&'a str, bool)> {
+    /// Returns the name of the rate card for `month`, and whether the card was assigned to the organisation during that
+    /// month. The chosen card is the last one in force during the month, or else the first one assigned after the
+    /// month.
+    pub(crate) fn rate_card_for_month(&self, month: Month) -> Option<(&'a str, bool)> {
         let versions = self.history.versions();
         let first_version = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
         let versions_end = versions.iter().rposition(|(at, _)| *at < month.end()).map_or(0, |last| last + 1);
         let card_of_version = |at: usize| {
-            Some((versions[at].1.rate_card.as_str(), at < versions_end))
-                .filter(|(card_of_version, _)| !card_of_version.is_empty())
+            Some((versions[at].1.rate_card.as_str(), at < versions_end)).filter(|(card, _)| !card.is_empty())
         };
         (first_version..versions_end).rev().chain(versions_end..versions.len()).find_map(card_of_version)
     }
@@ -239,7 +249,7 @@ impl<'a> Account<'a> {
     /// Returns which charges apply in `month`. A month without an assigned rate card is charged for usage only, with no
     /// minimum.
     pub(crate) fn billing_terms(&self, month: Month) -> BillingTerms {
-        match self.card_name(month) {
+        match self.rate_card_for_month(month) {
             Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => {
                 BillingTerms::FinalMonth
             }
@@ -250,27 +260,27 @@ impl<'a> Account<'a> {
 
     /// Returns the latest version of the month's rate card.
     pub(crate) fn prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
-        let Some((name, _)) = self.card_name(month) else {
+        let Some((name, _)) = self.rate_card_for_month(month) else {
             let message = format!(
                 "organisation {} has no rate card for {month}; assign a rate card to the organisation",
                 self.name()
             );
             return Err(ApiError::new(Reason::BadRateCard, message));
         };
-        load_prices(name, self.ledger.facts().latest_card(name))
+        load_prices(name, self.ledger.billing_history().latest_card(name))
     }
 
-    /// Returns the rate card version used on the invoice for `month`, or on the next invoice if `month` was skipped.
-    /// For a month not yet invoiced, returns the latest version.
+    /// Returns the prices with which `month` was billed: the rate card version on that month's invoice or, if the month
+    /// was skipped, on the next invoice with the same card. Returns the latest version if there is no such invoice.
     pub(crate) fn billed_prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
         match self.invoices.range(month..).next() {
             Some((invoice_month, invoice))
                 if *invoice_month == month
-                    || self.card_name(month).is_some_and(|(name, _)| name == invoice.rate_card) =>
+                    || self.rate_card_for_month(month).is_some_and(|(name, _)| name == invoice.rate_card) =>
             {
                 load_prices(
                     &invoice.rate_card,
-                    self.ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version),
+                    self.ledger.billing_history().card_version(&invoice.rate_card, invoice.rate_card_version),
                 )
             }
             _ => self.prices(month),
@@ -286,7 +296,7 @@ impl<'a> Account<'a> {
 
     /// Whether the tenant belonged to the organisation on `day`.
     pub(crate) fn owns_tenant_on(&self, tenant: TenantId, day: Day) -> bool {
-        self.ledger.facts().billing_owner(tenant, day) == Some(self.organisation_id)
+        self.ledger.billing_history().billing_owner(tenant, day) == Some(self.organisation_id)
     }
 
     pub(crate) fn usage(&self, month: Month) -> Vec<TenantUsage> {
@@ -303,13 +313,13 @@ impl<'a> Account<'a> {
             }
         }
         daily_usage_rows.into_iter().filter(|row| row.daily_quantities != [0; 31]).map(move |row| {
-            let region = self.ledger.facts().region_label(row.region);
+            let region = self.ledger.billing_history().region_label(row.region);
             TenantUsage { tenant, meter: row.meter, region, month, daily_quantities: row.daily_quantities }
         })
     }
 
-    /// Returns a tenant's name and labels for an invoice, as they were when it last belonged to the organisation. A
-    /// tenant that never belonged to it gets only the organisation's labels.
+    /// Returns the name and labels that an invoice shows for a tenant, as of the last time that the tenant belonged to
+    /// the organisation. A tenant that never belonged to the organisation gets only the organisation's labels.
     pub(crate) fn invoice_tenant(&self, id: TenantId) -> v1::InvoiceTenant {
         let tenants = self.tenants.get_or_init(|| {
             let mut tenants = BTreeMap::new();
@@ -351,7 +361,7 @@ fn created_at(history: &OrganisationHistory) -> Timestamp {
 
 fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<RateCardPrices<'a>, ApiError> {
     let version = version.ok_or_else(|| {
-        not_found(format!(
+        billing_not_found_error(format!(
             "rate card {name:?} was not found in stream system/usage, which stores the billing history"
         ))
     })?;

@@ -1,9 +1,9 @@
-//! Tracks each month's net billed amount: invoices minus refunds from adjustments and credit notes. Together, the
-//! refunds must never make that amount negative.
+//! Tracks each month's net billed amount: the invoiced amount minus the refunds from adjustments and credit notes. The
+//! total of a month's refunds must never exceed the invoiced amount.
 
 use std::collections::BTreeMap;
 
-use meridian_rating::{Amount, Currency, Month, split};
+use meridian_rating::{Amount, Currency, Month, split_by_weights};
 use meridian_wire::ApiError;
 
 use crate::account::Account;
@@ -27,7 +27,8 @@ impl MonthBalances {
         self.0.get(&(month, currency)).copied().unwrap_or_default().max(Amount::ZERO)
     }
 
-    /// Reduces refunding adjustments by the amount that credit notes have already refunded. Quantities are unchanged.
+    /// Reduces negative adjustments so that they do not refund again what credit notes have already refunded. Only
+    /// amounts change, not quantities.
     pub(crate) fn cap_refunds(&self, adjustments: &mut Vec<(Currency, Line)>) {
         let mut lines_by_month: BTreeMap<(Month, Currency), Vec<&mut Line>> = BTreeMap::new();
         for (currency, line) in adjustments.iter_mut() {
@@ -42,8 +43,9 @@ impl MonthBalances {
             let refund_weights = lines
                 .iter()
                 .flat_map(|line| line.tenant_shares.values())
-                .map(|share| (-share.amount).weight());
-            let mut excess_parts = split(excess_refund, &Vec::from_iter(refund_weights)).into_iter();
+                .map(|share| (-share.amount).split_weight());
+            let mut excess_parts =
+                split_by_weights(excess_refund, &Vec::from_iter(refund_weights)).into_iter();
             for line in lines {
                 let uncapped_amount = line.amount();
                 line.tenant_shares
@@ -52,8 +54,9 @@ impl MonthBalances {
                     .for_each(|(share, part)| share.amount += part);
                 line.tenant_shares.retain(|_, share| *share != TenantShare::default());
                 if line.amount() != uncapped_amount {
-                    let reduction = currency.format(line.amount() - uncapped_amount);
-                    line.pricing_steps.push(format!("{reduction} of that was given back by credit notes"));
+                    let credited_amount_text = currency.format(line.amount() - uncapped_amount);
+                    line.pricing_steps
+                        .push(format!("{credited_amount_text} of that was given back by credit notes"));
                 }
             }
         }

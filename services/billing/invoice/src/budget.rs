@@ -1,7 +1,7 @@
 //! Computes a budget's spending to date and its forecast for the month.
 
 use meridian_ledger::Ledger;
-use meridian_rating::{Amount, Currency, Day, Decimal, Month, parse_amount, scaled};
+use meridian_rating::{Amount, Currency, Day, Decimal, Month, parse_amount, scale_by_ratio};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
@@ -15,8 +15,9 @@ const DEFAULT_ALERT_PERCENTAGES: [u32; 2] = [80, 100];
 /// A forecast needs at least one day of usage.
 const MIN_FORECAST_HISTORY_MS: u64 = 86_400_000;
 
-/// Returns a budget's status for the current month, sealed or not, net of credit notes. Adjustments for other months
-/// are excluded. If the month cannot be rated, no spending is reported.
+/// Returns the spending against a budget in the current month, whether or not the month is sealed. Credit notes are
+/// deducted, and adjustments for other months are excluded. If the month's usage cannot be priced, no spending is
+/// reported.
 pub fn budget_status(
     ledger: &Ledger,
     organisation_id: u64,
@@ -62,8 +63,8 @@ fn spend_and_forecast(
         credit_note_lines
             .extend(Line::parse_all(note)?.into_iter().filter(|line| line.subject.month() == month));
     }
-    let cost_of = |usage: &[TenantUsage]| {
-        let lines = month::rate_lines(
+    let compute_cost = |usage: &[TenantUsage]| {
+        let lines = month::price_invoice_lines(
             prices.card,
             month,
             usage,
@@ -83,23 +84,27 @@ fn spend_and_forecast(
         )
     };
     let mut usage = account.usage(month);
-    let spent_amount = cost_of(&usage)?;
+    let spent_amount = compute_cost(&usage)?;
 
-    // Extrapolate usage rather than cost, because a minimum, an allowance or a credit applies only once.
+    // Extrapolate usage rather than cost. Cost is not proportional to usage, because a minimum charge, a free
+    // allowance or a credit applies only once.
     let elapsed_ms = now.0.saturating_sub(month.start().max(account.metered_since()).0);
     if elapsed_ms < MIN_FORECAST_HISTORY_MS {
         return Ok((prices.card.currency(), spent_amount, None));
     }
     let remaining_days: Vec<Day> =
-        month.days().filter(|day| now < day.end() && prices.card.covers(*day)).collect();
+        month.days().filter(|day| now < day.end() && prices.card.has_period_for(*day)).collect();
     for entry in usage.iter_mut().filter(|entry| account.owns_tenant_on(entry.tenant, month.last_day())) {
         let total_to_date = entry.total();
         for day in &remaining_days {
-            let projected_quantity =
-                scaled(total_to_date, (day.end().0 - now.max(day.start()).0).into(), elapsed_ms.into());
+            let projected_quantity = scale_by_ratio(
+                total_to_date,
+                (day.end().0 - now.max(day.start()).0).into(),
+                elapsed_ms.into(),
+            );
             entry.daily_quantities[day.index_in_month()] =
                 entry.daily_quantities[day.index_in_month()].saturating_add(projected_quantity);
         }
     }
-    Ok((prices.card.currency(), spent_amount, Some(cost_of(&usage).unwrap_or(spent_amount))))
+    Ok((prices.card.currency(), spent_amount, Some(compute_cost(&usage).unwrap_or(spent_amount))))
 }

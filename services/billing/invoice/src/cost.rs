@@ -4,15 +4,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_ledger::Ledger;
-use meridian_rating::{Amount, Card, Counted, Currency, Day, Month, split};
+use meridian_rating::{Amount, Currency, Day, Month, RateCard, UsageQuantity, split_by_weights};
 use meridian_types::{TenantId, Timestamp, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::account::Account;
-use crate::credit_note::remaining_lines;
+use crate::credit_note::lines_net_of_credits;
 use crate::draft;
 use crate::line::{Line, LineSubject, parse_field};
-use crate::paging::Page;
+use crate::paging::PageRange;
 use crate::prior_months;
 
 const GROUP_BY_DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
@@ -26,8 +26,8 @@ enum GroupBy<'a> {
     Tenant,
     Meter,
     Label(&'a str),
-    /// Groups cost by stream. Invoices do not record streams, regions, principals or days, so for those dimensions a
-    /// tenant's share of a line is split by usage.
+    /// Groups cost by stream. Invoices do not record streams, regions, principals or days. To group by one of those, a
+    /// tenant's share of an invoice line is split in proportion to usage.
     Stream,
     Region,
     Principal,
@@ -52,18 +52,19 @@ impl<'a> GroupBy<'a> {
 
 type CostRows = BTreeMap<(Currency, String), Amount>;
 
-/// Returns a month's cost for the organisations that `is_visible` allows: their sealed invoices net of credit notes, or
-/// their drafts.
+/// Returns a month's cost for each organisation that `is_visible` allows. The cost comes from the sealed invoice, net
+/// of credit notes, or else from the draft invoice.
 ///
 /// # Errors
-/// The requested organisation does not exist, or no organisation or tenant has the label.
+/// The requested organisation does not exist, or no organisation or tenant has the requested label.
 pub fn cost_report(
     ledger: &Ledger,
     request: &v1::GetCostRequest,
     month: Month,
     is_visible: &dyn Fn(u64) -> bool,
 ) -> Result<v1::GetCostResponse, ApiError> {
-    let (group_by, page) = (GroupBy::parse(&request.by), Page::new(request.page_size, &request.page_token)?);
+    let (group_by, page) =
+        (GroupBy::parse(&request.by), PageRange::new(request.page_size, &request.page_token)?);
     let is_requested = |account: &Account| {
         is_visible(account.organisation_id) && ["", account.name()].contains(&request.organisation.as_str())
     };
@@ -101,14 +102,15 @@ pub fn cost_report(
     if let GroupBy::Label(key) = group_by {
         label_keys.extend(accounts.iter().flat_map(Account::label_keys).cloned());
         if !label_keys.contains(key) {
-            let labels = listed(label_keys.iter().take(MAX_LISTED_NAMES));
+            let label_list_text = listed(label_keys.iter().take(MAX_LISTED_NAMES));
             let error_text = if key.contains(',') {
                 format!("cannot group by more than one dimension ({key:?})")
             } else {
                 format!("no organisation or tenant has the label {key:?}")
             };
-            let message =
-                format!("{error_text}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {labels}");
+            let message = format!(
+                "{error_text}; group cost by one of {GROUP_BY_DIMENSIONS}, or by a label: {label_list_text}"
+            );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
     }
@@ -182,7 +184,8 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     notes
 }
 
-/// The last day whose usage an invoice can have billed.
+/// Returns the last day of usage that `invoice` can cover: the day of sealing for an early invoice, otherwise the last
+/// day of `month`.
 fn last_billed_day(invoice: &v1::Invoice, month: Month) -> Day {
     if invoice.early { Day::of(Timestamp(invoice.sealed_at_ms)) } else { month.last_day() }
 }
@@ -198,7 +201,7 @@ fn add_invoice(
         (parse_field(&document.currency)?, parse_field(&document.month)?);
     let mut add_amount = |key: &str, amount| *rows.entry((currency, key.to_owned())).or_default() += amount;
     // Subtract credit notes before splitting, so that a fully credited line leaves no rounding remainder in any row.
-    let lines = remaining_lines(account, document)?;
+    let lines = lines_net_of_credits(account, document)?;
     if group_by == GroupBy::Organisation {
         add_amount(&document.organisation, lines.iter().map(Line::amount).sum());
         return Ok(());
@@ -233,7 +236,8 @@ fn add_invoice(
                     let usage = usage
                         .filter(|usage| !usage.is_empty())
                         .unwrap_or_else(|| [(String::new(), 1)].into());
-                    let amount_parts = split(share.amount, &Vec::from_iter(usage.values().copied()));
+                    let amount_parts =
+                        split_by_weights(share.amount, &Vec::from_iter(usage.values().copied()));
                     usage.keys().zip(amount_parts).for_each(|(key, part)| add_amount(key, part));
                 }
             }
@@ -242,25 +246,25 @@ fn add_invoice(
     Ok(())
 }
 
-/// Returns a tenant's usage on an invoice line for each value of the `group_by` dimension. Usage by stream and
-/// principal is only recorded per month, so it covers the whole month.
+/// Splits a tenant's usage on an invoice line by the `group_by` dimension. Usage by stream or principal is recorded
+/// only per month, so those two breakdowns always cover the whole month.
 fn usage_weights(
     account: &Account,
     tenant: TenantId,
     subject: &LineSubject,
-    card: &Card,
+    card: &RateCard,
     group_by: GroupBy,
     last_day: Day,
-) -> BTreeMap<String, Counted> {
-    let mut weights: BTreeMap<String, Counted> = BTreeMap::new();
-    let mut add_weight = |key: String, quantity: Counted| {
+) -> BTreeMap<String, UsageQuantity> {
+    let mut weights: BTreeMap<String, UsageQuantity> = BTreeMap::new();
+    let mut add_weight = |key: String, quantity: UsageQuantity| {
         let weight_sum = weights.entry(key).or_default();
         *weight_sum = weight_sum.saturating_add(quantity);
     };
     if let GroupBy::Stream | GroupBy::Principal = group_by {
-        let (facts, month) = (account.ledger.facts(), subject.month());
-        // Give no breakdown if the tenant had usage on days when it did not belong to this organisation, because the
-        // monthly detail would expose that usage.
+        let (facts, month) = (account.ledger.billing_history(), subject.month());
+        // Give no breakdown if the tenant had usage on days when it did not belong to this organisation. The detailed
+        // usage covers the whole month, so a breakdown would reveal the usage of those days to this organisation.
         let daily_rows = account.ledger.daily_usage(tenant, month);
         let has_usage =
             |day: &Day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0);
@@ -269,10 +273,10 @@ fn usage_weights(
         }
         for entry in account.ledger.detailed_usage(tenant, month) {
             if subject.covers(entry.meter, facts.region_name(entry.region).unwrap_or_default(), card) {
-                let stream =
+                let label_stream =
                     |stream| format!("{}/{}", facts.tenant_label(tenant), facts.stream_label(stream));
                 let key = if group_by == GroupBy::Stream {
-                    entry.stream.map(stream)
+                    entry.stream.map(label_stream)
                 } else {
                     entry.principal.map(str::to_owned)
                 };
@@ -285,7 +289,7 @@ fn usage_weights(
             .filter(|entry| subject.covers(entry.meter, &entry.region, card))
         {
             for (day, quantity) in
-                entry.days_with_usage().filter(|(day, _)| subject.contains(*day) && *day <= last_day)
+                entry.days_with_usage().filter(|(day, _)| subject.contains_day(*day) && *day <= last_day)
             {
                 add_weight(
                     if group_by == GroupBy::Day { day.to_string() } else { entry.region.clone() },

@@ -1,10 +1,10 @@
-//! Creates credit notes. A note never exceeds the remaining amount of its sealed invoice, or of any month that the
-//! invoice bills.
+//! Creates credit notes. A credit note never exceeds the uncredited amount of the invoice that it corrects, either in
+//! total or for any month that the invoice bills.
 
 use std::collections::BTreeMap;
 
 use meridian_ledger::Ledger;
-use meridian_rating::{Amount, Currency, Month, split};
+use meridian_rating::{Amount, Currency, Month, split_by_weights};
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
@@ -36,10 +36,12 @@ pub fn credit_note(
         )));
     }
     let balance = InvoiceBalance::load(ledger, &request.invoice)?;
-    let (currency, max_credit) = (balance.currency, balance.max_credit(request.line)?);
+    let (currency, max_credit) = (balance.currency, balance.max_refundable_amount(request.line)?);
     let requested_amount = match request.amount.as_str() {
         "" => None,
-        text => Some(currency.parse(text).map_err(|error| invalid_argument(format!("amount: {error}")))?),
+        text => {
+            Some(currency.parse_amount(text).map_err(|error| invalid_argument(format!("amount: {error}")))?)
+        }
     };
     if requested_amount.is_some_and(|requested_amount| requested_amount <= Amount::ZERO) {
         return Err(invalid_argument("amount: the amount to credit must be greater than 0"));
@@ -60,8 +62,9 @@ pub fn credit_note(
     ))
 }
 
-/// Recomputes a credit note, unsealed, from the request that it records.
-pub(crate) fn recompute(ledger: &Ledger, note: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
+/// Recomputes the credit note `note` from the invoice, line, amount and reason that it records. The result is not
+/// sealed.
+pub(crate) fn recompute_credit_note(ledger: &Ledger, note: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     let balance = InvoiceBalance::load(ledger, &note.corrects)?;
     balance.build_note(
         ledger,
@@ -72,7 +75,7 @@ pub(crate) fn recompute(ledger: &Ledger, note: &v1::Invoice) -> Result<v1::Invoi
 }
 
 /// Returns an invoice's lines net of its credit notes.
-pub(crate) fn remaining_lines(account: &Account, invoice: &v1::Invoice) -> Result<Vec<Line>, ApiError> {
+pub(crate) fn lines_net_of_credits(account: &Account, invoice: &v1::Invoice) -> Result<Vec<Line>, ApiError> {
     let (currency, mut lines) = (parse_field(&invoice.currency)?, Line::parse_all(invoice)?);
     let credit_notes = account.credit_notes().filter(|note| note.corrects == invoice.number);
     for correction_line in credit_notes.flat_map(|note| &note.lines) {
@@ -104,7 +107,7 @@ impl<'a> InvoiceBalance<'a> {
         let account = Account::new(ledger, invoice.organisation_id)?;
         let credit_notes: Vec<_> =
             account.credit_notes().filter(|note| note.corrects == invoice.number).collect();
-        let (currency, lines) = (parse_field(&invoice.currency)?, remaining_lines(&account, invoice)?);
+        let (currency, lines) = (parse_field(&invoice.currency)?, lines_net_of_credits(&account, invoice)?);
         Ok(Self {
             invoice,
             credit_notes,
@@ -114,8 +117,8 @@ impl<'a> InvoiceBalance<'a> {
         })
     }
 
-    /// Returns, for each billed month, the most that can be credited and the indexes of the creditable lines. A
-    /// `line_number` of 0 selects the whole invoice.
+    /// Groups the creditable lines by billed month, and returns each month's credit limit and line indexes.
+    /// `line_number` selects one line, counting from 1; 0 selects the whole invoice.
     fn creditable_lines(&self, line_number: u32) -> Vec<(Amount, Vec<usize>)> {
         let mut line_indexes_by_month: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
         for (index, entry) in self.remaining_lines.iter().enumerate() {
@@ -135,31 +138,38 @@ impl<'a> InvoiceBalance<'a> {
     fn allocate(&self, line_number: u32, requested_amount: Amount) -> Vec<Amount> {
         let (sources, mut parts) =
             (self.creditable_lines(line_number), vec![Amount::ZERO; self.remaining_lines.len()]);
-        let amounts_by_month =
-            split(-requested_amount, &Vec::from_iter(sources.iter().map(|(limit, _)| limit.weight())));
+        let amounts_by_month = split_by_weights(
+            -requested_amount,
+            &Vec::from_iter(sources.iter().map(|(limit, _)| limit.split_weight())),
+        );
         for ((_, indexes), part) in sources.into_iter().zip(amounts_by_month) {
-            let line_weights =
-                Vec::from_iter(indexes.iter().map(|index| self.remaining_lines[*index].amount().weight()));
-            indexes.into_iter().zip(split(part, &line_weights)).for_each(|(index, part)| parts[index] = part);
+            let line_weights = Vec::from_iter(
+                indexes.iter().map(|index| self.remaining_lines[*index].amount().split_weight()),
+            );
+            indexes
+                .into_iter()
+                .zip(split_by_weights(part, &line_weights))
+                .for_each(|(index, part)| parts[index] = part);
         }
         parts
     }
 
-    /// Whether a note of this amount can cancel the remainder of every line.
+    /// Returns whether a credit note for `requested_amount` exactly cancels what remains of every invoice line, without
+    /// exceeding the net amount billed for any month.
     fn is_fully_credited_by(&self, requested_amount: Amount) -> bool {
-        let mut months: BTreeMap<Month, Amount> = BTreeMap::new();
+        let mut amounts_by_month: BTreeMap<Month, Amount> = BTreeMap::new();
         self.remaining_lines
             .iter()
-            .for_each(|entry| *months.entry(entry.subject.month()).or_default() += entry.amount());
-        requested_amount == months.values().copied().sum()
-            && months
+            .for_each(|entry| *amounts_by_month.entry(entry.subject.month()).or_default() += entry.amount());
+        requested_amount == amounts_by_month.values().copied().sum()
+            && amounts_by_month
                 .into_iter()
                 .all(|(month, billed)| billed <= self.month_balances.net_billed(month, self.currency))
     }
 
     /// Returns the amount that can still be credited on an invoice line, or on the whole invoice if `line_number` is 0.
     /// Amounts paid by rate card credits are not refunded.
-    fn max_credit(&self, line_number: u32) -> Result<Amount, ApiError> {
+    fn max_refundable_amount(&self, line_number: u32) -> Result<Amount, ApiError> {
         let invoice_total: Amount = self.remaining_lines.iter().map(Line::amount).sum();
         if line_number > 0 {
             account::line_index(self.invoice, line_number)?;
@@ -176,7 +186,8 @@ impl<'a> InvoiceBalance<'a> {
         requested_amount: Amount,
         reason: &str,
     ) -> Result<v1::Invoice, ApiError> {
-        let (invoice, currency, max_credit) = (self.invoice, self.currency, self.max_credit(line_number)?);
+        let (invoice, currency, max_credit) =
+            (self.invoice, self.currency, self.max_refundable_amount(line_number)?);
         let target_description = if line_number == 0 {
             invoice.number.clone()
         } else {
@@ -192,24 +203,26 @@ impl<'a> InvoiceBalance<'a> {
             )));
         }
 
-        let parts = self.allocate(line_number, requested_amount);
+        let tenant_amounts = self.allocate(line_number, requested_amount);
         // When the note cancels the whole invoice or line, negate each tenant's share exactly, because a proportional
         // split would ignore negative shares.
         let is_full_credit = self.is_fully_credited_by(requested_amount);
         let mut lines = Vec::new();
         for ((remaining_line, billed_line), part) in
-            self.remaining_lines.iter().zip(&invoice.lines).zip(parts)
+            self.remaining_lines.iter().zip(&invoice.lines).zip(tenant_amounts)
         {
             let owed_amounts = remaining_line.tenant_shares.values().map(|share| share.amount);
-            let parts = if is_full_credit || (part != Amount::ZERO && part == -remaining_line.amount()) {
-                owed_amounts.map(|amount| -amount).collect()
-            } else {
-                split(part, &Vec::from_iter(owed_amounts.map(Amount::weight)))
-            };
-            if parts.iter().all(|part| *part == Amount::ZERO) {
+            let tenant_amounts =
+                if is_full_credit || (part != Amount::ZERO && part == -remaining_line.amount()) {
+                    owed_amounts.map(|amount| -amount).collect()
+                } else {
+                    split_by_weights(part, &Vec::from_iter(owed_amounts.map(Amount::split_weight)))
+                };
+            if tenant_amounts.iter().all(|part| *part == Amount::ZERO) {
                 continue;
             }
-            let shares = remaining_line.tenant_shares.keys().zip(parts).filter(|(_, amount)| amount.0 != 0);
+            let shares =
+                remaining_line.tenant_shares.keys().zip(tenant_amounts).filter(|(_, amount)| amount.0 != 0);
             let correction_line = Line {
                 subject: remaining_line.subject.clone(),
                 unit: None,
@@ -238,11 +251,11 @@ impl<'a> InvoiceBalance<'a> {
             corrects_line: line_number,
             is_final: false,
             reason: reason.to_owned(),
-            ..document::summary(invoice)
+            ..document::to_summary(invoice)
         };
         let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
         let describe_tenant = |id: TenantId| tenants.get(&id.0).copied().cloned().unwrap_or_default();
-        document::set_lines(&mut note, currency, lines, describe_tenant)?;
+        document::set_invoice_lines(&mut note, currency, lines, describe_tenant)?;
         Ok(note)
     }
 }

@@ -8,9 +8,9 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 
 use crate::line::Line;
 
-/// Numbers the lines and adds them to the invoice, with the total and each tenant's amount. Each line is given in
-/// numeric and in wire form.
-pub(crate) fn set_lines(
+/// Numbers the lines and adds them to the invoice, with the total and each tenant's amount. Each element of `lines`
+/// pairs a computed line with its protobuf message.
+pub(crate) fn set_invoice_lines(
     invoice: &mut v1::Invoice,
     currency: Currency,
     lines: Vec<(Line, v1::InvoiceLine)>,
@@ -33,8 +33,9 @@ pub(crate) fn set_lines(
     }
     invoice.currency = currency.to_string();
     invoice.total = currency.format(total);
-    let tenant = |(id, amount)| v1::InvoiceTenant { amount: currency.format(amount), ..describe_tenant(id) };
-    invoice.tenants = tenant_totals.into_iter().map(tenant).collect();
+    let to_wire_tenant =
+        |(id, amount)| v1::InvoiceTenant { amount: currency.format(amount), ..describe_tenant(id) };
+    invoice.tenants = tenant_totals.into_iter().map(to_wire_tenant).collect();
     Ok(())
 }
 
@@ -45,13 +46,14 @@ pub fn seal(draft: v1::Invoice, sealed_at: Timestamp, early: bool) -> v1::Invoic
     sealed_invoice
 }
 
-/// Hashes the invoice's protobuf encoding, in which fields are ordered by number and labels by key.
+/// Returns the hash of the invoice's protobuf encoding, excluding its number and digest. The encoding is deterministic,
+/// because fields are ordered by field number and labels by key.
 pub(crate) fn digest(invoice: &v1::Invoice) -> String {
     let hashed_invoice = v1::Invoice { number: String::new(), digest: String::new(), ..invoice.clone() };
     blake3::hash(&hashed_invoice.encode_to_vec()).to_string()
 }
 
 /// Returns the invoice without its lines and tenants, for listings.
-pub fn summary(invoice: &v1::Invoice) -> v1::Invoice {
+pub fn to_summary(invoice: &v1::Invoice) -> v1::Invoice {
     v1::Invoice { lines: Vec::new(), tenants: Vec::new(), ..invoice.clone() }
 }

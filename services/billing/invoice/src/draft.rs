@@ -11,12 +11,13 @@ use crate::line::Line;
 use crate::prior_months::{self, PriorMonths};
 use crate::{document, month};
 
-/// Returns the invoice as it would be sealed now: the month's lines, then adjustments for billed months.
+/// Returns the invoice as it would be if it were sealed now: the month's lines, followed by adjustments for months that
+/// are already billed.
 ///
 /// # Errors
 /// The organisation did not exist in that month, has no rate card that prices its usage, or has already been billed for
 /// the month.
-pub fn draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
+pub fn draft_invoice(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
     draft_for_account(&Account::new(ledger, organisation_id)?, month)
 }
 
@@ -41,9 +42,14 @@ fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::
     };
     let prices = account.prices(month)?;
     let (currency, mut prior) = (prices.card.currency(), PriorMonths::compute_before(account, month)?);
-    let month_lines =
-        month::rate_lines(prices.card, month, &account.usage(month), billing_terms, &mut prior.carry_over)
-            .map_err(|error| account.rating_error(&prices, &error))?;
+    let month_lines = month::price_invoice_lines(
+        prices.card,
+        month,
+        &account.usage(month),
+        billing_terms,
+        &mut prior.carry_over,
+    )
+    .map_err(|error| account.rating_error(&prices, &error))?;
     let month_lines = month_lines.into_iter().map(|line| (line.subject.kind(), line));
     let lines =
         month_lines.chain(prior.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
@@ -64,7 +70,9 @@ fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::
         is_final,
         ..Default::default()
     };
-    document::set_lines(&mut invoice, currency, lines.collect(), |tenant| account.invoice_tenant(tenant))?;
+    document::set_invoice_lines(&mut invoice, currency, lines.collect(), |tenant| {
+        account.invoice_tenant(tenant)
+    })?;
     Ok(invoice)
 }
 
@@ -133,8 +141,8 @@ pub fn find_invoice(
     account.invoice(month).cloned().map_or_else(|| draft_for_account(&account, month), Ok)
 }
 
-/// Returns the id of the organisation that [`find_invoice`] would use for `reference`, even if that organisation is
-/// deleted.
+/// Returns the ID of the organisation that `invoice_ref` names, even if that organisation is deleted. The name is
+/// resolved as in [`find_invoice`].
 pub fn resolve_organisation_id(
     ledger: &Ledger,
     invoice_ref: &v1::InvoiceRef,
@@ -158,7 +166,8 @@ fn resolve_reference<'a>(
 }
 
 /// Returns the months that still need an invoice, because they have a charge, a refund or usage that cannot be rated.
-/// Late usage of a billed month needs the next invoice, so the result may include a month after `current_month`.
+/// The result may include a month after `current_month`, because late usage for a billed month goes on the next
+/// invoice.
 pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Vec<Month> {
     let Ok(account) = Account::new(ledger, organisation_id) else { return Vec::new() };
     let mut month = account.last_billed_month().map_or(account.first_month, Month::next);
@@ -184,7 +193,8 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
     months
 }
 
-/// Describes the spend commitment shortfall that the organisation would owe if its final invoice were for `month`.
+/// Describes the unmet part of a spend commitment, which the organisation would owe if `month` were its last invoiced
+/// month.
 fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<String> {
     if account.billing_terms(month) != BillingTerms::All {
         return None;
@@ -194,10 +204,15 @@ fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<Strin
         PriorMonths::compute_before(account, month).ok()?.carry_over,
     );
     let commitment_shortfall = |billing_terms| {
-        let lines =
-            month::rate_lines(card, month, &account.usage(month), billing_terms, &mut carry_over.clone())
-                .ok()?;
-        lines.into_iter().find_map(|line| match &line.subject.item {
+        let invoice_lines = month::price_invoice_lines(
+            card,
+            month,
+            &account.usage(month),
+            billing_terms,
+            &mut carry_over.clone(),
+        )
+        .ok()?;
+        invoice_lines.into_iter().find_map(|line| match &line.subject.item {
             ChargeItem::Commitment(name) => Some((name.clone(), line.amount())),
             _ => None,
         })
@@ -210,7 +225,7 @@ fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<Strin
 /// Checks that an organisation can be deleted without leaving cost unbilled.
 ///
 /// # Errors
-/// MONTH_OPEN, with the steps that bill the rest.
+/// MONTH_OPEN if some cost is unbilled. The message lists the steps that bill the remaining cost.
 pub fn check_fully_billed(
     ledger: &Ledger,
     organisation_id: u64,
@@ -232,8 +247,8 @@ pub fn check_fully_billed(
         );
         return Err(ApiError::new(Reason::MonthOpen, message));
     }
-    let months = unbilled_months(ledger, organisation_id, current_month);
-    let Some(last_month) = months.last() else { return Ok(()) };
+    let months_to_bill = unbilled_months(ledger, organisation_id, current_month);
+    let Some(last_month) = months_to_bill.last() else { return Ok(()) };
     let remedy_steps = if *last_month > current_month {
         format!(
             "The cost was recorded after {current_month} was sealed. Before you delete the organisation, \
@@ -243,7 +258,7 @@ pub fn check_fully_billed(
         format!(
             "Remove the organisation's tenants and wait until the end of the day of their removal (UTC). \
              Then seal {} (the current month needs --early) and delete the organisation",
-            listed(&months)
+            listed(&months_to_bill)
         )
     };
     let message = format!(

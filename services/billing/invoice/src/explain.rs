@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, v1};
 
 use crate::account::{self, Account};
 use crate::line::{Line, parse_field};
-use crate::paging::Page;
+use crate::paging::PageRange;
 
 /// Collects the usage frames behind one invoice line while the ledger is replayed up to the invoice's cut.
 #[derive(Debug)]
@@ -23,9 +23,9 @@ pub struct LineExplainer {
     days_by_tenant: BTreeMap<TenantId, Vec<Day>>,
     /// For an adjustment line, the offset in each usage lane up to which earlier invoices already billed.
     billed_end_offsets: BTreeMap<Origin, Offset>,
-    /// The quantity in each tenant's share that no frame has accounted for yet.
+    /// For each tenant, the part of its quantity on the invoice line that has not yet been traced to a usage frame.
     unexplained_quantities: BTreeMap<TenantId, i128>,
-    page: Page,
+    page: PageRange,
     page_entries: Vec<UsageAdded>,
     row_count: usize,
     total_quantity: i128,
@@ -51,7 +51,7 @@ impl LineExplainer {
 
         // Use the rate card version named in the invoice, because the card may have changed since a draft was
         // computed.
-        let draft_card = ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version);
+        let draft_card = ledger.billing_history().card_version(&invoice.rate_card, invoice.rate_card_version);
         let card = match draft_card
             .and_then(|version| version.card.as_deref().ok())
             .filter(|_| wire_line.kind() == Kind::Usage)
@@ -66,41 +66,51 @@ impl LineExplainer {
             let is_tenant_owned = |day: &Day| account.owns_tenant_on(*tenant, *day);
             (
                 *tenant,
-                subject.month().days().filter(|day| subject.contains(*day)).filter(is_tenant_owned).collect(),
+                subject
+                    .month()
+                    .days()
+                    .filter(|day| subject.contains_day(*day))
+                    .filter(is_tenant_owned)
+                    .collect(),
             )
         };
 
-        let has_billed_month = |earlier_invoice: &&v1::Invoice| {
+        let may_bill_subject_month = |earlier_invoice: &&v1::Invoice| {
             earlier_invoice.currency == invoice.currency
                 && (subject.month().to_string()..invoice.month.clone()).contains(&earlier_invoice.month)
         };
         let previous_cut = account
             .invoices()
             .rev()
-            .find(has_billed_month)
+            .find(may_bill_subject_month)
             .and_then(|earlier_invoice| earlier_invoice.cut.as_ref());
-        let lane = |lane: &v1::UsageCutLane| {
+        let parse_lane_end = |lane: &v1::UsageCutLane| {
             Some((meridian_wire::parse_origin(lane.origin.as_ref()).ok()?, Offset(lane.end)))
         };
         Ok(Self {
             meter,
-            regions: ledger.facts().regions().filter(is_billed_on_line).map(|(id, _)| id).collect(),
+            regions: ledger.billing_history().regions().filter(is_billed_on_line).map(|(id, _)| id).collect(),
             days_by_tenant: line.tenant_shares.keys().map(covered_days).collect(),
-            billed_end_offsets: previous_cut.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
+            billed_end_offsets: previous_cut
+                .iter()
+                .flat_map(|cut| &cut.lanes)
+                .filter_map(parse_lane_end)
+                .collect(),
             unexplained_quantities: line
                 .tenant_shares
                 .iter()
                 .map(|(tenant, share)| (*tenant, share.raw_quantity))
                 .collect(),
             line: wire_line,
-            page: Page::new(request.page_size, &request.page_token)?,
+            page: PageRange::new(request.page_size, &request.page_token)?,
             page_entries: Vec::new(),
             row_count: 0,
             total_quantity: 0,
         })
     }
 
-    /// Handles an entry that the ledger reports during the replay.
+    /// Handles an entry that the ledger reports during the replay. Only added usage at or after `billed_end_offsets` is
+    /// counted.
     pub fn on_ledger_entry(&mut self, entry: LedgerEvent) {
         if let LedgerEvent::Added(usage) = entry
             && self.billed_end_offsets.get(&usage.frame.origin).is_none_or(|end| usage.frame.offset >= *end)
@@ -119,26 +129,27 @@ impl LineExplainer {
         self.unexplained_quantities
             .entry(usage.tenant)
             .and_modify(|remaining| *remaining = remaining.saturating_sub(usage.quantity));
-        if self.count_row(usage.quantity) {
+        if self.count_and_select_row(usage.quantity) {
             self.page_entries.push(usage);
         }
     }
 
-    /// Counts a row, and returns whether it is on the requested page.
-    fn count_row(&mut self, quantity: i128) -> bool {
+    /// Adds a row to the row count and the total quantity. Returns whether the row is on the requested page.
+    fn count_and_select_row(&mut self, quantity: i128) -> bool {
         self.total_quantity = self.total_quantity.saturating_add(quantity);
         self.row_count += 1;
         self.page.0.contains(&(self.row_count - 1))
     }
 
-    /// Builds the response. The ledger must be at the invoice's cut.
+    /// Builds the list of usage frames that explain the invoice line. `ledger` must have applied the usage exactly up
+    /// to the invoice's cut.
     pub fn finish(mut self, ledger: &Ledger) -> v1::ListLineFramesResponse {
-        ledger.report_accruing(&mut |entry| {
+        ledger.report_accruing_usage(&mut |entry| {
             if let LedgerEvent::Added(usage) = entry {
                 self.add_usage(usage);
             }
         });
-        let ledger_facts = ledger.facts();
+        let ledger_facts = ledger.billing_history();
         let frame = |usage: &UsageAdded| v1::LineFrame {
             origin: Some(usage.frame.origin.into()),
             offset: usage.frame.offset.0,
@@ -151,14 +162,14 @@ impl LineExplainer {
         };
         let mut frames: Vec<_> = self.page_entries.iter().map(frame).collect();
 
-        // Add a result row for usage that no usage frame explains. That is expected only on an adjustment line; on
-        // other lines it shows up as a mismatched sum.
+        // On an adjustment line, add a result row for each tenant's usage that no usage frame explains. Other lines
+        // should have no such usage, so they get no extra row and any difference shows up as a mismatched sum.
         let unexplained_quantities = std::mem::take(&mut self.unexplained_quantities);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
         for (tenant, quantity) in
             unexplained_quantities.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment)
         {
-            if self.count_row(quantity) {
+            if self.count_and_select_row(quantity) {
                 frames.push(v1::LineFrame {
                     tenant: ledger_facts.tenant_label(tenant),
                     counted: quantity.to_string(),

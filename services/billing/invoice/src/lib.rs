@@ -1,7 +1,7 @@
 //! Computes invoices, credit notes and cost reports from the ledger, and renders them as files.
 //!
-//! Results depend only on the ledger, which is built from the stream `system/usage`. The same cut must produce the same
-//! bytes in every later release too, because sealed invoices are recomputed.
+//! Results depend only on the ledger, which is built from the stream `system/usage`. Sealed invoices are verified by
+//! recomputing them, so every later release must produce the same bytes from the same cut.
 
 mod account;
 mod balances;
@@ -23,9 +23,9 @@ mod replay;
 pub use budget::budget_status;
 pub use cost::cost_report;
 pub use credit_note::credit_note;
-pub use document::{seal, summary};
+pub use document::{seal, to_summary};
 pub use draft::{
-    check_fully_billed, check_sealable, draft, final_draft, find_invoice, resolve_organisation_id,
+    check_fully_billed, check_sealable, draft_invoice, final_draft, find_invoice, resolve_organisation_id,
     unbilled_months,
 };
 pub use explain::LineExplainer;

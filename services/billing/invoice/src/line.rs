@@ -1,16 +1,16 @@
-//! The numeric form of an invoice line, and its conversion to and from the wire form. The generated text is covered by
-//! invoice digests, so its wording must never change.
+//! The numeric form of an invoice line, and its conversion to and from the wire form. Invoice digests cover the text
+//! that this module generates, so the wording of that text must never change.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use meridian_rating::{Amount, Card, ChargeItem, Currency, Day, Meter, Month, Unit};
+use meridian_rating::{Amount, ChargeItem, Currency, Day, Meter, Month, RateCard, Unit};
 use meridian_types::TenantId;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-/// The tenant id for a share that belongs to the organisation itself.
+/// The placeholder tenant id for the part of an invoice line that is charged to the organisation and not to a tenant.
 pub(crate) const NO_TENANT: TenantId = TenantId(0);
 
 /// The item and date range that an invoice line bills. An adjustment or correction uses the same subject as the line it
@@ -36,13 +36,13 @@ pub(crate) struct Line {
     pub(crate) tenant_shares: BTreeMap<TenantId, TenantShare>,
 }
 
-/// Parses a field of an invoice that Meridian wrote.
+/// Parses a text field of a stored invoice. Meridian wrote the invoice, so a parse failure is an internal error.
 pub(crate) fn parse_field<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
     text.parse().map_err(decode_error)
 }
 
 pub(crate) fn parse_amount(currency: Currency, text: &str) -> Result<Amount, ApiError> {
-    currency.parse(text).map_err(decode_error)
+    currency.parse_amount(text).map_err(decode_error)
 }
 
 fn decode_error(error: impl Display) -> ApiError {
@@ -57,12 +57,13 @@ impl LineSubject {
         self.first_day.month()
     }
 
-    pub(crate) fn contains(&self, day: Day) -> bool {
+    pub(crate) fn contains_day(&self, day: Day) -> bool {
         (self.first_day..=self.last_day).contains(&day)
     }
 
-    /// Whether the line bills `meter` in `region`, given the rate card of its month.
-    pub(crate) fn covers(&self, meter: Meter, region: &str, card: &Card) -> bool {
+    /// Returns whether the invoice line bills `meter` in `region`. A line without a region covers every region that has
+    /// no line of its own under `card`, the rate card of the line's month.
+    pub(crate) fn covers(&self, meter: Meter, region: &str, card: &RateCard) -> bool {
         match &self.item {
             ChargeItem::Usage(line_meter, Some(line_region)) => *line_meter == meter && line_region == region,
             ChargeItem::Usage(line_meter, None) => {
@@ -127,26 +128,26 @@ impl Line {
         self.tenant_shares.values().fold(0, |sum, share| sum.saturating_add(share.raw_quantity))
     }
 
-    /// Adds the shares of `other`, multiplied by `sign`.
+    /// Adds each tenant's quantity and amount in `other`, multiplied by `sign`, to that tenant's share of this line.
     pub(crate) fn add_shares(&mut self, other: &Self, sign: i128) {
         for (tenant, other_share) in &other.tenant_shares {
-            let share = self.tenant_shares.entry(*tenant).or_default();
-            share.raw_quantity =
-                share.raw_quantity.saturating_add(other_share.raw_quantity.saturating_mul(sign));
-            share.amount += Amount(other_share.amount.0 * sign);
+            let tenant_share = self.tenant_shares.entry(*tenant).or_default();
+            tenant_share.raw_quantity =
+                tenant_share.raw_quantity.saturating_add(other_share.raw_quantity.saturating_mul(sign));
+            tenant_share.amount += Amount(other_share.amount.0 * sign);
         }
     }
 
     /// Formats a raw meter count in the line's pricing unit. Empty if the line has no unit.
     pub(crate) fn format_quantity(&self, raw_quantity: i128) -> String {
         let Some(unit) = self.unit else { return String::new() };
-        let magnitude = unit.format_quantity(raw_quantity.unsigned_abs(), self.subject.month());
-        if raw_quantity < 0 && magnitude != "0" { format!("-{magnitude}") } else { magnitude }
+        let unsigned_text = unit.format_quantity(raw_quantity.unsigned_abs(), self.subject.month());
+        if raw_quantity < 0 && unsigned_text != "0" { format!("-{unsigned_text}") } else { unsigned_text }
     }
 
     pub(crate) fn from_wire(line: &v1::InvoiceLine, currency: Currency) -> Result<Self, ApiError> {
         let subject = LineSubject::from_wire(line)?;
-        let share = |share: &v1::InvoiceShare| {
+        let parse_share = |share: &v1::InvoiceShare| {
             let raw_quantity = if share.counted.is_empty() { 0 } else { parse_field(&share.counted)? };
             Ok((
                 TenantId(share.tenant_id),
@@ -157,7 +158,7 @@ impl Line {
             unit: subject.meter().and_then(|meter| Unit::parse(meter, &line.unit)),
             subject,
             pricing_steps: line.steps.clone(),
-            tenant_shares: line.shares.iter().map(share).collect::<Result<_, ApiError>>()?,
+            tenant_shares: line.shares.iter().map(parse_share).collect::<Result<_, ApiError>>()?,
         })
     }
 
@@ -169,13 +170,12 @@ impl Line {
 
     /// Converts to the wire form, leaving the line number unset.
     pub(crate) fn to_wire(&self, kind: Kind, currency: Currency) -> v1::InvoiceLine {
-        let format_raw_quantity = |format_raw_quantity: i128| {
-            self.unit.map(|_| format_raw_quantity.to_string()).unwrap_or_default()
-        };
-        let to_wire_share = |(tenant, to_wire_share): (&TenantId, &TenantShare)| v1::InvoiceShare {
+        let format_raw_quantity =
+            |raw_quantity: i128| self.unit.map(|_| raw_quantity.to_string()).unwrap_or_default();
+        let to_wire_share = |(tenant, share): (&TenantId, &TenantShare)| v1::InvoiceShare {
             tenant_id: tenant.0,
-            counted: format_raw_quantity(to_wire_share.raw_quantity),
-            amount: currency.format(to_wire_share.amount),
+            counted: format_raw_quantity(share.raw_quantity),
+            amount: currency.format(share.amount),
         };
         let mut line = v1::InvoiceLine {
             kind: kind.into(),

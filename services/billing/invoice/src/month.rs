@@ -1,9 +1,11 @@
-//! Rates one month of an organisation with one rate card, producing invoice lines and each tenant's share of them.
+//! Prices an organisation's usage for one month with one rate card. Produces the invoice lines and each tenant's share
+//! of each line.
 
 use std::collections::BTreeMap;
 
 use meridian_rating::{
-    Amount, BillingTerms, Card, CarryOver, Charge, ChargeItem, Counted, Month, MonthUsage, RateError, split,
+    Amount, BillingTerms, CarryOver, Charge, ChargeItem, Month, MonthUsage, RateCard, RateError,
+    UsageQuantity, split_by_weights,
 };
 use meridian_types::TenantId;
 
@@ -12,8 +14,8 @@ use crate::line::{Line, LineSubject, NO_TENANT, TenantShare};
 
 /// Prices a month's usage as invoice lines, and splits each line among the tenants. A usage line is split in proportion
 /// to usage. A minimum, commitment or credit is split in proportion to what each tenant owes on the preceding lines.
-pub(crate) fn rate_lines(
-    card: &Card,
+pub(crate) fn price_invoice_lines(
+    card: &RateCard,
     month: Month,
     tenant_usage: &[TenantUsage],
     billing_terms: BillingTerms,
@@ -29,7 +31,7 @@ pub(crate) fn rate_lines(
     let charge_to_line =
         |Charge { item, first_day, last_day, quantity_and_unit: metered, amount, pricing_steps }| {
             let subject = LineSubject { item, first_day, last_day };
-            let mut tenant_weights: BTreeMap<TenantId, Counted> = BTreeMap::new();
+            let mut tenant_weights: BTreeMap<TenantId, UsageQuantity> = BTreeMap::new();
             if metered.is_some() {
                 for entry in tenant_usage {
                     let raw_quantity = entry.quantity_billed_on(&subject, card);
@@ -39,13 +41,15 @@ pub(crate) fn rate_lines(
                 }
             } else {
                 tenant_weights.extend(
-                    owed_by_tenant.iter().map(|(tenant, owed_by_tenant)| (*tenant, owed_by_tenant.weight())),
+                    owed_by_tenant
+                        .iter()
+                        .map(|(tenant, owed_by_tenant)| (*tenant, owed_by_tenant.split_weight())),
                 );
                 if tenant_weights.is_empty() {
                     tenant_weights.insert(NO_TENANT, 1);
                 }
             }
-            let tenant_amounts = split(amount, &Vec::from_iter(tenant_weights.values().copied()));
+            let tenant_amounts = split_by_weights(amount, &Vec::from_iter(tenant_weights.values().copied()));
             let mut tenant_shares = BTreeMap::new();
             for ((tenant, weight), amount) in tenant_weights.into_iter().zip(tenant_amounts) {
                 *owed_by_tenant.entry(tenant).or_default() += amount;

@@ -1,6 +1,7 @@
-//! An organisation's opening balance: the totals that it was invoiced in the cluster whose backup was restored.
+//! An organisation's opening balance in a cluster restored from a backup: the totals that the original cluster invoiced
+//! to the organisation.
 //!
-//! Credit notes are left out, as they are when rating within one cluster.
+//! The totals exclude credit notes, because rating also ignores credit notes in a cluster that was never restored.
 
 use meridian_rating::{ChargeItem, Currency, InvoicedMonth, InvoicedTotals};
 use meridian_wire::{ApiError, Reason, v1};
@@ -27,7 +28,7 @@ pub fn opening_balance<'a>(
             match line.subject.item {
                 ChargeItem::Usage(..) => invoiced_sums.months.entry(month).or_default().usage += amount,
                 ChargeItem::Minimum | ChargeItem::Commitment(_) => {
-                    invoiced_sums.months.entry(month).or_default().shortfall += amount
+                    invoiced_sums.months.entry(month).or_default().shortfall_charge += amount
                 }
                 ChargeItem::Credit(name) => {
                     *invoiced_sums.credits_used.entry((currency, name)).or_default() += -amount
@@ -39,13 +40,14 @@ pub fn opening_balance<'a>(
         month: month.to_string(),
         currency: currency.to_string(),
         usage: currency.format(sum.usage),
-        shortfall: currency.format(sum.shortfall),
+        shortfall: currency.format(sum.shortfall_charge),
     });
-    let credits = invoiced_sums.credits_used.into_iter().map(|((currency, name), used)| {
+    let used_credits = invoiced_sums.credits_used.into_iter().map(|((currency, name), used)| {
         v1::OpeningBalanceCredit { name, currency: currency.to_string(), used: currency.format(used) }
     });
-    let (months, credits) = (months.collect(), credits.collect());
-    let balance = v1::OpeningBalance { invoiced_through, months, credits, ..Default::default() };
+    let (months, used_credits) = (months.collect(), used_credits.collect());
+    let balance =
+        v1::OpeningBalance { invoiced_through, months, credits: used_credits, ..Default::default() };
     Ok(Some(balance).filter(|balance| !balance.invoiced_through.is_empty()))
 }
 
@@ -62,9 +64,11 @@ pub(crate) fn parse_balance(balance: &v1::OpeningBalance) -> Result<InvoicedTota
     let mut invoiced_sums = InvoicedTotals::default();
     for row in &balance.months {
         let currency = parse_field(&row.currency)?;
-        let (usage, shortfall) =
+        let (usage, shortfall_charge) =
             (parse_amount(currency, &row.usage)?, parse_amount(currency, &row.shortfall)?);
-        invoiced_sums.months.insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall });
+        invoiced_sums
+            .months
+            .insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall_charge });
     }
     for row in &balance.credits {
         let currency = parse_field(&row.currency)?;

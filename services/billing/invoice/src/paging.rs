@@ -5,9 +5,9 @@ use std::ops::Range;
 use meridian_wire::{ApiError, Reason};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Page(pub(crate) Range<usize>);
+pub(crate) struct PageRange(pub(crate) Range<usize>);
 
-impl Page {
+impl PageRange {
     pub(crate) fn new(page_size: u32, token: &str) -> Result<Self, ApiError> {
         let first_row: usize = if token.is_empty() { Ok(0) } else { token.parse() }.map_err(|_| {
             ApiError::new(

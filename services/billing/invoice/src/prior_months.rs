@@ -14,7 +14,7 @@ use crate::line::{Line, LineSubject, TenantShare, parse_field};
 use crate::month;
 use crate::opening_balance::parse_balance as read_balance;
 
-/// Invoiced lines by month, then by currency and subject.
+/// Invoiced lines, keyed by month and then by currency and [`LineSubject`].
 pub(crate) type BilledLines = BTreeMap<Month, BTreeMap<(Currency, LineSubject), Line>>;
 
 pub(crate) struct PriorMonths {
@@ -43,8 +43,8 @@ pub(crate) fn billed_lines(account: &Account) -> Result<BilledLines, ApiError> {
     Ok(invoiced_lines)
 }
 
-/// Sums, by currency, the adjustments that are not invoiced yet. Covers the months before `end_month` that
-/// `includes_month` accepts.
+/// Sums, by currency, the adjustments that are not invoiced yet. A month counts only if it is before `end_month` and
+/// `includes_month` returns true for it.
 pub(crate) fn unbilled_amounts(
     account: &Account,
     end_month: Month,
@@ -99,7 +99,7 @@ impl PriorMonths {
 
     fn rate_open_month(&mut self, account: &Account, month: Month) {
         let Ok(prices) = account.prices(month) else { return };
-        match month::rate_lines(
+        match month::price_invoice_lines(
             prices.card,
             month,
             &account.usage(month),
@@ -120,7 +120,7 @@ impl PriorMonths {
         mut invoiced_lines: BTreeMap<(Currency, LineSubject), Line>,
     ) -> Result<(), ApiError> {
         let tenant_usage = account.usage(month);
-        // A month that was skipped had nothing to bill, so no minimum applies.
+        // A month without an invoice had nothing to bill, so no minimum charge applies to that month.
         let terms = if account.invoice(month).is_some() {
             account.billing_terms(month)
         } else {
@@ -129,19 +129,24 @@ impl PriorMonths {
         if terms == BillingTerms::UsageOnly && tenant_usage.is_empty() && invoiced_lines.is_empty() {
             return Ok(());
         }
-        // Late usage may fall on a day that the originally billed rate card version does not price. Versions are
-        // immutable, so try later versions in that case.
+        // Late usage may fall on a day that the originally billed rate card version does not price. That version
+        // cannot be changed to add the day, so try later versions instead.
         let mut prices = account.billed_prices(month)?;
         let mut rating_result =
-            month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
+            month::price_invoice_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
         for later in [month, end_month] {
             if let Err(RateError::Uncovered { .. }) = rating_result
                 && let Ok(later) = account.prices(later)
                 && later.card.currency() == prices.card.currency()
             {
                 prices = later;
-                rating_result =
-                    month::rate_lines(prices.card, month, &tenant_usage, terms, &mut self.carry_over);
+                rating_result = month::price_invoice_lines(
+                    prices.card,
+                    month,
+                    &tenant_usage,
+                    terms,
+                    &mut self.carry_over,
+                );
             }
         }
         let currency = prices.card.currency();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_ledger::Ledger;
-use meridian_rating::{CarryOver, Counted, Meter, Month};
+use meridian_rating::{CarryOver, Meter, Month, UsageQuantity};
 use meridian_types::{TenantId, listed};
 use meridian_wire::{ApiError, v1};
 
@@ -15,18 +15,20 @@ use crate::prior_months::{self, PriorMonths};
 
 const CHECK_NAME: &str = "invoices";
 /// The maximum number of differences in a response.
-const MAX_DIFFERENCES: usize = 1_000;
+const MAX_REPORTED_DIFFERENCES: usize = 1_000;
 
-/// A quantity according to the usage log, and according to invoices.
-type LoggedAndBilled = (i128, i128);
+/// Two values of one usage quantity: the first according to the usage log, and the second according to the invoices.
+type LoggedAndBilledQuantities = (i128, i128);
 
 fn usage_difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
     v1::UsageDifference { check: CHECK_NAME.to_owned(), tenant, message, alarm, ..Default::default() }
 }
 
-/// Compares a month's logged usage with its invoices, or with its drafts if it is not sealed, and adds the totals per
-/// meter and any discrepancies to `response`. Covers only organisations with a rate card. A discrepancy is an alarm if
-/// no later invoice will correct it automatically.
+/// Compares a month's logged usage with its invoices, or with the draft invoices if the month is not sealed. Only
+/// organisations with a rate card are compared.
+///
+/// Adds the totals per meter and any discrepancies to `response`. A discrepancy is marked as an alarm if no later
+/// invoice will correct it automatically.
 pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconciliationResponse) {
     let (mut totals_by_meter, differences) = (BTreeMap::new(), &mut response.differences);
     for account in Account::all_accounts(ledger).filter(|account| account.existed_in(month)) {
@@ -49,12 +51,12 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
     }
     differences
         .extend(ledger.tenants().into_iter().filter_map(|tenant| check_unowned_usage(ledger, tenant, month)));
-    if differences.len() > MAX_DIFFERENCES {
+    if differences.len() > MAX_REPORTED_DIFFERENCES {
         differences.sort_by_key(|entry| !entry.alarm);
-        differences.truncate(MAX_DIFFERENCES);
+        differences.truncate(MAX_REPORTED_DIFFERENCES);
     }
     response.sums.extend(totals_by_meter.into_iter().map(
-        |(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilled)| v1::ReconciledSum {
+        |(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilledQuantities)| v1::ReconciledSum {
             check: CHECK_NAME.to_owned(),
             place: meter.to_string(),
             left_name: "log".to_owned(),
@@ -68,7 +70,7 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
 fn compare_with_invoices(
     account: &Account,
     month: Month,
-    totals_by_meter: &mut BTreeMap<Meter, LoggedAndBilled>,
+    totals_by_meter: &mut BTreeMap<Meter, LoggedAndBilledQuantities>,
     differences: &mut Vec<v1::UsageDifference>,
 ) -> Result<(), ApiError> {
     let (usage_totals, last_billed) =
@@ -77,9 +79,9 @@ fn compare_with_invoices(
         Some(_) => prior_months::billed_lines(account).map(|mut lines_by_month| {
             lines_by_month.remove(&month).unwrap_or_default().into_values().collect()
         }),
-        None if account.card_name(month).is_none() => return Ok(()),
+        None if account.rate_card_for_month(month).is_none() => return Ok(()),
         None => account.prices(month).and_then(|prices| {
-            let lines = month::rate_lines(
+            let lines = month::price_invoice_lines(
                 prices.card,
                 month,
                 &usage_totals,
@@ -89,7 +91,7 @@ fn compare_with_invoices(
             lines.map_err(|error| account.rating_error(&prices, &error))
         }),
     };
-    let mut totals: BTreeMap<(TenantId, Meter), LoggedAndBilled> = BTreeMap::new();
+    let mut totals: BTreeMap<(TenantId, Meter), LoggedAndBilledQuantities> = BTreeMap::new();
     let mut add_to_totals = |tenant, meter, logged_quantity: i128, billed_quantity: i128| {
         for sum in [totals.entry((tenant, meter)).or_default(), totals_by_meter.entry(meter).or_default()] {
             *sum = (sum.0.saturating_add(logged_quantity), sum.1.saturating_add(billed_quantity));
@@ -141,28 +143,35 @@ fn compare_with_invoices(
             "{meter} usage in {month} differs: {logged_quantity} {unit} were metered, but the invoices of \
              organisation {name} show {billed_quantity}; {consequence}"
         );
-        differences.push(usage_difference(account.ledger.facts().tenant_label(tenant), message, alarm));
+        differences.push(usage_difference(
+            account.ledger.billing_history().tenant_label(tenant),
+            message,
+            alarm,
+        ));
     }
     Ok(())
 }
 
 fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Option<v1::UsageDifference> {
     let unowned_days: Vec<_> =
-        month.days().filter(|day| ledger.facts().billing_owner(tenant, *day).is_none()).collect();
-    let mut usage_totals: BTreeMap<Meter, Counted> = BTreeMap::new();
+        month.days().filter(|day| ledger.billing_history().billing_owner(tenant, *day).is_none()).collect();
+    let mut usage_totals: BTreeMap<Meter, UsageQuantity> = BTreeMap::new();
     for row in if unowned_days.is_empty() { Vec::new() } else { ledger.daily_usage(tenant, month) } {
-        let counted = usage_totals.entry(row.meter).or_default();
-        *counted = saturating_sum(
-            unowned_days.iter().map(|day| row.daily_quantities[day.index_in_month()]).chain([*counted]),
+        let meter_total = usage_totals.entry(row.meter).or_default();
+        *meter_total = saturating_sum(
+            unowned_days.iter().map(|day| row.daily_quantities[day.index_in_month()]).chain([*meter_total]),
         );
     }
-    usage_totals.retain(|_, counted| *counted > 0);
+    usage_totals.retain(|_, meter_total| *meter_total > 0);
     let usage_summary = listed(
-        usage_totals.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))),
+        usage_totals
+            .iter()
+            .map(|(meter, meter_total)| format!("{meter} {}", meter.format_human(*meter_total))),
     );
     let message = format!(
         "some of the tenant's usage is not billed, because the tenant belonged to no organisation on \
          some days of {month}. Unbilled usage: {usage_summary}"
     );
-    (!usage_totals.is_empty()).then(|| usage_difference(ledger.facts().tenant_label(tenant), message, false))
+    (!usage_totals.is_empty())
+        .then(|| usage_difference(ledger.billing_history().tenant_label(tenant), message, false))
 }

@@ -20,7 +20,7 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
     if digest(sealed_invoice) != sealed_invoice.digest {
         response.differences.push("the invoice's contents do not match its digest (checksum)".to_owned());
     }
-    match recompute(ledger, sealed_invoice) {
+    match recompute_invoice(ledger, sealed_invoice) {
         Ok(recomputed_invoice) => {
             let recomputed_invoice =
                 seal(recomputed_invoice, Timestamp(sealed_invoice.sealed_at_ms), sealed_invoice.early);
@@ -39,13 +39,15 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
     response
 }
 
-fn recompute(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
+fn recompute_invoice(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     match sealed_invoice.kind() {
-        v1::invoice::Kind::CreditNote => credit_note::recompute(ledger, sealed_invoice),
+        v1::invoice::Kind::CreditNote => credit_note::recompute_credit_note(ledger, sealed_invoice),
         _ if sealed_invoice.is_final => {
             draft::final_draft(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?)
         }
-        _ => draft::draft(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?),
+        _ => {
+            draft::draft_invoice(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?)
+        }
     }
 }
 

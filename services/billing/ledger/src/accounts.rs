@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_rating::{Counted, Day, Meter, Month};
+use meridian_rating::{Day, Meter, Month, UsageQuantity};
 use meridian_types::{TenantId, Timestamp};
 
 use crate::events::{
@@ -13,7 +13,7 @@ use crate::events::{
 };
 use crate::id_map::IdMap;
 use crate::posting::{UsagePosting, merge_rows};
-use crate::sums::{Flow, Level, LevelChanges, UsageSums, entry, to_signed};
+use crate::sums::{FlowMeter, LevelChanges, LevelMeter, UsageSums, entry_or_default, to_signed};
 use crate::time::{MAX_CLOCK_JUMP_MS, SECOND_MS, WindowGrid, add_ms};
 
 /// The maximum number of adjustments per month retained for display. All adjustments count towards usage.
@@ -21,7 +21,7 @@ const MAX_LISTED_ADJUSTMENTS: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct TenantAccount {
-    /// The tenant's current stored bytes and stream count, indexed by [`Level`].
+    /// The tenant's current stored bytes and stream count, indexed by [`LevelMeter`].
     current_levels: [i128; 2],
     /// The sums for each day that had activity.
     daily_sums: Vec<(Day, UsageSums)>,
@@ -33,18 +33,18 @@ struct UsageSpan {
     meter: Meter,
     start_time: Timestamp,
     end_time: Timestamp,
-    quantity: Counted,
+    quantity: UsageQuantity,
 }
 
 impl UsageSpan {
-    /// Returns the ledger event for usage that accrues over time (storage or streams). `None` for other meters, because
-    /// their usage was already added by the frames that reported it.
-    fn to_added_event(
+    /// Returns the `LedgerEvent::Added` event for this span if its meter accrues over time (storage or streams).
+    /// Returns `None` for other meters, whose events are emitted for the frames that report the usage.
+    fn to_usage_added_event(
         &self,
         frame: FramePosition,
         source: impl Fn(u64) -> UsageSource,
     ) -> Option<LedgerEvent> {
-        Level::METERS.contains(&self.meter).then(|| {
+        LevelMeter::METERS.contains(&self.meter).then(|| {
             LedgerEvent::Added(UsageAdded {
                 frame,
                 tenant: self.tenant,
@@ -66,7 +66,7 @@ pub(crate) struct Accounts {
     /// Usage windows that end by this time have been sealed (made final) and reported. Never decreases.
     pub sealed_through: Timestamp,
     /// When any tenant's stored bytes or stream count last changed.
-    level_changed_at: Timestamp,
+    usage_level_changed_at: Timestamp,
     tenants: IdMap<TenantId, TenantAccount>,
     /// Usage in windows that are not sealed yet. The key is any time within the window, because the window length is
     /// unknown before the first seal.
@@ -88,10 +88,10 @@ impl Accounts {
         };
         let reason = timing
             .redated_reason
-            .or((timing.window_start < self.sealed_through).then_some(timing.late_reason));
+            .or((timing.window_start < self.sealed_through).then_some(timing.reason_if_sealed));
         for (tenant, flow_totals) in merge_rows(flow_totals) {
-            let sums = UsageSums { flows: flow_totals, ..UsageSums::default() };
-            entry(&mut self.tenants.entry(tenant).or_default().daily_sums, day).add(&sums);
+            let sums = UsageSums { flow_totals, ..UsageSums::default() };
+            entry_or_default(&mut self.tenants.entry(tenant).or_default().daily_sums, day).add(&sums);
             let Some(reason) = reason else {
                 self.open_windows
                     .entry(timing.window_start)
@@ -102,7 +102,7 @@ impl Accounts {
                 continue;
             };
             for (meter, quantity) in
-                Flow::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
+                FlowMeter::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
             {
                 self.record_adjustment(
                     build_adjustment(tenant, meter, timing.window_start, to_signed(quantity), reason),
@@ -119,9 +119,9 @@ impl Accounts {
                 let day = Day::of(span_start);
                 let span_end = day.end().min(self.sealed_through);
                 for (meter, change) in
-                    Level::METERS.into_iter().zip(changes).filter(|(_, change)| *change != 0)
+                    LevelMeter::METERS.into_iter().zip(changes).filter(|(_, change)| *change != 0)
                 {
-                    let window_start = self.window_grid.unwrap_or_default().start_of(span_start);
+                    let window_start = self.window_grid.unwrap_or_default().window_start_of(span_start);
                     corrections.entry((tenant, meter, day)).or_insert((window_start, 0)).1 +=
                         change * i128::from((span_end.0 - span_start.0) / SECOND_MS);
                 }
@@ -145,7 +145,7 @@ impl Accounts {
                 })
             });
             self.record_adjustment(
-                build_adjustment(tenant, meter, window_start, quantity, timing.late_reason),
+                build_adjustment(tenant, meter, window_start, quantity, timing.reason_if_sealed),
                 watcher,
             );
         }
@@ -153,16 +153,17 @@ impl Accounts {
 
     fn change_levels(&mut self, tenant: TenantId, change_time: Timestamp, changes: [i128; 2]) {
         let sums = UsageSums {
-            levels: changes.map(|change| LevelChanges::new(change, change_time)),
+            level_changes: changes.map(|change| LevelChanges::new(change, change_time)),
             ..UsageSums::default()
         };
         let account = self.tenants.entry(tenant).or_default();
         account.current_levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
-        entry(&mut account.daily_sums, Day::of(change_time)).add(&sums);
-        self.level_changed_at = self.level_changed_at.max(change_time);
+        entry_or_default(&mut account.daily_sums, Day::of(change_time)).add(&sums);
+        self.usage_level_changed_at = self.usage_level_changed_at.max(change_time);
         if change_time >= self.sealed_through {
-            let window = self.window_grid.map_or(change_time, |windows| windows.start_of(change_time));
-            self.open_windows.entry(window).or_default().entry(tenant).or_default().add(&sums);
+            let window_start =
+                self.window_grid.map_or(change_time, |windows| windows.window_start_of(change_time));
+            self.open_windows.entry(window_start).or_default().entry(tenant).or_default().add(&sums);
         }
     }
 
@@ -175,9 +176,9 @@ impl Accounts {
         month_adjustments.push_back(adjustment);
     }
 
-    /// Seals the windows that end by `through`, advancing by at most [`MAX_CLOCK_JUMP_MS`]. Returns whether any window
-    /// was sealed.
-    pub fn seal(
+    /// Seals the usage windows that end at or before `seal_through`, advancing by at most [`MAX_CLOCK_JUMP_MS`].
+    /// Returns whether any window was sealed.
+    pub fn seal_windows(
         &mut self,
         frame: FramePosition,
         seal_through: Timestamp,
@@ -186,13 +187,13 @@ impl Accounts {
         let seal_through = self
             .first_open_window()
             .map_or(seal_through, |span_start| seal_through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
-        let seal_through = self.window_grid.unwrap_or_default().start_of(seal_through);
+        let seal_through = self.window_grid.unwrap_or_default().window_start_of(seal_through);
         if seal_through <= self.sealed_through {
             return false;
         }
         if let Some(watcher) = &mut watcher.0 {
             self.for_each_span(seal_through, &mut |span| {
-                span.to_added_event(frame, |seconds| UsageSource::Stored { seconds })
+                span.to_usage_added_event(frame, |seconds| UsageSource::Stored { seconds })
                     .into_iter()
                     .for_each(&mut *watcher);
                 let UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity } = span;
@@ -212,14 +213,14 @@ impl Accounts {
     }
 
     /// Reports the storage and stream usage accrued since the last sealed usage window.
-    pub fn report_accruing(
+    pub fn report_accrued_usage(
         &self,
         frame: FramePosition,
         horizon: Timestamp,
         watcher: &mut dyn FnMut(LedgerEvent),
     ) {
         self.for_each_span(horizon, &mut |span| {
-            span.to_added_event(frame, |seconds| UsageSource::Accruing { seconds })
+            span.to_usage_added_event(frame, |seconds| UsageSource::Accruing { seconds })
                 .into_iter()
                 .for_each(&mut *watcher);
         });
@@ -233,7 +234,7 @@ impl Accounts {
         self.open_windows
             .keys()
             .next()
-            .map(|first_time| self.window_grid.unwrap_or_default().start_of(*first_time))
+            .map(|first_time| self.window_grid.unwrap_or_default().window_start_of(*first_time))
     }
 
     /// Returns the time up to which storage and stream usage has accrued at `now`. Stored bytes and stream counts do
@@ -241,36 +242,44 @@ impl Accounts {
     pub fn accrued_through(&self, now: Timestamp) -> Timestamp {
         let max_accrual_time =
             Month::of(add_ms(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
-        now.max(self.sealed_through).max(self.level_changed_at).min(max_accrual_time)
+        now.max(self.sealed_through).max(self.usage_level_changed_at).min(max_accrual_time)
     }
 
     /// Visits the usage of the open windows up to `end`, ordered by time, tenant and meter.
     fn for_each_span(&self, end: Timestamp, emit: &mut dyn FnMut(UsageSpan)) {
         let Some(mut span_start) = self.first_open_window() else { return };
-        let windows = self.window_grid.unwrap_or_default();
-        let mut levels: BTreeMap<TenantId, [i128; 2]> =
+        let window_grid = self.window_grid.unwrap_or_default();
+        let mut tenant_levels: BTreeMap<TenantId, [i128; 2]> =
             self.tenants.iter().map(|(tenant, account)| (*tenant, account.current_levels)).collect();
         for (tenant, sums) in self.open_windows.values().flatten() {
-            let levels = levels.entry(*tenant).or_default();
-            levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
+            let tenant_levels = tenant_levels.entry(*tenant).or_default();
+            tenant_levels
+                .iter_mut()
+                .zip(sums.level_changes)
+                .for_each(|(level, changes)| *level -= changes.net_change);
         }
         while span_start < end {
-            let span_end =
-                match self.open_windows.range(span_start..).next().map(|(time, _)| windows.start_of(*time)) {
-                    Some(next_active) if next_active == span_start => add_ms(span_start, windows.length_ms()),
-                    next => Day::of(span_start).end().min(next.unwrap_or(end)),
-                };
+            let span_end = match self
+                .open_windows
+                .range(span_start..)
+                .next()
+                .map(|(time, _)| window_grid.window_start_of(*time))
+            {
+                Some(next_active) if next_active == span_start => add_ms(span_start, window_grid.length_ms()),
+                next => Day::of(span_start).end().min(next.unwrap_or(end)),
+            };
             let active_windows: Vec<_> =
                 self.open_windows.range(span_start..span_end).map(|(_, tenants)| tenants).collect();
             let span_end = span_end.min(end);
-            for (&tenant, levels) in &mut levels {
+            for (&tenant, tenant_levels) in &mut tenant_levels {
                 let mut sums = UsageSums::default();
                 active_windows
                     .iter()
                     .filter_map(|tenants| tenants.get(&tenant))
                     .for_each(|window_sums| sums.add(window_sums));
-                for (meter, quantity) in
-                    sums.usage_between(levels, span_start, span_end).filter(|(_, quantity)| *quantity > 0)
+                for (meter, quantity) in sums
+                    .usage_between(tenant_levels, span_start, span_end)
+                    .filter(|(_, quantity)| *quantity > 0)
                 {
                     emit(UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity });
                 }
@@ -289,19 +298,23 @@ impl Accounts {
         tenant: TenantId,
         month: Month,
         horizon: Timestamp,
-    ) -> Option<[[Counted; 31]; 6]> {
+    ) -> Option<[[UsageQuantity; 31]; 6]> {
         let account = self.tenants.get(&tenant)?;
         let later_days =
             &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
         let mut levels = account.current_levels;
-        for (_, sums) in later_days {
-            levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net_change);
+        for (_, day_sums) in later_days {
+            levels
+                .iter_mut()
+                .zip(day_sums.level_changes)
+                .for_each(|(level, changes)| *level -= changes.net_change);
         }
         let (mut daily_quantities, mut later_days, empty_sums) =
             ([[0; 31]; 6], later_days.iter().peekable(), UsageSums::default());
         for day in month.days() {
-            let sums = later_days.next_if(|(next, _)| *next == day).map_or(&empty_sums, |(_, sums)| sums);
-            for (meter, counted) in sums.usage_between(&mut levels, day.start(), day.end().min(horizon)) {
+            let day_sums =
+                later_days.next_if(|(next, _)| *next == day).map_or(&empty_sums, |(_, day_sums)| day_sums);
+            for (meter, counted) in day_sums.usage_between(&mut levels, day.start(), day.end().min(horizon)) {
                 daily_quantities[meter as usize][day.index_in_month()] = counted;
             }
         }
@@ -309,15 +322,17 @@ impl Accounts {
     }
 
     pub fn stored_bytes(&self, tenant: TenantId) -> u64 {
-        let stored_level =
-            self.tenants.get(&tenant).map_or(0, |account| account.current_levels[Level::Storage as usize]);
-        u64::try_from(stored_level).unwrap_or(u64::MAX)
+        let stored_bytes = self
+            .tenants
+            .get(&tenant)
+            .map_or(0, |account| account.current_levels[LevelMeter::Storage as usize]);
+        u64::try_from(stored_bytes).unwrap_or(u64::MAX)
     }
 
-    pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> Counted {
+    pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> UsageQuantity {
         let days = self.tenants.get(&tenant).into_iter().flat_map(|account| account.daily_sums.iter().rev());
         let days =
             days.skip_while(|(day, _)| day.month() > month).take_while(|(day, _)| day.month() == month);
-        days.map(|(_, sums)| sums.flows[Flow::Transfer as usize]).sum()
+        days.map(|(_, sums)| sums.flow_totals[FlowMeter::Transfer as usize]).sum()
     }
 }

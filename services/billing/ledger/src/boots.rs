@@ -31,24 +31,24 @@ impl RangeSet {
         }
     }
 
-    fn highest(&self) -> u64 {
+    fn highest_number(&self) -> u64 {
         self.0.last_key_value().map_or(0, |(_, run_end)| *run_end)
     }
 
-    fn first_missing(&self) -> Option<u64> {
+    fn first_missing_number(&self) -> Option<u64> {
         let contiguous_end = self.0.get(&1).copied().unwrap_or(0);
-        (contiguous_end < self.highest()).then(|| contiguous_end + 1)
+        (contiguous_end < self.highest_number()).then(|| contiguous_end + 1)
     }
 
     fn missing_count(&self) -> u64 {
-        self.highest() - self.0.iter().map(|(first, run_end)| run_end - first + 1).sum::<u64>()
+        self.highest_number() - self.0.iter().map(|(first, run_end)| run_end - first + 1).sum::<u64>()
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct BootReports {
     report_numbers: RangeSet,
-    /// The time up to which the highest-numbered report covers usage.
+    /// The time up to which this node boot has reported usage, according to its highest-numbered report.
     reported_through: Timestamp,
     has_final_report: bool,
     /// When a gap in the report numbers was first seen, and whether a region restore explains it. `None` if no report
@@ -63,22 +63,22 @@ struct BootReports {
 pub(crate) enum ReportArrival {
     /// No usage was lost: the node's current boot has reported before, or its previous boot sent a final report.
     NoLoss,
-    /// The node has never reported.
+    /// This is the first report from the node.
     NewNode,
-    /// The previous boot ended without a final report.
+    /// The node has restarted, and its previous run ended without a final usage report.
     AfterKill,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct BootTracker {
-    boots: BTreeMap<(NodeId, Boot), BootReports>,
+    reports_by_boot: BTreeMap<(NodeId, Boot), BootReports>,
     /// The boot, report number and clock reading of each node's newest report, even if that clock was not trusted.
-    node_clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
+    newest_node_clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
 }
 
 impl BootTracker {
-    pub fn record_clock(&mut self, report: &v1::NodeCounts) {
-        let newest_report = self.node_clocks.entry(NodeId(report.node)).or_default();
+    pub fn record_node_clock(&mut self, report: &v1::NodeCounts) {
+        let newest_report = self.newest_node_clocks.entry(NodeId(report.node)).or_default();
         *newest_report = (*newest_report).max((report.boot, report.number, Timestamp(report.at_ms)));
     }
 
@@ -91,7 +91,7 @@ impl BootTracker {
         after_restore: bool,
     ) -> Option<ReportArrival> {
         let (node, boot) = (NodeId(report.node), Boot(report.boot));
-        let arrival = match self.boots.range((node, Boot(0))..=(node, boot)).next_back() {
+        let arrival = match self.reports_by_boot.range((node, Boot(0))..=(node, boot)).next_back() {
             None => ReportArrival::NewNode,
             Some(((_, previous_boot), reports))
                 if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) =>
@@ -100,41 +100,45 @@ impl BootTracker {
             }
             Some(_) => ReportArrival::AfterKill,
         };
-        let reports = self.boots.entry((node, boot)).or_default();
+        let reports = self.reports_by_boot.entry((node, boot)).or_default();
         if reports.report_numbers.contains(report.number) {
             return None;
         }
         reports.report_numbers.insert(report.number);
-        if report.number == reports.report_numbers.highest() {
+        if report.number == reports.report_numbers.highest_number() {
             reports.reported_through = through;
         }
         reports.has_final_report |= report.last;
-        // Clear `missed_window_seal` once no report is missing, so that reports that were once late cannot excuse a
-        // new discrepancy.
+        // Clear `missed_window_seal` once no report is missing. Otherwise a late report that has since arrived could
+        // be taken as the explanation for a new discrepancy.
         reports.missed_window_seal &= reports.report_gap.is_some();
         reports.report_gap = reports
             .report_numbers
-            .first_missing()
+            .first_missing_number()
             .map(|_| reports.report_gap.unwrap_or((now, after_restore)));
         Some(arrival)
     }
 
-    /// Sets `missed_window_seal` on each node boot that has missing reports or has not reported up to `through`.
-    /// Returns whether any flag was newly set.
+    /// Flags each node boot (one run of a node) whose usage reports are incomplete: a report is missing, or the boot
+    /// has neither sent its final report nor reported up to `through`. Returns whether `missed_window_seal` was newly
+    /// set on any boot.
     pub fn mark_missed_seal(&mut self, through: Timestamp) -> bool {
-        let mut any_newly_marked = false;
-        for reports in self.boots.values_mut() {
+        let mut any_boot_newly_marked = false;
+        for reports in self.reports_by_boot.values_mut() {
             if reports.report_gap.is_some()
                 || (!reports.has_final_report && reports.reported_through < through)
             {
-                any_newly_marked |= !std::mem::replace(&mut reports.missed_window_seal, true);
+                any_boot_newly_marked |= !std::mem::replace(&mut reports.missed_window_seal, true);
             }
         }
-        any_newly_marked
+        any_boot_newly_marked
     }
 
     fn newest_boot(&self, node: NodeId) -> Option<&BootReports> {
-        self.boots.range((node, Boot(0))..=(node, Boot(u64::MAX))).next_back().map(|(_, reports)| reports)
+        self.reports_by_boot
+            .range((node, Boot(0))..=(node, Boot(u64::MAX)))
+            .next_back()
+            .map(|(_, reports)| reports)
     }
 
     /// Returns the time up to which the node has reported all its usage.
@@ -146,9 +150,9 @@ impl BootTracker {
         self.newest_boot(node).is_some_and(|reports| reports.has_final_report)
     }
 
-    /// Returns the node's clock as of its newest report.
+    /// Returns the time on the node's clock, as given in its newest usage report.
     pub fn clock(&self, node: NodeId) -> Option<Timestamp> {
-        self.node_clocks.get(&node).map(|(_, _, clock)| *clock)
+        self.newest_node_clocks.get(&node).map(|(_, _, clock)| *clock)
     }
 
     /// Emits a reconciliation difference for each node boot whose usage reports are still missing.
@@ -158,13 +162,13 @@ impl BootTracker {
         watermark: Timestamp,
         emit: &mut dyn FnMut(UsageDiscrepancy),
     ) {
-        for (&(node, boot), reports) in &self.boots {
+        for (&(node, boot), reports) in &self.reports_by_boot {
             let is_superseded =
                 self.newest_boot(node).is_some_and(|newest_report| !std::ptr::eq(newest_report, reports));
-            let is_lost =
+            let is_final_report_lost =
                 !reports.has_final_report && (is_superseded || reports.reported_through < watermark);
             if let (Some((missing_since, after_restore)), Some(first_missing)) =
-                (reports.report_gap, reports.report_numbers.first_missing())
+                (reports.report_gap, reports.report_numbers.first_missing_number())
                 && now >= add_ms(missing_since, MISSING_REPORT_GRACE_MS)
             {
                 let cause = if after_restore { "were lost in a restore" } else { "are missing" };
@@ -173,11 +177,15 @@ impl BootTracker {
                      (boot {boot}: {} in total, starting at report {first_missing})",
                     reports.report_numbers.missing_count()
                 );
-                let difference =
-                    UsageDiscrepancy::alarm(ReconciliationCheck::Reports, missing_since, message);
-                emit(UsageDiscrepancy { node: Some(node), alarm: !after_restore && !is_lost, ..difference });
+                let discrepancy =
+                    UsageDiscrepancy::is_unexplained(ReconciliationCheck::Reports, missing_since, message);
+                emit(UsageDiscrepancy {
+                    node: Some(node),
+                    is_unexplained: !after_restore && !is_final_report_lost,
+                    ..discrepancy
+                });
             }
-            if is_lost {
+            if is_final_report_lost {
                 let problem = if is_superseded {
                     "stopped without a final usage report"
                 } else {

@@ -1,4 +1,5 @@
-//! Discrepancies between usage counts. They are stored with ids, which are resolved to names when queried.
+//! Discrepancies that reconciliation finds between usage counts. A stored discrepancy contains only IDs, which are
+//! resolved to names at query time.
 
 use std::collections::VecDeque;
 
@@ -12,7 +13,7 @@ const MAX_RETAINED_DIFFERENCES: usize = 10_000;
 pub(crate) enum ReconciliationCheck {
     /// Compares the ingress bytes that gateways counted with the bytes stored in the log.
     Gateways,
-    /// Compares a lane with its mirrors.
+    /// Compares the usage recorded for a lane in its origin region with the usage recorded for its mirrors.
     Regions,
     /// Checks that no node's usage reports are missing.
     Reports,
@@ -36,16 +37,16 @@ pub(crate) struct UsageDiscrepancy {
     pub node: Option<NodeId>,
     pub message: String,
     /// Whether the difference has no known explanation.
-    pub alarm: bool,
+    pub is_unexplained: bool,
 }
 
 impl UsageDiscrepancy {
-    pub fn alarm(check: ReconciliationCheck, occurred_at: Timestamp, message: String) -> Self {
-        Self { check, occurred_at, stream: None, node: None, message, alarm: true }
+    pub fn is_unexplained(check: ReconciliationCheck, occurred_at: Timestamp, message: String) -> Self {
+        Self { check, occurred_at, stream: None, node: None, message, is_unexplained: true }
     }
 
     pub fn explained(check: ReconciliationCheck, at: Timestamp, message: String) -> Self {
-        Self { alarm: false, ..Self::alarm(check, at, message) }
+        Self { is_unexplained: false, ..Self::is_unexplained(check, at, message) }
     }
 }
 

@@ -3,20 +3,20 @@
 use std::fmt;
 use std::sync::Arc;
 
-use meridian_rating::{Counted, Day, Meter};
+use meridian_rating::{Day, Meter, UsageQuantity};
 use meridian_types::{Boot, NodeId, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 
 use crate::facts::BillingHistory;
 
-/// An effect of a usage frame on the ledger.
+/// An effect of a usage frame on the ledger. No event is emitted for a zero amount.
 ///
-/// The events give two views of the same usage. All [`UsageAdded`] events, including those from
-/// [`Ledger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. So do all [`SealedUsage`] and
-/// [`Adjustment`] events once the windows are sealed. Zero amounts are not emitted.
+/// The events report the same usage in two ways. The [`UsageAdded`] events, including those from
+/// [`Ledger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. Once the windows are sealed,
+/// the [`SealedUsage`] and [`Adjustment`] events together sum to the same daily usage.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LedgerEvent {
-    /// Usage was added to a day. Used to explain a total.
+    /// Usage was added to a day's total. These events show which usage frames make up the total.
     Added(UsageAdded),
     /// A usage window was sealed, so its total is final and can be exported.
     Sealed(SealedUsage),
@@ -33,7 +33,7 @@ pub struct FramePosition {
     pub offset: Offset,
 }
 
-/// Usage that a frame adds to a day.
+/// The usage that one usage frame adds to a tenant's total for one day and meter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageAdded {
     pub frame: FramePosition,
@@ -45,12 +45,13 @@ pub struct UsageAdded {
     pub window_start: Timestamp,
     /// The day that the usage counts towards.
     pub day: Day,
-    /// The usage in the meter's unit. Negative if less was stored than a sealed usage window reported.
+    /// The usage, in the meter's unit. Negative if it corrects a sealed usage window that reported more storage than
+    /// was used.
     pub quantity: i128,
     pub source: UsageSource,
 }
 
-/// The part of a frame that usage comes from.
+/// The part of a usage frame from which an amount of usage was derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UsageSource {
     /// A gateway's usage report.
@@ -65,15 +66,15 @@ pub enum UsageSource {
     Lane {
         origin: Origin,
         partition: Partition,
-        /// The first new offset.
+        /// The offset of the first event that this usage covers.
         from: Offset,
         /// The end offset, exclusive.
         end: Offset,
     },
-    /// Storage or stream usage that accrued over `seconds` in the usage windows that this frame seals.
+    /// Usage of the storage or streams meter that accrued over `seconds`, in the windows that this usage frame seals.
     Stored { seconds: u64 },
-    /// Storage or stream usage that accrued over `seconds` in usage windows that are not sealed yet. Attributed to the
-    /// region's last frame.
+    /// Usage of the storage or streams meter that has accrued for `seconds` in usage windows that are not yet sealed.
+    /// This usage is attributed to the region's last usage frame.
     Accruing { seconds: u64 },
     /// A late change to the storage or stream usage of usage windows that were already sealed.
     Correction,
@@ -99,8 +100,8 @@ impl UsageSource {
     }
 }
 
-/// A tenant's final usage in a newly sealed usage window. Consecutive windows of one day without changes are merged if
-/// the same frame seals them.
+/// A tenant's final usage in a newly sealed usage window. One value covers several consecutive windows if they are on
+/// the same day, their usage does not change and the same usage frame seals them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedUsage {
     pub region: RegionId,
@@ -108,9 +109,9 @@ pub struct SealedUsage {
     pub meter: Meter,
     /// The start of the window.
     pub start_time: Timestamp,
-    /// The end of the window, no later than the end of the same day.
+    /// The end of the window. A window never extends past the end of the day on which it starts.
     pub end_time: Timestamp,
-    pub quantity: Counted,
+    pub quantity: UsageQuantity,
 }
 
 impl SealedUsage {

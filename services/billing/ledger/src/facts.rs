@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use meridian_rating::{Card, CardError, Day};
+use meridian_rating::{Day, RateCard, RateCardError};
 use meridian_types::{RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
@@ -17,7 +17,7 @@ pub struct CardVersion {
     /// The card as stored in the catalog.
     pub catalog_row: v1::RateCard,
     /// The parsed card, or an error if this release cannot read it.
-    pub card: Result<Arc<Card>, CardError>,
+    pub card: Result<Arc<RateCard>, RateCardError>,
 }
 
 /// Names, organisations, rate cards and invoices, including deleted ones.
@@ -26,7 +26,7 @@ pub struct BillingHistory {
     last_applied_number: u64,
     /// Billing facts that arrived out of order, by number. They are applied once all earlier facts have arrived.
     pending_facts: BTreeMap<u64, v1::BillingFact>,
-    metering: Option<v1::Metering>,
+    metering_config: Option<v1::Metering>,
     /// Each region's name and the time at which its metering started.
     regions: BTreeMap<RegionId, (String, Timestamp)>,
     tenant_names: BTreeMap<TenantId, String>,
@@ -48,8 +48,8 @@ impl BillingHistory {
     }
 
     /// Returns when metering started and the length of its usage windows.
-    pub fn metering(&self) -> Option<&v1::Metering> {
-        self.metering.as_ref()
+    pub fn metering_config(&self) -> Option<&v1::Metering> {
+        self.metering_config.as_ref()
     }
 
     /// Returns all regions, ordered by id.
@@ -97,7 +97,7 @@ impl BillingHistory {
     }
 
     /// Returns the newest organisation called `name`, even if it was deleted.
-    pub fn organisation_named(&self, name: &str) -> Option<&OrganisationHistory> {
+    pub fn find_organisation_by_name(&self, name: &str) -> Option<&OrganisationHistory> {
         self.organisation(*self.organisations.id_by_name.get(name)?)
     }
 
@@ -133,7 +133,7 @@ impl BillingHistory {
     }
 
     /// Whether the billing fact with this number has been received, even if it is not applied yet.
-    pub(crate) fn contains(&self, number: u64) -> bool {
+    pub(crate) fn has_received_fact(&self, number: u64) -> bool {
         number <= self.last_applied_number || self.pending_facts.contains_key(&number)
     }
 
@@ -141,19 +141,20 @@ impl BillingHistory {
         self.regions.get(&region).map(|(_, since)| *since)
     }
 
-    /// Returns the stream creations and deletions after the billing fact with this `number`, each with its own fact
-    /// number.
+    /// Returns the stream creations and deletions that come after billing fact `number`. Each is paired with the number
+    /// of the fact that recorded it.
     pub(crate) fn lifecycle_events_after(&self, number: u64) -> &[(u64, v1::StreamLife)] {
         &self.lifecycle_events[self.lifecycle_events.partition_point(|(fact, _)| *fact <= number)..]
     }
 
     pub(crate) fn add(&mut self, fact: v1::BillingFact) {
-        if !self.contains(fact.number) {
+        if !self.has_received_fact(fact.number) {
             self.pending_facts.insert(fact.number, fact);
         }
         while let Some(next_fact) = self.pending_facts.remove(&(self.last_applied_number + 1)) {
             self.last_applied_number += 1;
-            // Skip a billing fact whose kind this release does not know. Its number still counts as applied.
+            // Skip a billing fact of a kind that this release does not know. The fact's sequence number still counts
+            // as applied.
             if let Some(fact) = next_fact.fact {
                 self.apply(Timestamp(next_fact.at_ms), fact);
             }
@@ -163,7 +164,7 @@ impl BillingHistory {
     fn apply(&mut self, fact_time: Timestamp, fact: Fact) {
         match fact {
             Fact::Metering(metering) => {
-                self.metering.get_or_insert(metering);
+                self.metering_config.get_or_insert(metering);
             }
             Fact::Region(region) => {
                 if let Ok(id) = u16::try_from(region.id) {
@@ -188,7 +189,7 @@ impl BillingHistory {
             Fact::Organisation(organisation) => self.organisations.put(fact_time, organisation),
             Fact::OrganisationDeleted(id) => self.organisations.delete(fact_time, id),
             Fact::RateCard(catalog_row) => {
-                let card = Card::parse(&catalog_row.text).map(Arc::new);
+                let card = RateCard::parse(&catalog_row.text).map(Arc::new);
                 self.rate_cards
                     .entry(catalog_row.name.clone())
                     .or_default()

@@ -9,46 +9,47 @@ use crate::time::{MINUTE_MS, add_ms};
 /// times, with different clocks.
 pub(crate) const MIRROR_LEAD_GRACE_MS: u64 = 30 * MINUTE_MS;
 
-/// Orders the scans of a shard. The reading region's incarnation comes first, because a shard may be shorter after a
-/// restore.
+/// A version that orders the usage scans of a shard. The incarnation of the scanning region is compared before the seq,
+/// because a restore can shorten the shard's log.
 pub(crate) type ScanVersion = (Incarnation, Seq);
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct LaneMarks {
+pub(crate) struct LaneReadingState {
     pub shard: ShardNo,
     pub end_offset: Offset,
     pub appended_bytes: u64,
     pub advanced_at: Timestamp,
-    /// Two earlier end offsets with their times, oldest first and at least [`MIRROR_LEAD_GRACE_MS`] apart. They let a
-    /// mirror be compared with its origin even if the lane is never idle.
-    pub checkpoints: [(Offset, Timestamp); 2],
-    /// Whether the lane skipped deleted frames, in which case `appended_bytes` may be an estimate.
+    /// Two earlier end offsets of the lane, each with its time, oldest first and at least [`MIRROR_LEAD_GRACE_MS`]
+    /// apart. These offsets allow a mirror to be compared with its origin even if the lane is never idle.
+    pub end_offset_samples: [(Offset, Timestamp); 2],
+    /// Whether `appended_bytes` may be an estimate, because the lane skipped frames that were already deleted.
     pub is_estimated: bool,
     pub stored_bytes: u64,
-    /// When `stored_bytes` last changed. Later changes are never dated earlier, so that stored bytes are never negative
-    /// at any time.
-    pub stored_changed_at: Timestamp,
+    /// When `stored_bytes` last changed. A later change is never dated before this time, which keeps the lane's stored
+    /// bytes from being negative at any point in its history.
+    pub stored_bytes_changed_at: Timestamp,
     scan_version: ScanVersion,
 }
 
-impl LaneMarks {
-    /// Returns the lane's stored bytes after `reading`. Call before [`LaneMarks::advance`].
+impl LaneReadingState {
+    /// Returns the lane's stored bytes after `reading`. Call before [`LaneReadingState::advance`].
     pub fn next_stored_bytes(&mut self, reading: &v1::LaneReading, scan_version: ScanVersion) -> u64 {
         let latest_version = self.scan_version;
         self.scan_version = latest_version.max(scan_version);
         if scan_version < latest_version {
             self.stored_bytes
         } else if scan_version == latest_version && reading.bytes <= self.appended_bytes {
-            // Without new frames the lane can only shrink, so a larger value comes from an earlier scan.
+            // Without new frames, a lane's stored bytes can only shrink. A reading with more bytes therefore comes
+            // from an earlier scan and is ignored.
             self.stored_bytes.min(reading.kept_bytes)
         } else {
             reading.kept_bytes
         }
     }
 
-    /// Advances the lane's end offset and byte total to `reading`. Returns the new bytes, and how many of them this
-    /// region never fetched.
-    pub fn advance(&mut self, reading: &v1::LaneReading, read_at: Timestamp) -> (u64, u64) {
+    /// Advances the lane's end offset and byte total to `reading`. Returns `(new_bytes, unfetched_bytes)`: the growth
+    /// of the total, and the part of that growth that this region never fetched.
+    pub fn advance_to_reading(&mut self, reading: &v1::LaneReading, read_at: Timestamp) -> (u64, u64) {
         let new_bytes = reading.bytes.saturating_sub(self.appended_bytes);
         let unfetched_bytes = reading
             .unfetched_to
@@ -59,8 +60,8 @@ impl LaneMarks {
             self.end_offset = self.end_offset.max(Offset(reading.end));
             self.appended_bytes += new_bytes;
             self.advanced_at = read_at;
-            if read_at >= add_ms(self.checkpoints[1].1, MIRROR_LEAD_GRACE_MS) {
-                self.checkpoints = [self.checkpoints[1], (self.end_offset, read_at)];
+            if read_at >= add_ms(self.end_offset_samples[1].1, MIRROR_LEAD_GRACE_MS) {
+                self.end_offset_samples = [self.end_offset_samples[1], (self.end_offset, read_at)];
             }
         }
         (new_bytes, unfetched_bytes)

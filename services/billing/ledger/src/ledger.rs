@@ -1,9 +1,11 @@
-//! The usage ledger, built by applying the frames of `system/usage`. Regions are applied independently and frames refer
-//! to ids rather than names, so the same cut always yields the same ledger.
+//! The usage ledger, built by applying the frames of `system/usage`.
+//!
+//! The same cut always yields the same ledger, because each region's frames are applied independently of other regions'
+//! frames, and frames refer to ids rather than names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_rating::{Counted, Meter, Month};
+use meridian_rating::{Meter, Month, UsageQuantity};
 use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
@@ -15,14 +17,14 @@ use crate::region::RegionLedger;
 /// A usage frame from an older incarnation of a region arrived after frames from a newer incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "usage frames are out of order: origin {origin} came after origin {later}; replay the frames in \
+    "usage frames are out of order: origin {origin} came after origin {later_origin}; replay the frames in \
      ascending order of origin"
 )]
 pub struct OutOfOrderError {
     /// The origin of the rejected frame.
     pub origin: Origin,
-    /// The later origin that had already started.
-    pub later: Origin,
+    /// The later incarnation of the same region, whose frames the ledger had already started to apply.
+    pub later_origin: Origin,
 }
 
 /// A tenant's usage of one meter in one region, for each day of a month.
@@ -31,20 +33,21 @@ pub struct DailyUsage {
     pub region: RegionId,
     pub meter: Meter,
     /// The usage on each day of the month, indexed by [`Day::index`](meridian_rating::Day::index).
-    pub daily_quantities: [Counted; 31],
+    pub daily_quantities: [UsageQuantity; 31],
 }
 
 /// One row of the breakdown of a tenant's monthly usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DetailedUsage<'a> {
     pub region: RegionId,
-    /// `None` if the usage belongs to no stream, or the month is too old to have details.
+    /// The stream that the usage belongs to. `None` if there is no such stream, or the month is too old to have
+    /// per-stream usage.
     pub stream: Option<StreamId>,
     /// `None` if the usage is not attributed to a principal.
     pub principal: Option<&'a str>,
     pub meter: Meter,
     /// The usage in the meter's unit. Always greater than 0.
-    pub quantity: Counted,
+    pub quantity: UsageQuantity,
 }
 
 /// The usage and billing history built from the events of `system/usage` applied so far. Includes usage that is not
@@ -52,7 +55,7 @@ pub struct DetailedUsage<'a> {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
     next_offsets: BTreeMap<Origin, Offset>,
-    facts: BillingHistory,
+    billing_history: BillingHistory,
     pub(crate) regions: BTreeMap<RegionId, RegionLedger>,
 }
 
@@ -92,15 +95,15 @@ impl Ledger {
         }
         let region = self.regions.entry(origin.region).or_default();
         if origin.is_past(region.last_frame.origin) {
-            return Err(OutOfOrderError { origin, later: region.last_frame.origin });
+            return Err(OutOfOrderError { origin, later_origin: region.last_frame.origin });
         }
         self.next_offsets.insert(origin, Offset(offset.0.saturating_add(1)));
         region.advance_to(position);
         match v1::UsageFrame::decode(value).ok().and_then(|frame| frame.frame) {
             Some(Frame::Facts(frame)) => {
-                let invoice_count = self.facts.invoices().len();
-                frame.facts.into_iter().for_each(|fact| self.facts.add(fact));
-                for invoice in &self.facts.invoices()[invoice_count..] {
+                let invoice_count = self.billing_history.invoices().len();
+                frame.facts.into_iter().for_each(|fact| self.billing_history.add(fact));
+                for invoice in &self.billing_history.invoices()[invoice_count..] {
                     watcher.notify(|| LedgerEvent::Invoice(invoice.clone()));
                 }
             }
@@ -108,16 +111,16 @@ impl Ledger {
             Some(Frame::Readings(readings)) => region.apply_readings(readings, value.len(), watcher),
             Some(Frame::Lives(lifecycle_frame)) => region.apply_lifecycle(&lifecycle_frame, watcher),
             Some(Frame::Seal(seal)) => region.apply_seal(&seal, watcher),
-            None => region.record_unreadable(),
+            None => region.record_unreadable_frame(),
         }
         Ok(())
     }
 
-    /// Reports the storage and stream usage of open windows as [`LedgerEvent::Added`]. This usage accrues over time,
-    /// and no frame has added it yet.
-    pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
+    /// Reports the storage and stream usage that open windows have accrued so far, as [`LedgerEvent::Added`]. This
+    /// usage grows with time, so no usage frame has reported it yet.
+    pub fn report_accruing_usage(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
         for region in self.regions.values() {
-            region.report_accruing(watcher);
+            region.report_accruing_usage(watcher);
         }
     }
 
@@ -136,8 +139,8 @@ impl Ledger {
     }
 
     /// Returns the billing facts recorded by the catalog.
-    pub fn facts(&self) -> &BillingHistory {
-        &self.facts
+    pub fn billing_history(&self) -> &BillingHistory {
+        &self.billing_history
     }
 
     /// Returns the time through which the region's usage windows are sealed, or 0 if none is sealed.
@@ -148,7 +151,7 @@ impl Ledger {
     /// Returns the time through which every region has sealed its usage windows. Regions without nodes count too,
     /// because the ledger does not know which regions have nodes.
     pub fn sealed_through(&self) -> Timestamp {
-        let regions = self.facts.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
+        let regions = self.billing_history.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
         regions.map(|region| self.watermark(region)).min().unwrap_or_default()
     }
 
@@ -159,7 +162,7 @@ impl Ledger {
 
     /// Returns a tenant's usage in `month` by region and meter, omitting rows that are 0 on every day.
     pub fn daily_usage(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
-        let mut rows = Vec::new();
+        let mut daily_usage_rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
             let usage_by_meter = region_ledger
                 .accounts
@@ -170,25 +173,25 @@ impl Ledger {
                 .into_iter()
                 .zip(usage_by_meter)
                 .filter(|(_, daily_quantities)| daily_quantities.iter().any(|counted| *counted > 0));
-            rows.extend(usage_by_meter.map(|(meter, daily_quantities)| DailyUsage {
+            daily_usage_rows.extend(usage_by_meter.map(|(meter, daily_quantities)| DailyUsage {
                 region,
                 meter,
                 daily_quantities,
             }));
         }
-        rows
+        daily_usage_rows
     }
 
     /// Returns a tenant's usage in `month` by region, stream, principal and meter. The totals match `daily_usage`.
     pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
-        let mut rows = Vec::new();
+        let mut daily_usage_rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
             let mut push_row = |stream, principal, meter, quantity| {
                 if quantity > 0 {
-                    rows.push(DetailedUsage { region, stream, principal, meter, quantity });
+                    daily_usage_rows.push(DetailedUsage { region, stream, principal, meter, quantity });
                 }
             };
-            if region_ledger.streams.has_detail(month) {
+            if region_ledger.streams.has_detail_for_month(month) {
                 region_ledger.streams.for_each_row(
                     tenant,
                     month,
@@ -206,7 +209,7 @@ impl Ledger {
                 }
             }
         }
-        rows
+        daily_usage_rows
     }
 
     /// Returns the bytes that `region` stores for a tenant, according to its latest readings.
@@ -215,7 +218,7 @@ impl Ledger {
     }
 
     /// Returns the bytes of a tenant's streams that all regions fetched in `month`.
-    pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> Counted {
+    pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> UsageQuantity {
         self.regions.values().map(|region| region.accounts.transferred_bytes(tenant, month)).sum()
     }
 }

@@ -1,7 +1,7 @@
 //! Aggregates usage frames, decides when usage windows are sealed (made final), and detects counts that disagree. Does
 //! no I/O.
 //!
-//! [`Ledger`] consumes the events of the `system/usage` stream. [`Reporter`], [`Reader`] and [`UsageWriter`] turn
+//! [`Ledger`] consumes the events of the `system/usage` stream. [`UsageReporter`], [`ShardUsageReader`] and [`UsageWriter`] turn
 //! gateway counts, shard scans and the time into the frames to publish. The crate never reads a clock, and the ledger's
 //! state depends only on how far each lane has been applied. See docs/internals/metering.md for the reasons.
 
@@ -34,8 +34,8 @@ pub use events::{
 pub use facts::{BillingHistory, CardVersion};
 pub use ledger::{DailyUsage, DetailedUsage, Ledger, OutOfOrderError};
 pub use organisations::OrganisationHistory;
-pub use reader::Reader;
-pub use reporter::{Reporter, UsageCounts};
+pub use reader::ShardUsageReader;
+pub use reporter::{UsageCounts, UsageReporter};
 pub use usage_writer::{UsageWriter, UsageWriterView};
 
 /// The stream of tenant `system` whose events are usage frames.

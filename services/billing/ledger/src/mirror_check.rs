@@ -1,7 +1,8 @@
 //! Compares a region's mirrored lanes with the usage readings taken in their origin regions.
 //!
-//! The check runs on demand from both sides' end offsets and byte totals, so it does not depend on the order in which
-//! frames were applied. A lagging mirror is not a discrepancy, because its bytes are still in transit.
+//! The check runs on demand and uses the end offsets and byte totals of the mirror and the origin, so it does not
+//! depend on the order in which usage frames were applied. A lagging mirror is not a discrepancy, because the missing
+//! bytes are still in transit.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use meridian_types::{Offset, RegionId, ShardId};
 
 use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
 use crate::facts::BillingHistory;
-use crate::lane::{LaneMarks, MIRROR_LEAD_GRACE_MS};
+use crate::lane::{LaneReadingState, MIRROR_LEAD_GRACE_MS};
 use crate::region::RegionLedger;
 use crate::time::add_ms;
 
@@ -17,10 +18,10 @@ use crate::time::add_ms;
 pub(crate) fn compare_mirrors(
     regions: &BTreeMap<RegionId, RegionLedger>,
     region: &RegionLedger,
-    facts: &BillingHistory,
+    billing_history: &BillingHistory,
     emit: &mut dyn FnMut(UsageDiscrepancy),
 ) {
-    let (local_region, empty_marks) = (region.last_frame.origin.region, LaneMarks::default());
+    let (local_region, empty_marks) = (region.last_frame.origin.region, LaneReadingState::default());
     for (stream_key, stream) in
         region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none())
     {
@@ -38,19 +39,19 @@ pub(crate) fn compare_mirrors(
                 continue;
             }
 
-            let bytes_contradict = (mirror.end_offset <= origin_marks.end_offset
+            let byte_counts_conflict = (mirror.end_offset <= origin_marks.end_offset
                 && mirror.appended_bytes > origin_marks.appended_bytes)
                 || (mirror.end_offset >= origin_marks.end_offset
                     && mirror.appended_bytes < origin_marks.appended_bytes);
-            let read_through =
+            let origin_scanned_through =
                 source_region.shard_scanned_through(ShardId { origin: *origin, no: mirror.shard });
             let mut mirror_end_offsets =
-                mirror.checkpoints.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
+                mirror.end_offset_samples.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
             let end_beyond_origin = mirror_end_offsets.find(|(end, at): &(Offset, _)| {
-                *end > origin_marks.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= read_through
+                *end > origin_marks.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= origin_scanned_through
             });
-            let (at, consequence, alarm) = match end_beyond_origin {
-                _ if bytes_contradict && !mirror.is_estimated && !origin_marks.is_estimated => {
+            let (at, consequence, is_unexplained) = match end_beyond_origin {
+                _ if byte_counts_conflict && !mirror.is_estimated && !origin_marks.is_estimated => {
                     (mirror.advanced_at, "ingress or transfer is billed incorrectly", true)
                 }
                 Some((_, at)) if origin.is_past(source_region.last_frame.origin) => (
@@ -64,7 +65,7 @@ pub(crate) fn compare_mirrors(
                 }
                 None => continue,
             };
-            let origin_name = facts.region_label(origin.region);
+            let origin_name = billing_history.region_label(origin.region);
             let message = format!(
                 "the mirror of partition {partition} differs from its origin: the mirror has {} bytes up \
                  to offset {}, but origin region {origin_name} has {} bytes up to offset {}; \
@@ -76,8 +77,8 @@ pub(crate) fn compare_mirrors(
             );
             emit(UsageDiscrepancy {
                 stream: Some(*stream_key),
-                alarm,
-                ..UsageDiscrepancy::alarm(ReconciliationCheck::Regions, at, message)
+                is_unexplained,
+                ..UsageDiscrepancy::is_unexplained(ReconciliationCheck::Regions, at, message)
             });
         }
     }

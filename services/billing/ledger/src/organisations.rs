@@ -7,7 +7,7 @@ use meridian_rating::{Day, Month};
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1;
 
-use crate::sums::entry;
+use crate::sums::entry_or_default;
 
 /// All versions of an organisation.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,9 +54,9 @@ pub(crate) struct Organisations {
     pub id_by_name: BTreeMap<String, u64>,
     /// Each tenant's periods of ownership, in the order of the billing facts that started them.
     ownership_periods: BTreeMap<TenantId, Vec<OwnershipPeriod>>,
-    /// For each tenant and month, the organisations that have invoiced some of its days, with those days as a bitmask
-    /// by [`Day::index`]. The masks are disjoint.
-    billed_days: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
+    /// The days that have been invoiced, for each tenant and month. Each entry is an organisation's ID and a bitmask of
+    /// the days invoiced to that organisation, indexed by [`Day::index`]. No day is in two masks.
+    billed_day_masks: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
 }
 
 impl Organisations {
@@ -121,15 +121,19 @@ impl Organisations {
                     .filter(|day| day.start() <= fact_time && self.owner(tenant, *day) == Some(id));
                 let day_mask = owned_days.fold(0, |day_mask, day| day_mask | (1 << day.index_in_month()));
                 if day_mask != 0 {
-                    *entry(self.billed_days.entry((tenant, month)).or_default(), id) |= day_mask;
+                    *entry_or_default(self.billed_day_masks.entry((tenant, month)).or_default(), id) |=
+                        day_mask;
                 }
             }
         }
     }
 
     pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
-        let mut billed_days = self.billed_days.get(&(tenant, day.month())).into_iter().flatten();
-        if let Some((id, _)) = billed_days.find(|(_, days)| days & (1 << day.index_in_month()) != 0) {
+        let mut billed_days_by_organisation =
+            self.billed_day_masks.get(&(tenant, day.month())).into_iter().flatten();
+        if let Some((id, _)) =
+            billed_days_by_organisation.find(|(_, days)| days & (1 << day.index_in_month()) != 0)
+        {
             return Some(*id);
         }
         let periods = self.ownership_periods.get(&tenant)?;

@@ -2,11 +2,11 @@
 
 use std::ops::AddAssign;
 
-use meridian_rating::{Counted, Day};
+use meridian_rating::{Day, UsageQuantity};
 use meridian_types::{StreamId, TenantId, Timestamp};
 
 use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, UsageAdded, UsageSource};
-use crate::sums::{Flow, Level};
+use crate::sums::{FlowMeter, LevelMeter};
 use crate::time::{MAX_CLOCK_JUMP_MS, add_ms};
 
 /// The times at which a frame's usage is recorded.
@@ -23,7 +23,7 @@ pub(crate) struct PostingTime {
     /// is used.
     pub redated_reason: Option<AdjustmentReason>,
     /// The adjustment reason to use if the frame's usage window is already sealed.
-    pub late_reason: AdjustmentReason,
+    pub reason_if_sealed: AdjustmentReason,
 }
 
 pub(crate) struct UsagePosting<'a, 'w> {
@@ -31,7 +31,7 @@ pub(crate) struct UsagePosting<'a, 'w> {
     pub timing: PostingTime,
     /// The day that contains the frame's usage window.
     pub day: Day,
-    pub flow_totals: Vec<(TenantId, [Counted; 4])>,
+    pub flow_totals: Vec<(TenantId, [UsageQuantity; 4])>,
     pub level_changes: Vec<((TenantId, Timestamp), [i128; 2])>,
     pub watcher: &'a mut LedgerWatcher<'w>,
 }
@@ -51,16 +51,16 @@ impl<'a, 'w> UsagePosting<'a, 'w> {
     pub fn add_summed_usage(
         &mut self,
         (tenant, stream): (TenantId, Option<StreamId>),
-        flow: Flow,
+        flow: FlowMeter,
         quantity: u64,
         source: UsageSource,
     ) {
         if quantity == 0 {
             return;
         }
-        accumulate(&mut self.flow_totals, tenant, flow as usize, quantity.into());
+        add_to_keyed_sums(&mut self.flow_totals, tenant, flow as usize, quantity.into());
         let (frame, window_start, day, meter) =
-            (self.frame, self.timing.window_start, self.day, Flow::METERS[flow as usize]);
+            (self.frame, self.timing.window_start, self.day, FlowMeter::METERS[flow as usize]);
         let quantity = quantity.into();
         self.watcher.notify(|| {
             LedgerEvent::Added(UsageAdded {
@@ -86,14 +86,20 @@ impl<'a, 'w> UsagePosting<'a, 'w> {
         }
     }
 
-    pub fn add_level_change(&mut self, tenant: TenantId, level: Level, change: i128, reported_at: Timestamp) {
-        accumulate(&mut self.level_changes, (tenant, reported_at), level as usize, change);
+    pub fn add_level_change(
+        &mut self,
+        tenant: TenantId,
+        level: LevelMeter,
+        change: i128,
+        reported_at: Timestamp,
+    ) {
+        add_to_keyed_sums(&mut self.level_changes, (tenant, reported_at), level as usize, change);
     }
 }
 
 /// Adds `delta` to the last entry of `rows` if that entry has `key`, or else appends a new entry. Checking only the
 /// last entry suffices because a tenant's streams are usually adjacent in a usage frame.
-fn accumulate<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
+fn add_to_keyed_sums<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
     rows: &mut Vec<(K, [T; N])>,
     key: K,
     sum_index: usize,

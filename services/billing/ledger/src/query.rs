@@ -1,12 +1,12 @@
 //! Answers usage queries by resolving ids to names and organisations, and summing rows with the same name.
 //!
-//! A tenant's day is never returned unless the caller is allowed to see it.
+//! Visibility is checked for each tenant and day: the result includes only the usage that the caller may see.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use meridian_rating::{Counted, Day, Meter, Month};
+use meridian_rating::{Day, Meter, Month, UsageQuantity};
 use meridian_types::{RegionId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -15,7 +15,7 @@ use crate::ledger::Ledger;
 
 const DEFAULT_PAGE_ROWS: u32 = 1_000;
 const MAX_PAGE_ROWS: u32 = 10_000;
-const MAX_RESPONSE_ADJUSTMENTS: usize = 100;
+const MAX_ADJUSTMENTS_PER_RESPONSE: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum GroupByDimension {
@@ -29,7 +29,7 @@ enum GroupByDimension {
 
 impl GroupByDimension {
     fn parse(request: &v1::GetUsageRequest) -> Result<Vec<Self>, ApiError> {
-        let reject = |message: String| Err(ApiError::new(Reason::InvalidArgument, message));
+        let invalid_argument = |message: String| Err(ApiError::new(Reason::InvalidArgument, message));
         let mut dimensions = Vec::new();
         for name in &request.by {
             let dimension = match name.as_str() {
@@ -40,19 +40,19 @@ impl GroupByDimension {
                 "principal" => Self::Principal,
                 "day" => Self::Day,
                 _ => {
-                    return reject(format!(
+                    return invalid_argument(format!(
                         "cannot group usage by {name:?}: expected organisation, tenant, stream, region, \
                          principal or day"
                     ));
                 }
             };
             if dimensions.contains(&dimension) {
-                return reject(format!("{name} is specified twice; specify it once"));
+                return invalid_argument(format!("{name} is specified twice; specify it once"));
             }
             dimensions.push(dimension);
         }
         if dimensions.contains(&Self::Day) && Self::needs_detail(&dimensions, request) {
-            return reject(
+            return invalid_argument(
                 "cannot group usage by day together with stream or principal: usage per stream or \
                  principal is recorded only by month"
                     .to_owned(),
@@ -84,7 +84,7 @@ struct UsageQuery<'a> {
     request: &'a v1::GetUsageRequest,
     group_by: Vec<GroupByDimension>,
     is_visible: &'a dyn Fn(TenantId, Day) -> bool,
-    rows: BTreeMap<Vec<String>, [Counted; 6]>,
+    rows: BTreeMap<Vec<String>, [UsageQuantity; 6]>,
 }
 
 fn matches_filter(filter: &str, name: &str) -> bool {
@@ -92,8 +92,9 @@ fn matches_filter(filter: &str, name: &str) -> bool {
 }
 
 impl<'a> UsageQuery<'a> {
-    /// Returns the name of the organisation that owns a tenant's day, or an empty string if there is none. `None` if
-    /// the day is filtered out or not visible.
+    /// Returns the name of the organisation that is billed for `tenant` on `day`, or an empty string if there is none.
+    /// Returns `None` if the query's organisation filter excludes that name, or the caller may not see the tenant's
+    /// usage on that day.
     fn visible_owner_name(&self, tenant: TenantId, day: Day) -> Option<&'a str> {
         let owner = self.facts.billing_owner(tenant, day).and_then(|id| self.facts.organisation(id));
         let name = owner.map_or("", |owner| owner.newest_version().name.as_str());
@@ -104,7 +105,7 @@ impl<'a> UsageQuery<'a> {
         self.request.region.is_empty() || self.request.region == self.facts.region_label(region)
     }
 
-    fn add(&mut self, labels: UsageLabels<'_>, meter: Meter, quantity: Counted) {
+    fn add(&mut self, labels: UsageLabels<'_>, meter: Meter, quantity: UsageQuantity) {
         if quantity == 0
             || !matches_filter(&self.request.stream, labels.stream)
             || !self.matches_region(labels.region)
@@ -141,7 +142,7 @@ impl<'a> UsageQuery<'a> {
             .filter(|day| daily_rows.iter().any(|row| row.daily_quantities[day.index_in_month()] > 0));
         let days: Vec<(Day, Option<&str>)> =
             days_with_usage.map(|day| (day, self.visible_owner_name(id, day))).collect();
-        let labels_for = |organisation, region| UsageLabels {
+        let make_labels = |organisation, region| UsageLabels {
             organisation,
             tenant: &tenant,
             region,
@@ -150,8 +151,9 @@ impl<'a> UsageQuery<'a> {
             day: None,
         };
 
-        // Usage by stream and principal is stored per month, not per day. Show it only if the caller may see all the
-        // month's days and they belong to one result row. Otherwise report the usage without a stream.
+        // Usage by stream and principal is stored per month, so it cannot be split by day. Show that detail only if
+        // the caller may see every day of the month, and all those days fall into the same result row. Otherwise
+        // report the usage without a stream.
         let by_organisation = self.group_by.contains(&GroupByDimension::Organisation);
         if GroupByDimension::needs_detail(&self.group_by, self.request)
             && let Some(&(_, Some(first_owner))) = days.first()
@@ -163,7 +165,7 @@ impl<'a> UsageQuery<'a> {
                 let stream = row.stream.map(|stream| self.facts.stream_label(stream)).unwrap_or_default();
                 let principal = row.principal.unwrap_or_default();
                 self.add(
-                    UsageLabels { stream: &stream, principal, ..labels_for(first_owner, row.region) },
+                    UsageLabels { stream: &stream, principal, ..make_labels(first_owner, row.region) },
                     row.meter,
                     row.quantity,
                 );
@@ -176,7 +178,7 @@ impl<'a> UsageQuery<'a> {
             for row in &daily_rows {
                 let quantity = run.iter().map(|(day, _)| row.daily_quantities[day.index_in_month()]).sum();
                 self.add(
-                    UsageLabels { day: Some(day), ..labels_for(owner, row.region) },
+                    UsageLabels { day: Some(day), ..make_labels(owner, row.region) },
                     row.meter,
                     quantity,
                 );
@@ -192,10 +194,10 @@ impl<'a> UsageQuery<'a> {
                 matches_filter(&self.request.tenant, &self.facts.tenant_label(adjustment.tenant))
                     && self.visible_owner_name(adjustment.tenant, Day::of(adjustment.window_start)).is_some()
             });
-            newest_adjustments.extend(visible_adjustments.take(MAX_RESPONSE_ADJUSTMENTS));
+            newest_adjustments.extend(visible_adjustments.take(MAX_ADJUSTMENTS_PER_RESPONSE));
         }
         newest_adjustments.sort_by_key(|adjustment| Reverse(adjustment.booked_window_start));
-        let rows = newest_adjustments.into_iter().take(MAX_RESPONSE_ADJUSTMENTS).map(|adjustment| {
+        let rows = newest_adjustments.into_iter().take(MAX_ADJUSTMENTS_PER_RESPONSE).map(|adjustment| {
             v1::UsageAdjustment {
                 tenant: self.facts.tenant_label(adjustment.tenant),
                 region: self.facts.region_label(adjustment.frame.origin.region),
@@ -224,8 +226,8 @@ fn page_token(keys: &[String]) -> String {
 }
 
 impl Ledger {
-    /// Returns a month's usage, including open windows, for the tenant days that `is_visible` allows. The request's
-    /// `month` field is ignored.
+    /// Returns the usage in `month`, including open windows. A tenant's usage on a day is included only if `is_visible`
+    /// returns `true` for that tenant and day. The request's `month` field is ignored.
     ///
     /// # Errors
     /// INVALID_ARGUMENT for an unknown dimension, for combining days with streams or principals, and for a page token
@@ -237,17 +239,17 @@ impl Ledger {
         is_visible: &dyn Fn(TenantId, Day) -> bool,
     ) -> Result<v1::GetUsageResponse, ApiError> {
         let mut query = UsageQuery {
-            facts: self.facts(),
+            facts: self.billing_history(),
             request,
             group_by: GroupByDimension::parse(request)?,
             is_visible,
             rows: BTreeMap::new(),
         };
-        let request_token = request.page_token.as_str();
-        let is_valid_token = request_token.ends_with('.')
-            && request_token.matches('.').count() == query.group_by.len()
-            && request_token.bytes().all(|byte| byte == b'.' || byte.is_ascii_hexdigit());
-        if !request_token.is_empty() && !is_valid_token {
+        let requested_page_token = request.page_token.as_str();
+        let is_valid_token = requested_page_token.ends_with('.')
+            && requested_page_token.matches('.').count() == query.group_by.len()
+            && requested_page_token.bytes().all(|byte| byte == b'.' || byte.is_ascii_hexdigit());
+        if !requested_page_token.is_empty() && !is_valid_token {
             let message = "the page token does not belong to this request; retry without it";
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
@@ -258,11 +260,10 @@ impl Ledger {
 
         let page_size =
             if request.page_size == 0 { DEFAULT_PAGE_ROWS } else { request.page_size.min(MAX_PAGE_ROWS) };
-        let mut remaining_rows = query
-            .rows
-            .into_iter()
-            .skip_while(|(keys, _)| !request_token.is_empty() && page_token(keys).as_str() <= request_token);
-        let to_usage_row = |(keys, sums): (Vec<String>, [Counted; 6])| {
+        let mut remaining_rows = query.rows.into_iter().skip_while(|(keys, _)| {
+            !requested_page_token.is_empty() && page_token(keys).as_str() <= requested_page_token
+        });
+        let to_usage_row = |(keys, sums): (Vec<String>, [UsageQuantity; 6])| {
             let nonzero_meters = Meter::ALL.into_iter().zip(sums).filter(|(_, quantity)| *quantity > 0);
             v1::UsageRow {
                 keys,

@@ -1,7 +1,7 @@
-//! Turns a shard leader's lane readings into usage frames, and decides when to scan.
+//! Turns a shard leader's lane readings into usage frames, and decides when to scan the shard's lanes for new readings.
 //!
-//! The caller publishes the frames in order, retrying each until it is stored. If it abandons a frame, it must create a
-//! new reader. Only the last frame of a scan sets `through_ms`.
+//! The caller publishes the frames in order, retrying each until it is stored. A caller that abandons a frame must
+//! create a new [`ShardUsageReader`]. Only the last frame of a scan sets `through_ms`.
 
 use std::collections::HashMap;
 
@@ -16,25 +16,25 @@ const MAX_LANES_PER_FRAME: usize = 2_500;
 
 /// Produces the usage readings of one shard for as long as this node stays its leader.
 #[derive(Clone, Debug)]
-pub struct Reader {
+pub struct ShardUsageReader {
     node: NodeId,
     shard: ShardId,
     metering_start: Timestamp,
     window_grid: WindowGrid,
-    /// The last reported end offset, bytes and stored bytes, by stream and partition.
-    reported_lanes: HashMap<(u64, u32), [u64; 3]>,
+    /// The values last reported for each (stream, partition), as `[end offset, bytes, stored bytes]`.
+    last_reported_lane_counters: HashMap<(u64, u32), [u64; 3]>,
     /// The time of the last scan, and the number of lanes that had changed.
     last_scan: Option<(Timestamp, usize)>,
 }
 
-impl Reader {
+impl ShardUsageReader {
     pub fn new(node: NodeId, shard: ShardId, metering: &v1::Metering) -> Self {
         Self {
             node,
             shard,
             metering_start: Timestamp(metering.since_ms),
             window_grid: WindowGrid::new(metering.window_ms).unwrap_or_default(),
-            reported_lanes: HashMap::new(),
+            last_reported_lane_counters: HashMap::new(),
             last_scan: None,
         }
     }
@@ -46,16 +46,17 @@ impl Reader {
         self.last_scan.is_none_or(|(scanned_at, changed_count)| {
             let next_scan_at = add_ms(
                 scanned_at,
-                self.window_grid.scaled_interval_ms(changed_count, self.window_grid.length_ms()),
+                self.window_grid.interval_ms_for_rows(changed_count, self.window_grid.length_ms()),
             );
             now < scanned_at
                 || now >= next_scan_at
-                || self.window_grid.start_of(now) != self.window_grid.start_of(scanned_at)
+                || self.window_grid.window_start_of(now) != self.window_grid.window_start_of(scanned_at)
         })
     }
 
-    /// Returns the frames for a scan of the shard's committed frames through `seq`. Take `now` before reading the
-    /// lanes. The first scan must include all lanes; later ones may omit unchanged lanes.
+    /// Returns the usage frames that report a scan of the shard's lanes, covering its committed log through `seq`. The
+    /// caller must read the clock for `now` before it reads the lanes. The first scan must include all lanes; later
+    /// scans may omit unchanged lanes.
     pub fn scan(
         &mut self,
         now: Timestamp,
@@ -67,20 +68,21 @@ impl Reader {
             lanes.into_iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0).collect();
         changed_lanes.retain(|lane| {
             let lane_counters = [lane.end, lane.bytes, lane.kept_bytes];
-            self.reported_lanes.insert((lane.stream, lane.partition), lane_counters) != Some(lane_counters)
+            self.last_reported_lane_counters.insert((lane.stream, lane.partition), lane_counters)
+                != Some(lane_counters)
         });
         let previous_scan =
             self.last_scan.replace((now, changed_lanes.len())).map(|(scanned_at, _)| scanned_at);
         if changed_lanes.is_empty()
             && previous_scan.is_some_and(|scanned_at| {
-                self.window_grid.start_of(scanned_at) == self.window_grid.start_of(now)
+                self.window_grid.window_start_of(scanned_at) == self.window_grid.window_start_of(now)
             })
         {
             return Vec::new();
         }
         let frame_count = changed_lanes.len().div_ceil(MAX_LANES_PER_FRAME).max(1);
         let mut chunks = changed_lanes.chunks(MAX_LANES_PER_FRAME);
-        let frame = |number| v1::ShardReadings {
+        let build_readings = |number| v1::ShardReadings {
             origin: Some(self.shard.origin.into()),
             shard: self.shard.no.0.into(),
             node: self.node.0,
@@ -91,8 +93,8 @@ impl Reader {
             lanes: chunks.next().unwrap_or_default().to_vec(),
         };
         (1..=frame_count)
-            .map(frame)
-            .map(|frame| v1::UsageFrame { frame: Some(Frame::Readings(frame)) })
+            .map(build_readings)
+            .map(|readings| v1::UsageFrame { frame: Some(Frame::Readings(readings)) })
             .collect()
     }
 }

@@ -1,9 +1,10 @@
-//! Builds the reconciliation response: pairs of totals, and differences with their ids resolved to names.
+//! Builds the reconciliation response, which compares a month's usage totals from independent sources and lists the
+//! differences, with IDs resolved to names.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use meridian_rating::{Counted, Month};
+use meridian_rating::{Month, UsageQuantity};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
@@ -14,7 +15,8 @@ use crate::mirror_check;
 const MAX_RESPONSE_DIFFERENCES: usize = 1_000;
 
 impl Ledger {
-    /// Runs the `gateways`, `regions` and `reports` checks for a month. Totals may differ by bytes in transit.
+    /// Reports the usage discrepancies that the `gateways`, `regions` and `reports` checks found for a month. The
+    /// compared totals may differ by bytes that are still in transit.
     pub fn reconciliation(&self, month: Month) -> v1::GetReconciliationResponse {
         let mut month_differences = Vec::new();
         self.for_each_difference(&mut |region, difference| {
@@ -23,7 +25,7 @@ impl Ledger {
             }
         });
         month_differences.sort_by_key(|(_, difference)| Reverse(difference.occurred_at));
-        let facts = self.facts();
+        let facts = self.billing_history();
         let rows =
             month_differences.into_iter().take(MAX_RESPONSE_DIFFERENCES).map(|(region, difference)| {
                 v1::UsageDifference {
@@ -42,11 +44,11 @@ impl Ledger {
                         .regions
                         .get(&region)
                         .map_or(difference.occurred_at, |region| {
-                            region.windows().start_of(difference.occurred_at)
+                            region.window_grid().window_start_of(difference.occurred_at)
                         })
                         .0,
                     message: difference.message,
-                    alarm: difference.alarm,
+                    alarm: difference.is_unexplained,
                 }
             });
         v1::GetReconciliationResponse {
@@ -56,11 +58,12 @@ impl Ledger {
         }
     }
 
-    /// Counts the unexplained differences from `since` onwards, by check. Checks without any are omitted.
+    /// Counts the unexplained usage differences since `since`, keyed by the name of the reconciliation check that found
+    /// them. Checks that found none are omitted.
     pub fn alarm_counts(&self, since: Timestamp) -> BTreeMap<String, u64> {
         let mut alarms = BTreeMap::new();
         self.for_each_difference(&mut |_, difference| {
-            if difference.alarm && difference.occurred_at >= since {
+            if difference.is_unexplained && difference.occurred_at >= since {
                 *alarms.entry(difference.check.as_str().to_owned()).or_default() += 1;
             }
         });
@@ -68,11 +71,12 @@ impl Ledger {
     }
 
     fn for_each_difference(&self, emit: &mut dyn FnMut(RegionId, UsageDiscrepancy)) {
-        // Clamp each discrepancy's time to the start of metering, because a discrepancy has no time if its lane's
-        // first frame was unreadable.
-        let metering_start = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
+        // Date each discrepancy no earlier than the start of metering. A discrepancy would otherwise have no valid
+        // time if its lane's first frame was unreadable.
+        let metering_start =
+            Timestamp(self.billing_history().metering_config().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
-            let mut emit = |difference: UsageDiscrepancy| {
+            let mut emit_in_region = |difference: UsageDiscrepancy| {
                 emit(
                     id,
                     UsageDiscrepancy {
@@ -81,53 +85,56 @@ impl Ledger {
                     },
                 )
             };
-            region.differences.iter().cloned().for_each(&mut emit);
-            region.boots.report_differences(region.now(), region.watermark(), &mut emit);
-            mirror_check::compare_mirrors(&self.regions, region, self.facts(), &mut emit);
+            region.recent_discrepancies.iter().cloned().for_each(&mut emit_in_region);
+            region.boots.report_differences(region.now(), region.watermark(), &mut emit_in_region);
+            mirror_check::compare_mirrors(&self.regions, region, self.billing_history(), &mut emit_in_region);
         }
     }
 
     fn reconciled_sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
-        let region_name = |region| self.facts().region_label(region);
+        let region_name = |region| self.billing_history().region_label(region);
         let month_totals_of =
             |region| self.regions.get(&region).and_then(|region| region.month_totals.get(&month));
         let bytes_read = |reader, writer| {
             month_totals_of(reader)
-                .and_then(|month_totals_of| month_totals_of.bytes_by_origin.get(&writer))
+                .and_then(|month_totals| month_totals.bytes_by_origin.get(&writer))
                 .copied()
                 .unwrap_or(0)
         };
-        let build_sum =
-            |check: ReconciliationCheck, location, left: (&str, Counted), right: (&str, Counted)| {
-                v1::ReconciledSum {
-                    check: check.as_str().to_owned(),
-                    place: location,
-                    left_name: left.0.to_owned(),
-                    left: left.1.to_string(),
-                    right_name: right.0.to_owned(),
-                    right: right.1.to_string(),
-                }
-            };
+        let build_sum = |check: ReconciliationCheck,
+                         region_pair_label,
+                         left: (&str, UsageQuantity),
+                         right: (&str, UsageQuantity)| {
+            v1::ReconciledSum {
+                check: check.as_str().to_owned(),
+                place: region_pair_label,
+                left_name: left.0.to_owned(),
+                left: left.1.to_string(),
+                right_name: right.0.to_owned(),
+                right: right.1.to_string(),
+            }
+        };
         let mut sums = Vec::new();
         for &region in self.regions.keys() {
-            let gateway_total = (
+            let labelled_gateway_total = (
                 "bytes that gateways counted",
-                month_totals_of(region).map_or(0, |month_totals_of| month_totals_of.gateway_ingress_bytes),
+                month_totals_of(region).map_or(0, |month_totals| month_totals.gateway_ingress_bytes),
             );
             sums.push(build_sum(
                 ReconciliationCheck::Gateways,
                 region_name(region),
-                gateway_total,
+                labelled_gateway_total,
                 ("bytes in the log", bytes_read(region, region)),
             ));
         }
         for &source_region in self.regions.keys() {
             for &mirror_region in self.regions.keys().filter(|mirror_region| **mirror_region != source_region)
             {
-                let location = format!("{} to {}", region_name(source_region), region_name(mirror_region));
+                let region_pair_label =
+                    format!("{} to {}", region_name(source_region), region_name(mirror_region));
                 sums.push(build_sum(
                     ReconciliationCheck::Regions,
-                    location,
+                    region_pair_label,
                     ("bytes written", bytes_read(source_region, source_region)),
                     ("bytes fetched", bytes_read(mirror_region, source_region)),
                 ));

@@ -1,11 +1,11 @@
-//! Applies one region's usage frames, deciding at what time and for which tenants their usage is recorded.
+//! Applies one region's usage frames, and decides the time and the tenant under which each frame's usage is recorded.
 //!
-//! This code never consults other regions or the billing history, because their lanes may have been read to a different
-//! point.
+//! This code never consults other regions' usage or the billing history. Those come from other lanes, which each reader
+//! may have read to a different position.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_rating::{Counted, Month};
+use meridian_rating::{Month, UsageQuantity};
 use meridian_types::{Incarnation, NodeId, RegionId, Seq, ShardId, ShardNo, TenantId, Timestamp};
 use meridian_wire::v1;
 
@@ -13,18 +13,20 @@ use crate::accounts::Accounts;
 use crate::boots::{BootTracker, ReportArrival};
 use crate::differences::{RecentDiscrepancies, ReconciliationCheck, UsageDiscrepancy};
 use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher};
-use crate::gateway_check::{GatewayCheck, MismatchExemption};
+use crate::gateway_check::{GatewayIngressCheck, MismatchExemption};
 use crate::posting::{PostingTime, UsagePosting};
 use crate::region_clock::{ClockVerdict, RegionClock};
 use crate::streams::{ShardScan, UsageByStream};
-use crate::time::{DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, WindowGrid, add_ms, format_utc, frame_time};
+use crate::time::{
+    DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, WindowGrid, add_ms, format_utc, normalise_frame_time,
+};
 
 /// Number of months for which per-stream usage is kept, counted back from the last sealed usage window.
 const DETAIL_RETENTION_MONTHS: usize = 13;
 /// Maximum total size of the future-dated usage frames that are set aside until the next seal frame.
 const MAX_PARKED_BYTES: usize = 32 << 20;
 
-/// A frame that carries a node's timestamp.
+/// A usage frame that is timestamped by the clock of the node that reported it.
 #[derive(Clone, Debug, PartialEq)]
 enum TimedFrame {
     Counts(v1::NodeCounts),
@@ -33,12 +35,12 @@ enum TimedFrame {
 
 impl TimedFrame {
     /// Returns the reporting node, the start of the frame's usage window, and the frame's creation time.
-    fn node_and_times(&self) -> (NodeId, Timestamp, Timestamp) {
+    fn node_window_and_time(&self) -> (NodeId, Timestamp, Timestamp) {
         let (node, window, at) = match self {
             Self::Counts(frame) => (frame.node, frame.window_ms, frame.at_ms),
             Self::Readings(_, frame) => (frame.node, frame.window_ms, frame.at_ms),
         };
-        (NodeId(node), frame_time(window), frame_time(at.max(window)))
+        (NodeId(node), normalise_frame_time(window), normalise_frame_time(at.max(window)))
     }
 }
 
@@ -46,9 +48,10 @@ impl TimedFrame {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct MonthTotals {
     /// The ingress that gateways have counted.
-    pub gateway_ingress_bytes: Counted,
-    /// Bytes found in shard scans, by origin region. Bytes from this region are ingress, and the rest are transfer.
-    pub bytes_by_origin: BTreeMap<RegionId, Counted>,
+    pub gateway_ingress_bytes: UsageQuantity,
+    /// Bytes measured in the shards' logs, by origin region. Bytes that originate in this region are metered as
+    /// ingress, and the rest as transfer.
+    pub bytes_by_origin: BTreeMap<RegionId, UsageQuantity>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,26 +61,29 @@ pub(crate) struct RegionLedger {
     pub streams: UsageByStream,
     pub boots: BootTracker,
     pub month_totals: BTreeMap<Month, MonthTotals>,
-    pub differences: RecentDiscrepancies,
-    /// The number of the last billing fact whose stream creations and deletions have been applied.
+    pub recent_discrepancies: RecentDiscrepancies,
+    /// The number of the last billing fact (a catalog change in the usage stream) up to which stream creations and
+    /// deletions have been applied.
     pub last_lifecycle_fact: u64,
-    /// The time up to which the last seal frame asked to finalise usage, even if that frame's clock was not trusted.
+    /// The time up to which the latest seal frame requested that usage be finalised. It is recorded even if the ledger
+    /// did not trust the frame's timestamp.
     pub reported_through: Timestamp,
     clock: RegionClock,
     /// The time up to which each shard has been fully scanned.
     shard_scan_times: BTreeMap<ShardId, Timestamp>,
-    /// Usage frames with future timestamps, with their sizes in bytes. They wait for the next seal frame, which shows
-    /// whether the node's clock is wrong or the region was down.
+    /// Usage frames with future timestamps, each with its size in bytes. These frames are held until the next seal
+    /// frame, which shows whether the node's clock is wrong or the region was down.
     parked_frames: VecDeque<(FramePosition, TimedFrame, usize)>,
-    parked_bytes: usize,
-    gateway_check: GatewayCheck,
-    /// The time of the first seal frame after the region was last restored, or `u64::MAX` until that frame arrives.
+    parked_frame_bytes: usize,
+    gateway_check: GatewayIngressCheck,
+    /// When the region was last restored, taken from the first frame that seals a usage window after the restore.
+    /// `u64::MAX` until that frame arrives, and `None` if the region was never restored.
     restored_at: Option<Timestamp>,
-    /// The most recent time at which a lane older than metering had its first scan. Bytes found in such a scan are not
-    /// billed as ingress.
+    /// The latest time of a baseline scan: the first scan of a lane that existed before metering started. Bytes found
+    /// in a baseline scan are not billed as ingress.
     baseline_scan_at: Option<Timestamp>,
     /// The time of the last warning about each node's clock.
-    clock_warnings: BTreeMap<NodeId, Timestamp>,
+    last_clock_warning_times: BTreeMap<NodeId, Timestamp>,
 }
 
 impl RegionLedger {
@@ -89,14 +95,18 @@ impl RegionLedger {
         self.last_frame = frame;
     }
 
-    pub fn record_unreadable(&mut self) {
+    pub fn record_unreadable_frame(&mut self) {
         let FramePosition { origin, offset } = self.last_frame;
         let message = format!(
             "some usage is not billed: this release cannot read the usage frame at offset {offset} of \
              stream system/usage (incarnation {})",
             origin.incarnation
         );
-        self.differences.push(UsageDiscrepancy::alarm(ReconciliationCheck::Reports, self.now(), message));
+        self.recent_discrepancies.push(UsageDiscrepancy::is_unexplained(
+            ReconciliationCheck::Reports,
+            self.now(),
+            message,
+        ));
     }
 
     pub fn apply_counts(
@@ -106,10 +116,10 @@ impl RegionLedger {
         watcher: &mut LedgerWatcher<'_>,
     ) {
         if report.number == 0 {
-            return self.record_unreadable();
+            return self.record_unreadable_frame();
         }
-        self.boots.record_clock(&report);
-        self.post_or_park(TimedFrame::Counts(report), frame_bytes, watcher);
+        self.boots.record_node_clock(&report);
+        self.post_or_defer_frame(TimedFrame::Counts(report), frame_bytes, watcher);
     }
 
     pub fn apply_readings(
@@ -121,31 +131,37 @@ impl RegionLedger {
         let (Ok(origin), Ok(shard_no)) =
             (meridian_wire::parse_origin(readings.origin.as_ref()), u16::try_from(readings.shard))
         else {
-            return self.record_unreadable();
+            return self.record_unreadable_frame();
         };
-        self.post_or_park(
+        self.post_or_defer_frame(
             TimedFrame::Readings(ShardId { origin, no: ShardNo(shard_no) }, readings),
             frame_bytes,
             watcher,
         );
     }
 
-    fn post_or_park(&mut self, timed_frame: TimedFrame, frame_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
-        let (_, _, at) = timed_frame.node_and_times();
+    fn post_or_defer_frame(
+        &mut self,
+        timed_frame: TimedFrame,
+        frame_bytes: usize,
+        watcher: &mut LedgerWatcher<'_>,
+    ) {
+        let (_, _, at) = timed_frame.node_window_and_time();
         if self.clock.try_admit(at) {
             return self.post_frame(self.last_frame, &timed_frame, watcher);
         }
         self.parked_frames.push_back((self.last_frame, timed_frame, frame_bytes));
-        self.parked_bytes += frame_bytes;
+        self.parked_frame_bytes += frame_bytes;
         self.post_parked_frames(MAX_PARKED_BYTES, watcher);
     }
 
-    /// Records the usage of the oldest set-aside frames until at most `max_parked_bytes` remain.
+    /// Records the usage of the parked (deferred) frames, oldest first, until at most `max_parked_bytes` of frames
+    /// remain parked.
     fn post_parked_frames(&mut self, max_parked_bytes: usize, watcher: &mut LedgerWatcher<'_>) {
-        while self.parked_bytes > max_parked_bytes
+        while self.parked_frame_bytes > max_parked_bytes
             && let Some((frame, timed_frame, frame_bytes)) = self.parked_frames.pop_front()
         {
-            self.parked_bytes -= frame_bytes;
+            self.parked_frame_bytes -= frame_bytes;
             self.post_frame(frame, &timed_frame, watcher);
         }
     }
@@ -156,51 +172,51 @@ impl RegionLedger {
         timed_frame: &TimedFrame,
         watcher: &mut LedgerWatcher<'_>,
     ) {
-        let (node, window, at) = timed_frame.node_and_times();
-        let timing = self.timing_for(window, at);
-        if let Some(reason) = timing.redated_reason {
+        let (node, window, at) = timed_frame.node_window_and_time();
+        let posting_time = self.timing_for(window, at);
+        if let Some(reason) = posting_time.redated_reason {
             self.warn_wrong_clock(node, at, reason);
         }
-        let max_allowed_time = if timing.redated_reason.is_some() {
-            timing.level_change_at
+        let max_allowed_time = if posting_time.redated_reason.is_some() {
+            posting_time.level_change_at
         } else {
             self.clock.max_frame_time()
         };
         // If the node's clock is wrong, assume that the frame covers usage up to the region's current time.
-        let clamp_through = |ms| {
-            if ms != 0 && timing.redated_reason.is_some() {
+        let clamp_covered_time = |ms| {
+            if ms != 0 && posting_time.redated_reason.is_some() {
                 max_allowed_time
             } else {
-                frame_time(ms).min(max_allowed_time)
+                normalise_frame_time(ms).min(max_allowed_time)
             }
         };
-        let mut posting = UsagePosting::new(frame, timing, watcher);
+        let mut posting = UsagePosting::new(frame, posting_time, watcher);
         match timed_frame {
             TimedFrame::Counts(report) => {
-                self.post_report(report, clamp_through(report.through_ms), &mut posting)
+                self.post_node_counts(report, clamp_covered_time(report.through_ms), &mut posting)
             }
             TimedFrame::Readings(shard, readings) => {
                 self.post_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
                     let scanned_through = self.shard_scan_times.entry(*shard).or_default();
-                    // Cap the shard's scan time, so that progress reported by a fast clock is discarded once the clock
-                    // is corrected.
+                    // Cap `scanned_through` at the latest plausible time. This discards progress that a clock reported
+                    // while running ahead, once that clock is corrected.
                     *scanned_through =
-                        clamp_through(readings.through_ms).max(*scanned_through).min(max_allowed_time);
+                        clamp_covered_time(readings.through_ms).max(*scanned_through).min(max_allowed_time);
                 }
             }
         }
         self.accounts.record_posting(posting);
     }
 
-    fn post_report(
+    fn post_node_counts(
         &mut self,
         report: &v1::NodeCounts,
         through: Timestamp,
         posting: &mut UsagePosting<'_, '_>,
     ) {
-        let window = posting.timing.window_start;
-        let predates_restore = self.restored_at.is_some_and(|at| window <= at);
+        let window_start = posting.timing.window_start;
+        let predates_restore = self.restored_at.is_some_and(|at| window_start <= at);
         let Some(arrival) = self.boots.record_report(report, through, self.now(), predates_restore) else {
             return;
         };
@@ -214,12 +230,13 @@ impl RegionLedger {
             }
             ReportArrival::AfterKill => self.gateway_check.add_exemption(MismatchExemption::NodeMissing),
         }
-        // Excuse gateway-to-log mismatches if the report predates a restore or a lane's first scan. Such a report may
-        // count bytes that the restore lost or that predate metering.
+        // Allow the gateways' ingress count to differ from the bytes in the logs if the report predates a restore or a
+        // lane's first scan. Such a report may count bytes that the restore lost, or that were published before
+        // metering began.
         if predates_restore {
             self.gateway_check.add_exemption(MismatchExemption::Restore);
         }
-        if self.baseline_scan_at.is_some_and(|at| window <= at) {
+        if self.baseline_scan_at.is_some_and(|at| window_start <= at) {
             self.gateway_check.add_exemption(MismatchExemption::MeteringStart);
         }
         self.month_totals.entry(posting.day.month()).or_default().gateway_ingress_bytes +=
@@ -241,8 +258,8 @@ impl RegionLedger {
             self.gateway_check.add_exemption(MismatchExemption::MeteringStart);
         }
         let lanes = readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0);
-        let bytes: Counted =
-            lanes.map(|lane| Counted::from(self.streams.apply_reading(scan, lane, posting))).sum();
+        let bytes: UsageQuantity =
+            lanes.map(|lane| UsageQuantity::from(self.streams.apply_reading(scan, lane, posting))).sum();
         if bytes > 0 {
             *self
                 .month_totals
@@ -254,22 +271,22 @@ impl RegionLedger {
         }
     }
 
-    /// Decides the time and usage window in which to record a frame's usage. Implausible times are replaced with the
-    /// current time.
+    /// Decides the time and usage window in which to record a frame's usage. If the frame's time is implausibly far
+    /// ahead of or behind the region's clock, the region's current time is used instead.
     fn timing_for(&mut self, window_start: Timestamp, level_change_at: Timestamp) -> PostingTime {
-        let redated_reason = if !self.clock.try_admit(level_change_at) {
+        let redating_reason = if !self.clock.try_admit(level_change_at) {
             Some(AdjustmentReason::ClockAhead)
         } else {
             (add_ms(window_start, MAX_CLOCK_JUMP_MS) < self.clock.current_time())
                 .then_some(AdjustmentReason::ClockBehind)
         };
-        let current_window_start = self.windows().start_of(self.clock.current_time());
-        let (window_start, level_change_at) = if redated_reason.is_some() {
+        let current_window_start = self.window_grid().window_start_of(self.clock.current_time());
+        let (window_start, level_change_at) = if redating_reason.is_some() {
             (current_window_start, self.clock.current_time())
         } else {
             (window_start, level_change_at)
         };
-        let late_reason = if self.is_sealed_ahead() {
+        let late_adjustment_reason = if self.is_sealed_ahead() {
             AdjustmentReason::SealedAhead
         } else if self.restored_at.is_some_and(|restored_at| window_start <= restored_at) {
             AdjustmentReason::AfterRestore
@@ -281,27 +298,27 @@ impl RegionLedger {
             level_change_at,
             current_window_start,
             sealed_through: self.accounts.sealed_through,
-            redated_reason,
-            late_reason,
+            redated_reason: redating_reason,
+            reason_if_sealed: late_adjustment_reason,
         }
     }
 
-    /// Records a difference for a wrong clock, at most once a day per node.
+    /// Records a usage discrepancy that reports a node's wrong clock, at most once a day per node.
     fn warn_wrong_clock(&mut self, node: NodeId, reported_value: Timestamp, reason: AdjustmentReason) {
         let current_time = self.clock.current_time();
         if self
-            .clock_warnings
+            .last_clock_warning_times
             .get(&node)
             .is_none_or(|warned_at| warned_at.0.abs_diff(current_time.0) >= DAY_MS)
         {
-            self.clock_warnings.insert(node, current_time);
+            self.last_clock_warning_times.insert(node, current_time);
             let message = format!(
                 "{reason}: node {node} reported the time {} when the cluster's time was {}. The node's \
                  usage is recorded at the time of arrival. Correct the node's clock",
                 format_utc(reported_value),
                 format_utc(current_time)
             );
-            self.differences.push(UsageDiscrepancy {
+            self.recent_discrepancies.push(UsageDiscrepancy {
                 node: Some(node),
                 ..UsageDiscrepancy::explained(ReconciliationCheck::Reports, current_time, message)
             });
@@ -312,33 +329,37 @@ impl RegionLedger {
         if lifecycle_frame.after_fact <= self.last_lifecycle_fact {
             self.last_lifecycle_fact = self.last_lifecycle_fact.max(lifecycle_frame.through_fact);
         }
-        let metered_events = || {
+        let iter_metered_events = || {
             lifecycle_frame
                 .lives
                 .iter()
                 .filter(|event| event.tenant != TenantId::SYSTEM.0 && event.stream != 0)
         };
-        let Some(earliest_time) = metered_events().map(|event| frame_time(event.at_ms)).min() else { return };
-        let mut posting =
+        let Some(earliest_time) = iter_metered_events().map(|event| normalise_frame_time(event.at_ms)).min()
+        else {
+            return;
+        };
+        let mut usage_posting =
             UsagePosting::new(self.last_frame, self.timing_for(earliest_time, earliest_time), watcher);
-        for event in metered_events() {
-            let event_time = frame_time(event.at_ms);
+        for event in iter_metered_events() {
+            let event_time = normalise_frame_time(event.at_ms);
             let event_time = self.timing_for(event_time, event_time).level_change_at;
-            self.streams.apply_lifecycle(event, event_time, &mut posting);
+            self.streams.apply_lifecycle(event, event_time, &mut usage_posting);
         }
-        self.accounts.record_posting(posting);
+        self.accounts.record_posting(usage_posting);
     }
 
     pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut LedgerWatcher<'_>) {
-        let current_windows = self.accounts.window_grid;
+        let current_window_grid = self.accounts.window_grid;
         let Some(windows) = WindowGrid::new(seal.window_length_ms).filter(|reported_value| {
-            current_windows.is_none_or(|current_windows| current_windows == *reported_value)
+            current_window_grid.is_none_or(|current_window_grid| current_window_grid == *reported_value)
         }) else {
-            return self.record_unreadable();
+            return self.record_unreadable_frame();
         };
         self.accounts.window_grid = Some(windows);
-        self.reported_through = frame_time(seal.through_ms);
-        let current_time = frame_time(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
+        self.reported_through = normalise_frame_time(seal.through_ms);
+        let current_time =
+            normalise_frame_time(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
         let (previous_time, was_ahead) = (self.clock.current_time(), self.is_sealed_ahead());
         let clock_verdict = self.clock.observe_seal(current_time);
         let problem = if clock_verdict == ClockVerdict::Jumped {
@@ -359,7 +380,7 @@ impl RegionLedger {
                 format_utc(previous_time),
                 format_utc(current_time)
             );
-            self.differences.push(UsageDiscrepancy::alarm(
+            self.recent_discrepancies.push(UsageDiscrepancy::is_unexplained(
                 ReconciliationCheck::Reports,
                 self.clock.current_time(),
                 message,
@@ -370,21 +391,26 @@ impl RegionLedger {
             return;
         }
         self.restored_at = self.restored_at.map(|at| at.min(current_time));
-        if !self.accounts.seal(self.last_frame, self.reported_through.min(current_time), watcher) {
+        if !self.accounts.seal_windows(self.last_frame, self.reported_through.min(current_time), watcher) {
             return;
         }
 
-        let through = self.accounts.sealed_through;
-        if self.boots.mark_missed_seal(through) || seal.nodes_missing {
+        let sealed_through = self.accounts.sealed_through;
+        if self.boots.mark_missed_seal(sealed_through) || seal.nodes_missing {
             self.gateway_check.add_exemption(MismatchExemption::NodeMissing);
         }
         if !seal.shards_missing
-            && let Some(round) = self.gateway_check.start_round(through, self.clock.latest_frame_time())
+            && let Some(round) =
+                self.gateway_check.start_round(sealed_through, self.clock.latest_frame_time())
         {
-            self.streams.run_gateway_check(self.last_frame.origin.region, round, &mut self.differences);
+            self.streams.run_gateway_check(
+                self.last_frame.origin.region,
+                round,
+                &mut self.recent_discrepancies,
+            );
         }
         let oldest_detail_month =
-            (0..DETAIL_RETENTION_MONTHS).fold(Month::of(through), |month, _| month.previous());
+            (0..DETAIL_RETENTION_MONTHS).fold(Month::of(sealed_through), |month, _| month.previous());
         self.streams.prune_before(oldest_detail_month);
         self.accounts.adjustments.retain(|month, _| *month >= oldest_detail_month);
     }
@@ -393,14 +419,15 @@ impl RegionLedger {
         self.accounts.sealed_through > add_ms(self.clock.current_time(), MAX_CLOCK_LEAD_MS)
     }
 
-    pub fn windows(&self) -> WindowGrid {
+    pub fn window_grid(&self) -> WindowGrid {
         self.accounts.window_grid.unwrap_or_default()
     }
 
-    /// Returns the time up to which usage windows are both sealed and in the past.
+    /// Returns the end of the sealed usage windows. If windows were sealed ahead of the region's clock, returns the
+    /// start of the current window instead.
     pub fn watermark(&self) -> Timestamp {
         if self.is_sealed_ahead() {
-            self.windows().start_of(self.clock.current_time())
+            self.window_grid().window_start_of(self.clock.current_time())
         } else {
             self.accounts.sealed_through
         }
@@ -416,8 +443,8 @@ impl RegionLedger {
         self.accounts.accrued_through(self.now())
     }
 
-    pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
-        self.accounts.report_accruing(self.last_frame, self.accrued_through(), watcher);
+    pub fn report_accruing_usage(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
+        self.accounts.report_accrued_usage(self.last_frame, self.accrued_through(), watcher);
     }
 
     pub fn last_seal_time(&self) -> Option<Timestamp> {

@@ -4,9 +4,9 @@ use meridian_types::Timestamp;
 
 use crate::time::{DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, add_ms};
 
-/// How long seal frames must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before the clock jump is
-/// accepted.
-const JUMP_CONFIRMATION_MS: u64 = 7 * DAY_MS;
+/// How long a forward clock jump of more than [`MAX_CLOCK_JUMP_MS`] must persist before it is accepted. The jump is
+/// observed in the times reported by the usage frames that seal windows.
+const CLOCK_JUMP_CONFIRMATION_MS: u64 = 7 * DAY_MS;
 
 /// The result of checking the current time that a seal frame reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub(crate) enum ClockVerdict {
     Accepted,
     /// The seal frame's time has just jumped too far ahead to be trusted.
     Jumped,
-    /// The seal frame's time is still too far ahead after an earlier jump.
+    /// The region's clock jumped forward earlier, and this seal frame's time is still too far ahead to be trusted.
     StillAhead,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct RegionClock {
     highest_accepted_time: Timestamp,
     /// The latest time admitted from any usage frame since the last trusted seal frame.
     latest_frame_time: Timestamp,
-    /// The time in the last seal frame, whether or not it was trusted.
+    /// The time in the last usage frame that sealed a window, even if that time was rejected as implausible.
     pub last_seal_time: Option<Timestamp>,
     unconfirmed_jump_time: Option<Timestamp>,
 }
@@ -50,13 +50,13 @@ impl RegionClock {
     /// Returns whether a usage frame's `time` is plausible, and if so advances `latest_frame_time` to it.
     pub fn try_admit(&mut self, time: Timestamp) -> bool {
         if self.accepted_time.is_none() {
-            self.accept(time);
+            self.accept_seal_time(time);
         }
-        let is_admitted = time <= self.max_frame_time();
-        if is_admitted {
+        let is_time_accepted = time <= self.max_frame_time();
+        if is_time_accepted {
             self.latest_frame_time = self.latest_frame_time.max(time);
         }
-        is_admitted
+        is_time_accepted
     }
 
     pub fn observe_seal(&mut self, seal_time: Timestamp) -> ClockVerdict {
@@ -66,7 +66,7 @@ impl RegionClock {
             .is_some_and(|previous_time| previous_time.0.abs_diff(seal_time.0) <= DAY_MS);
         if self.accepted_time.is_some() && seal_time > add_ms(self.highest_accepted_time, MAX_CLOCK_JUMP_MS) {
             match self.unconfirmed_jump_time.filter(|_| is_continuous) {
-                Some(jump_time) if seal_time >= add_ms(jump_time, JUMP_CONFIRMATION_MS) => {}
+                Some(jump_time) if seal_time >= add_ms(jump_time, CLOCK_JUMP_CONFIRMATION_MS) => {}
                 Some(_) => return ClockVerdict::StillAhead,
                 None => {
                     self.unconfirmed_jump_time = Some(seal_time);
@@ -74,11 +74,11 @@ impl RegionClock {
                 }
             }
         }
-        self.accept(seal_time);
+        self.accept_seal_time(seal_time);
         ClockVerdict::Accepted
     }
 
-    fn accept(&mut self, seal_time: Timestamp) {
+    fn accept_seal_time(&mut self, seal_time: Timestamp) {
         self.accepted_time = Some(seal_time);
         self.highest_accepted_time = self.highest_accepted_time.max(seal_time);
         self.latest_frame_time = seal_time;

@@ -1,7 +1,7 @@
-//! Batches a node's gateway counts into numbered reports.
+//! Batches the usage counts of a node's gateway into numbered reports, which are usage frames.
 //!
-//! The caller publishes the frames in order, retrying each until it is stored. A frame that is stored twice counts
-//! once, and no count is ever put into two frames.
+//! The caller publishes the frames in order, retrying each frame until it is stored. The ledger ignores a second copy
+//! of a frame, and each usage count goes into only one frame.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use meridian_wire::v1::usage_frame::Frame;
 
 use crate::time::{MINUTE_MS, WindowGrid, add_ms};
 
-/// Maximum rows in one usage report. A row takes at most 70 bytes, so with its principal names the frame stays under
-/// 256 KiB.
+/// Maximum number of rows in one usage report. Each row takes at most 70 bytes, so the rows and the principal names
+/// (`MAX_NAME_BYTES_PER_FRAME`) together stay under 256 KiB.
 const MAX_ROWS_PER_FRAME: usize = 2_000;
 const MAX_NAME_BYTES_PER_FRAME: usize = 100_000;
 /// Maximum number of usage windows buffered while reports cannot be written. Beyond that, the oldest windows are
@@ -24,24 +24,25 @@ const MAX_PENDING_ROWS: usize = 500_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UsageCounts {
     pub tenant: TenantId,
-    /// `None` if the usage belongs to no stream.
+    /// The stream that the usage belongs to, if any.
     pub stream: Option<StreamId>,
     /// `None` if the caller was not authenticated.
     pub principal: Option<String>,
     /// Bytes of acknowledged batches, excluding duplicates.
     pub ingress_bytes: u64,
     /// Bytes of batches that may or may not have been stored.
-    pub doubtful_bytes: u64,
+    pub unknown_outcome_bytes: u64,
     /// Bytes sent to readers.
     pub egress_bytes: u64,
     pub requests: u64,
 }
 
 type UsageKey = (TenantId, Option<StreamId>, Option<String>);
-/// Ingress bytes, bytes with an unknown publish outcome, egress bytes and requests, by tenant, stream and principal.
-type CountsByKey = BTreeMap<UsageKey, [u64; 4]>;
+/// Usage counts by tenant, stream and principal. Each array holds, in order: ingress bytes, bytes with an unknown
+/// publish outcome, egress bytes and requests.
+type UsageCountsByKey = BTreeMap<UsageKey, [u64; 4]>;
 
-fn add(rows: &mut CountsByKey, key: UsageKey, counts: [u64; 4]) {
+fn add_counts(rows: &mut UsageCountsByKey, key: UsageKey, counts: [u64; 4]) {
     for (sum, delta) in rows.entry(key).or_default().iter_mut().zip(counts) {
         *sum = sum.saturating_add(delta);
     }
@@ -49,21 +50,21 @@ fn add(rows: &mut CountsByKey, key: UsageKey, counts: [u64; 4]) {
 
 /// Produces the numbered reports of one boot of a node.
 #[derive(Clone, Debug)]
-pub struct Reporter {
+pub struct UsageReporter {
     node: NodeId,
     boot: Boot,
     metering_start: Timestamp,
     window_grid: WindowGrid,
     last_report_number: u64,
     /// Counts not yet reported, by the start of their usage window.
-    pending_counts: BTreeMap<Timestamp, CountsByKey>,
+    pending_counts: BTreeMap<Timestamp, UsageCountsByKey>,
     /// All usage counted before this time has been passed to `add`.
     counted_through: Option<Timestamp>,
     /// The creation time of the last report, and the time up to which it was complete.
-    last_report: Option<(Timestamp, Timestamp)>,
+    last_report_times: Option<(Timestamp, Timestamp)>,
 }
 
-impl Reporter {
+impl UsageReporter {
     pub fn new(node: NodeId, boot: Boot, metering: &v1::Metering) -> Self {
         Self {
             node,
@@ -73,55 +74,57 @@ impl Reporter {
             last_report_number: 0,
             pending_counts: BTreeMap::new(),
             counted_through: None,
-            last_report: None,
+            last_report_times: None,
         }
     }
 
-    /// Adds everything counted since the previous call. Call it about once a second, even without counts, to advance
-    /// `through_ms`.
-    pub fn add(&mut self, now: Timestamp, counts: impl IntoIterator<Item = UsageCounts>) {
+    /// Adds the usage counted since the previous call. Call this about once a second, even if `counts` is empty, so
+    /// that the time through which reports are complete (`through_ms`) advances.
+    pub fn add_counts(&mut self, now: Timestamp, counts: impl IntoIterator<Item = UsageCounts>) {
         let now = now.max(self.metering_start);
         let window =
             self.window_grid.window_for_counts(self.counted_through.replace(now).unwrap_or(now), now);
-        let is_full = self.pending_rows() >= MAX_PENDING_ROWS;
+        let is_full = self.pending_row_count() >= MAX_PENDING_ROWS;
         for row in counts {
-            let counts = [row.ingress_bytes, row.doubtful_bytes, row.egress_bytes, row.requests];
+            let counts = [row.ingress_bytes, row.unknown_outcome_bytes, row.egress_bytes, row.requests];
             if counts != [0; 4] {
                 let key = (row.tenant, row.stream, row.principal.filter(|_| !is_full));
-                add(self.pending_counts.entry(window).or_default(), key, counts);
+                add_counts(self.pending_counts.entry(window).or_default(), key, counts);
             }
         }
         while (self.pending_counts.len() > MAX_PENDING_WINDOWS || (is_full && self.pending_counts.len() > 1))
             && let Some((_, oldest_rows)) = self.pending_counts.pop_first()
             && let Some(mut next_window) = self.pending_counts.first_entry()
         {
-            oldest_rows.into_iter().for_each(|(key, counts)| add(next_window.get_mut(), key, counts));
+            oldest_rows.into_iter().for_each(|(key, counts)| add_counts(next_window.get_mut(), key, counts));
         }
     }
 
-    /// Returns the usage reports that are due: one at startup, one at the end of each usage window, and one per
-    /// interval while there are counts. Do not call it until earlier reports are stored; counts accumulate in the
+    /// Returns the usage reports that are due: one at startup, one at the end of each usage window, and periodic ones
+    /// while there is unreported usage. Call this only after earlier reports are stored; usage accumulates in the
     /// meantime.
     pub fn due_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.metering_start);
         let counted_through = self.counted_through.unwrap_or(now);
-        let is_due = self.last_report.is_none_or(|(reported_at, previous_through)| {
-            let interval = self.window_grid.scaled_interval_ms(self.pending_rows(), 5 * MINUTE_MS);
-            self.window_grid.start_of(counted_through) != self.window_grid.start_of(previous_through)
+        let is_report_due = self.last_report_times.is_none_or(|(reported_at, previous_through)| {
+            let report_interval_ms =
+                self.window_grid.interval_ms_for_rows(self.pending_row_count(), 5 * MINUTE_MS);
+            self.window_grid.window_start_of(counted_through)
+                != self.window_grid.window_start_of(previous_through)
                 || (!self.pending_counts.is_empty()
-                    && (now < reported_at || now >= add_ms(reported_at, interval)))
+                    && (now < reported_at || now >= add_ms(reported_at, report_interval_ms)))
         });
-        if is_due { self.build_reports(now, counted_through, false) } else { Vec::new() }
+        if is_report_due { self.build_reports(now, counted_through, false) } else { Vec::new() }
     }
 
-    /// Returns all remaining counts when the node stops.
+    /// Builds the last usage frames of a stopping node, which contain all usage that has not been reported yet.
     pub fn final_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.metering_start);
         self.build_reports(now, now, true)
     }
 
-    fn pending_rows(&self) -> usize {
-        self.pending_counts.values().map(CountsByKey::len).sum()
+    fn pending_row_count(&self) -> usize {
+        self.pending_counts.values().map(UsageCountsByKey::len).sum()
     }
 
     fn build_reports(
@@ -130,24 +133,24 @@ impl Reporter {
         counted_through: Timestamp,
         is_final: bool,
     ) -> Vec<v1::UsageFrame> {
-        let previous_through = self
-            .last_report
+        let previous_counted_through_ms = self
+            .last_report_times
             .replace((now, counted_through))
-            .map_or(0, |(_, previous_through)| previous_through.0);
+            .map_or(0, |(_, previous_counted_through_ms)| previous_counted_through_ms.0);
         let mut reports = Vec::new();
         for (window, rows) in std::mem::take(&mut self.pending_counts) {
             let mut rows = rows.into_iter().peekable();
             while rows.peek().is_some() {
-                let mut report = self.new_report(window, now, previous_through);
+                let mut report = self.new_report(window, now, previous_counted_through_ms);
                 fill_report(&mut report, &mut rows);
                 reports.push(report);
             }
         }
-        // Only the last report of the series advances `through_ms`, because the usage is incomplete without that
-        // report.
-        let report = reports
-            .pop()
-            .unwrap_or_else(|| self.new_report(self.window_grid.start_of(now), now, previous_through));
+        // Advance `through_ms` only in the last of these reports, because the usage up to that time is complete only
+        // once all of them are stored.
+        let report = reports.pop().unwrap_or_else(|| {
+            self.new_report(self.window_grid.window_start_of(now), now, previous_counted_through_ms)
+        });
         reports.push(v1::NodeCounts { through_ms: counted_through.0, last: is_final, ..report });
         reports.into_iter().map(|report| v1::UsageFrame { frame: Some(Frame::Counts(report)) }).collect()
     }
@@ -175,7 +178,7 @@ fn fill_report(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (Usa
         && let Some(((tenant, stream, name), [ingress_bytes, doubtful_bytes, egress_bytes, requests])) =
             rows.next()
     {
-        let principal = name.map_or(0, |name| {
+        let principal_index = name.map_or(0, |name| {
             *principal_indexes.entry(name).or_insert_with_key(|name| {
                 name_bytes += name.len() + 4;
                 report.principals.push(name.clone());
@@ -185,7 +188,7 @@ fn fill_report(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (Usa
         report.rows.push(v1::CountedRow {
             tenant: tenant.0,
             stream: stream.map_or(0, StreamId::get),
-            principal,
+            principal: principal_index,
             ingress_bytes,
             doubtful_bytes,
             egress_bytes,

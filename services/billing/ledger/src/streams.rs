@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use meridian_rating::{Counted, Meter, Month};
+use meridian_rating::{Meter, Month, UsageQuantity};
 use meridian_types::{
     Boot, NodeId, Offset, Origin, Partition, RegionId, ShardId, StreamId, TenantId, Timestamp,
 };
@@ -15,12 +15,12 @@ use crate::differences::RecentDiscrepancies;
 use crate::events::UsageSource;
 use crate::gateway_check::{ComparisonRound, IngressBalance};
 use crate::id_map::IdMap;
-use crate::lane::{LaneMarks, ScanVersion};
+use crate::lane::{LaneReadingState, ScanVersion};
 use crate::posting::UsagePosting;
-use crate::sums::{Flow, Level, LevelChanges, entry};
+use crate::sums::{FlowMeter, LevelChanges, LevelMeter, entry_or_default};
 use crate::time::SECOND_MS;
 
-/// Stream id 0 holds a tenant's usage that belongs to no stream.
+/// Identifies a stream of a tenant. Stream id 0 stands for the tenant's usage that belongs to no stream.
 type StreamKey = (TenantId, StreamId);
 
 fn split_key((tenant, stream): StreamKey) -> (TenantId, Option<StreamId>) {
@@ -30,25 +30,25 @@ fn split_key((tenant, stream): StreamKey) -> (TenantId, Option<StreamId>) {
 /// The gateways' counts for one principal.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct PrincipalUsage {
-    ingress_bytes: Counted,
-    egress_bytes: Counted,
-    requests: Counted,
+    ingress_bytes: UsageQuantity,
+    egress_bytes: UsageQuantity,
+    requests: UsageQuantity,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct StreamMonth {
-    ingress_bytes: Counted,
-    transfer_bytes: Counted,
+struct StreamMonthUsage {
+    ingress_bytes: UsageQuantity,
+    transfer_bytes: UsageQuantity,
     storage_changes: LevelChanges,
     usage_by_principal: Vec<(Option<Arc<str>>, PrincipalUsage)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StreamUsage {
-    pub lanes: Vec<((Origin, Partition), LaneMarks)>,
+    pub lanes: Vec<((Origin, Partition), LaneReadingState)>,
     created_at: Option<Timestamp>,
     pub deleted_at: Option<Timestamp>,
-    months: Vec<(Month, StreamMonth)>,
+    months: Vec<(Month, StreamMonthUsage)>,
     ingress_balance: IngressBalance,
 }
 
@@ -63,23 +63,23 @@ impl StreamUsage {
         change_time: Timestamp,
         posting: &mut UsagePosting<'_, '_>,
     ) {
-        let marks = entry(&mut self.lanes, lane);
-        let change_bytes = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
+        let lane_marks = entry_or_default(&mut self.lanes, lane);
+        let change_bytes = i128::from(stored_bytes) - i128::from(lane_marks.stored_bytes);
         if change_bytes != 0 {
             let change_time = posting
                 .effective_time(change_time)
-                .max(marks.stored_changed_at)
+                .max(lane_marks.stored_bytes_changed_at)
                 .max(self.created_at.unwrap_or_default());
-            (marks.stored_bytes, marks.stored_changed_at) = (stored_bytes, change_time);
-            entry(&mut self.months, Month::of(change_time))
+            (lane_marks.stored_bytes, lane_marks.stored_bytes_changed_at) = (stored_bytes, change_time);
+            entry_or_default(&mut self.months, Month::of(change_time))
                 .storage_changes
                 .add(LevelChanges::new(change_bytes, change_time));
-            posting.add_level_change(tenant, Level::Storage, change_bytes, change_time);
+            posting.add_level_change(tenant, LevelMeter::Storage, change_bytes, change_time);
         }
     }
 
-    fn queue_check(&mut self, key: StreamKey, check_queue: &mut Vec<StreamKey>) {
-        if !std::mem::replace(&mut self.ingress_balance.is_queued, true) {
+    fn enqueue_ingress_check(&mut self, key: StreamKey, check_queue: &mut Vec<StreamKey>) {
+        if !std::mem::replace(&mut self.ingress_balance.needs_comparison, true) {
             check_queue.push(key);
         }
     }
@@ -115,12 +115,12 @@ impl StreamTable {
     }
 }
 
-/// The properties of a shard scan that apply to each of its lanes.
+/// The details of one usage scan of a shard, which are the same for all of the shard's lanes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShardScan {
     pub shard: ShardId,
     pub scan_version: ScanVersion,
-    /// Whether this region has never fully scanned the shard before.
+    /// Whether this is the region's first full scan of the shard.
     pub is_first_scan: bool,
 }
 
@@ -128,15 +128,19 @@ pub(crate) struct ShardScan {
 pub(crate) struct UsageByStream {
     pub table: StreamTable,
     /// The streams whose gateway and log ingress totals must be compared in the next check.
-    check_queue: Vec<StreamKey>,
+    pending_ingress_checks: Vec<StreamKey>,
     /// Interned principal names, shared between rows.
     principals: BTreeSet<Arc<str>>,
-    oldest_detail_month: Option<Month>,
+    oldest_month_with_detail: Option<Month>,
 }
 
 impl UsageByStream {
     /// Applies a report that has not been counted yet. Returns its ingress bytes.
-    pub fn apply_report(&mut self, report: &v1::NodeCounts, posting: &mut UsagePosting<'_, '_>) -> Counted {
+    pub fn apply_report(
+        &mut self,
+        report: &v1::NodeCounts,
+        posting: &mut UsagePosting<'_, '_>,
+    ) -> UsageQuantity {
         let source =
             UsageSource::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
         let principal_names: Vec<Arc<str>> = report.principals.iter().map(|name| self.intern(name)).collect();
@@ -146,20 +150,23 @@ impl UsageByStream {
             let stream = self.table.entry(key);
             let name =
                 (row.principal as usize).checked_sub(1).and_then(|index| principal_names.get(index)).cloned();
-            let principal_usage =
-                entry(&mut entry(&mut stream.months, posting.day.month()).usage_by_principal, name);
-            principal_usage.ingress_bytes += Counted::from(row.ingress_bytes);
-            principal_usage.egress_bytes += Counted::from(row.egress_bytes);
-            principal_usage.requests += Counted::from(row.requests);
-            posting.add_summed_usage(split_key(key), Flow::Egress, row.egress_bytes, source);
-            posting.add_summed_usage(split_key(key), Flow::Requests, row.requests, source);
+            let principal_usage = entry_or_default(
+                &mut entry_or_default(&mut stream.months, posting.day.month()).usage_by_principal,
+                name,
+            );
+            principal_usage.ingress_bytes += UsageQuantity::from(row.ingress_bytes);
+            principal_usage.egress_bytes += UsageQuantity::from(row.egress_bytes);
+            principal_usage.requests += UsageQuantity::from(row.requests);
+            posting.add_summed_usage(split_key(key), FlowMeter::Egress, row.egress_bytes, source);
+            posting.add_summed_usage(split_key(key), FlowMeter::Requests, row.requests, source);
 
-            stream.ingress_balance.current_totals.gateway_bytes += Counted::from(row.ingress_bytes);
-            stream.ingress_balance.current_totals.allowed_excess_bytes += Counted::from(row.doubtful_bytes);
+            stream.ingress_balance.current_totals.gateway_bytes += UsageQuantity::from(row.ingress_bytes);
+            stream.ingress_balance.current_totals.allowed_excess_bytes +=
+                UsageQuantity::from(row.doubtful_bytes);
             if row.ingress_bytes > 0 {
-                stream.queue_check(key, &mut self.check_queue);
+                stream.enqueue_ingress_check(key, &mut self.pending_ingress_checks);
             }
-            total_ingress_bytes += Counted::from(row.ingress_bytes);
+            total_ingress_bytes += UsageQuantity::from(row.ingress_bytes);
         }
         total_ingress_bytes
     }
@@ -183,12 +190,13 @@ impl UsageByStream {
         let (origin, partition) = (scan.shard.origin, Partition(reading.partition));
         let stream = self.table.entry(key);
         let is_new_lane = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
-        let marks = entry(&mut stream.lanes, (origin, partition));
-        marks.shard = scan.shard.no;
+        let lane_marks = entry_or_default(&mut stream.lanes, (origin, partition));
+        lane_marks.shard = scan.shard.no;
         let source =
-            UsageSource::Lane { origin, partition, from: marks.end_offset, end: Offset(reading.end) };
-        let stored_bytes = marks.next_stored_bytes(reading, scan.scan_version);
-        let (new_bytes, unfetched_bytes) = marks.advance(reading, posting.timing.level_change_at);
+            UsageSource::Lane { origin, partition, from: lane_marks.end_offset, end: Offset(reading.end) };
+        let stored_bytes = lane_marks.next_stored_bytes(reading, scan.scan_version);
+        let (new_bytes, unfetched_bytes) =
+            lane_marks.advance_to_reading(reading, posting.timing.level_change_at);
         if stream.deleted_at.is_none() {
             stream.set_stored_bytes(
                 key.0,
@@ -203,61 +211,63 @@ impl UsageByStream {
             return 0;
         }
 
-        let month = entry(&mut stream.months, posting.day.month());
+        let month = entry_or_default(&mut stream.months, posting.day.month());
         if origin.region != posting.frame.origin.region {
             let fetched_bytes = new_bytes - unfetched_bytes;
-            month.transfer_bytes += Counted::from(fetched_bytes);
-            posting.add_summed_usage(split_key(key), Flow::Transfer, fetched_bytes, source);
+            month.transfer_bytes += UsageQuantity::from(fetched_bytes);
+            posting.add_summed_usage(split_key(key), FlowMeter::Transfer, fetched_bytes, source);
             return fetched_bytes;
         }
-        month.ingress_bytes += Counted::from(new_bytes);
-        posting.add_summed_usage(split_key(key), Flow::Ingress, new_bytes, source);
-        stream.ingress_balance.current_totals.logged_bytes += Counted::from(new_bytes);
-        // Allow the log to exceed the gateway count by bytes recovered from an earlier incarnation, because the node
-        // that counted them may no longer exist.
+        month.ingress_bytes += UsageQuantity::from(new_bytes);
+        posting.add_summed_usage(split_key(key), FlowMeter::Ingress, new_bytes, source);
+        stream.ingress_balance.current_totals.logged_bytes += UsageQuantity::from(new_bytes);
+        // Bytes recovered from an earlier incarnation may be missing from the gateways' count, because the node that
+        // counted them may no longer exist. Allow the log's total to exceed the gateways' count by those bytes.
         if origin != posting.frame.origin {
-            stream.ingress_balance.current_totals.allowed_excess_bytes += Counted::from(new_bytes);
+            stream.ingress_balance.current_totals.allowed_excess_bytes += UsageQuantity::from(new_bytes);
         }
-        stream.queue_check(key, &mut self.check_queue);
+        stream.enqueue_ingress_check(key, &mut self.pending_ingress_checks);
         new_bytes
     }
 
-    /// Applies a stream's creation or deletion. Events may arrive in any order and repeatedly.
+    /// Applies a stream's creation or deletion. Creations and deletions may arrive in any order, and more than once.
     pub fn apply_lifecycle(
         &mut self,
         event: &v1::StreamLife,
-        at: Timestamp,
+        effective_at: Timestamp,
         posting: &mut UsagePosting<'_, '_>,
     ) {
         let tenant = TenantId(event.tenant);
         let stream = self.table.entry((tenant, StreamId(event.stream)));
-        let at = posting.effective_time(at);
+        let effective_at = posting.effective_time(effective_at);
         match (event.deleted, stream.created_at, stream.deleted_at) {
             (false, None, None) => {
-                stream.created_at = Some(at);
-                posting.add_level_change(tenant, Level::Streams, 1, at);
+                stream.created_at = Some(effective_at);
+                posting.add_level_change(tenant, LevelMeter::Streams, 1, effective_at);
             }
-            (false, None, Some(deleted_at)) if at < deleted_at => {
-                stream.created_at = Some(at);
-                posting.add_level_change(tenant, Level::Streams, 1, at);
-                posting.add_level_change(tenant, Level::Streams, -1, deleted_at);
+            (false, None, Some(deleted_at)) if effective_at < deleted_at => {
+                stream.created_at = Some(effective_at);
+                posting.add_level_change(tenant, LevelMeter::Streams, 1, effective_at);
+                posting.add_level_change(tenant, LevelMeter::Streams, -1, deleted_at);
             }
             (true, created_at, None) => {
-                let at = at.max(created_at.unwrap_or_default());
-                stream.deleted_at = Some(at);
+                let effective_at = effective_at.max(created_at.unwrap_or_default());
+                stream.deleted_at = Some(effective_at);
                 if created_at.is_some() {
-                    posting.add_level_change(tenant, Level::Streams, -1, at);
+                    posting.add_level_change(tenant, LevelMeter::Streams, -1, effective_at);
                 }
-                // Release the storage here, because a new shard leader may not know the stream and never report it.
+                // Set the deleted stream's stored bytes to zero now. A new shard leader may not know the stream, and
+                // would then never report that its storage was freed.
                 for lane in stream.lanes.iter().map(|(lane, _)| *lane).collect::<Vec<_>>() {
-                    stream.set_stored_bytes(tenant, lane, 0, at, posting);
+                    stream.set_stored_bytes(tenant, lane, 0, effective_at, posting);
                 }
             }
             _ => {}
         }
     }
 
-    /// Compares gateway and log ingress totals for the streams that were published to.
+    /// Checks, for each stream that was published to, that the ingress counted by the gateways matches the bytes found
+    /// in the shard logs.
     pub fn run_gateway_check(
         &mut self,
         region: RegionId,
@@ -265,7 +275,7 @@ impl UsageByStream {
         differences: &mut RecentDiscrepancies,
     ) {
         let table = &mut self.table;
-        self.check_queue.retain(|key| {
+        self.pending_ingress_checks.retain(|key| {
             let stream = table.entry(*key);
             let mut local_lanes = stream.lanes.iter().filter(|((origin, _), _)| origin.region == region);
             // Skip deleted streams, whose last bytes may never be scanned, and lanes whose byte count is only an
@@ -273,19 +283,19 @@ impl UsageByStream {
             if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.is_estimated) {
                 return false;
             }
-            round.evaluate(*key, &mut stream.ingress_balance, differences);
-            stream.ingress_balance.is_queued
+            round.compare_stream_totals(*key, &mut stream.ingress_balance, differences);
+            stream.ingress_balance.needs_comparison
         });
         round.finish(differences);
     }
 
-    pub fn has_detail(&self, month: Month) -> bool {
-        self.oldest_detail_month.is_none_or(|from| month >= from)
+    pub fn has_detail_for_month(&self, month: Month) -> bool {
+        self.oldest_month_with_detail.is_none_or(|from| month >= from)
     }
 
     pub fn prune_before(&mut self, month: Month) {
-        if self.oldest_detail_month < Some(month) {
-            self.oldest_detail_month = Some(month);
+        if self.oldest_month_with_detail < Some(month) {
+            self.oldest_month_with_detail = Some(month);
             self.principals.clear();
             self.table
                 .rows
@@ -300,7 +310,7 @@ impl UsageByStream {
         tenant: TenantId,
         month: Month,
         accrued_through: Timestamp,
-        emit_row: &mut impl FnMut(Option<StreamId>, Option<&'a str>, Meter, Counted),
+        emit_row: &mut impl FnMut(Option<StreamId>, Option<&'a str>, Meter, UsageQuantity),
     ) {
         let (from, until) = (month.start(), month.end().min(accrued_through));
         for (key, stream) in self.table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
@@ -308,7 +318,7 @@ impl UsageByStream {
             if let Some(created_at) = stream.created_at {
                 let lifetime_ms =
                     stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
-                emit_row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND_MS));
+                emit_row(id, None, Meter::Streams, UsageQuantity::from(lifetime_ms / SECOND_MS));
             }
             let later_months =
                 &stream.months[stream.months.partition_point(|(entry_month, _)| *entry_month < month)..];
@@ -327,22 +337,22 @@ impl UsageByStream {
                 id,
                 None,
                 Meter::Storage,
-                month_usage.map(|month_usage| month_usage.storage_changes).unwrap_or_default().integral(
-                    opening_stored_bytes,
-                    from,
-                    until,
-                ),
+                month_usage
+                    .map(|month_usage| month_usage.storage_changes)
+                    .unwrap_or_default()
+                    .integrate_over_time(opening_stored_bytes, from, until),
             );
             let Some(month_usage) = month_usage else { continue };
             emit_row(id, None, Meter::Transfer, month_usage.transfer_bytes);
 
-            // The log decides the ingress billed, and gateway counts only divide it among principals. If the counts
-            // exceed the log, every share is scaled down equally.
+            // Billed ingress is measured in the shard's log. The gateways' counts are used only to divide it among
+            // principals. If those counts exceed the log's bytes, every principal's share is scaled down by the same
+            // factor.
             let gateway_ingress = month_usage
                 .usage_by_principal
                 .iter()
                 .map(|(_, principal_usage)| principal_usage.ingress_bytes)
-                .sum::<Counted>()
+                .sum::<UsageQuantity>()
                 .max(month_usage.ingress_bytes)
                 .max(1);
             let mut unattributed_bytes = month_usage.ingress_bytes;

@@ -1,44 +1,47 @@
 //! The two kinds of usage: flows, such as ingress bytes, which are summed, and levels, such as stored bytes, which are
 //! integrated over time.
 
-use meridian_rating::{Counted, Meter};
+use meridian_rating::{Meter, UsageQuantity};
 use meridian_types::Timestamp;
 
 use crate::time::SECOND_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flow {
+pub(crate) enum FlowMeter {
     Ingress,
     Egress,
     Transfer,
     Requests,
 }
 
-impl Flow {
+impl FlowMeter {
     /// The meter of each kind of summed usage, indexed by `Flow as usize`.
     pub const METERS: [Meter; 4] = [Meter::Ingress, Meter::Egress, Meter::Transfer, Meter::Requests];
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Level {
+pub(crate) enum LevelMeter {
     Storage,
     Streams,
 }
 
-impl Level {
+impl LevelMeter {
     /// The meter of each kind of usage that accrues over time, indexed by `Level as usize`.
     pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
 }
 
 /// Accumulates changes to stored bytes or a stream count, so that the integral over time can be computed without
-/// storing each change: a change of `d` at `t` adds `d × (until − t)`. Changes may arrive in any order.
+/// storing each change. For an integral that ends at time `until`, a change of `d` at time `t` adds `d × (until − t)`.
+/// Changes may arrive in any order.
 ///
-/// Arithmetic is modulo 2^128, which is exact for every result that fits.
+/// Arithmetic wraps modulo 2^128, so every result that fits in 128 bits is exact even if an intermediate value
+/// overflows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LevelChanges {
     /// The sum of the changes.
     pub net_change: i128,
-    /// The sum of each change multiplied by its time in seconds.
+    /// The sum of `change × Unix time in seconds` over all changes, from which the level's integral over time is
+    /// computed.
     time_weighted_sum: i128,
 }
 
@@ -58,31 +61,34 @@ impl LevelChanges {
 
     /// Returns the integral over `from..until` of a value that starts at `level` and then undergoes these changes. No
     /// change may be later than `until`.
-    pub fn integral(self, level: i128, from: Timestamp, until: Timestamp) -> Counted {
+    pub fn integrate_over_time(self, level: i128, from: Timestamp, until: Timestamp) -> UsageQuantity {
         if until <= from {
             return 0;
         }
         let baseline_integral = level.wrapping_mul(unix_seconds(until) - unix_seconds(from));
         let change_integral =
             self.net_change.wrapping_mul(unix_seconds(until)).wrapping_sub(self.time_weighted_sum);
-        Counted::try_from(baseline_integral.wrapping_add(change_integral)).unwrap_or(0)
+        UsageQuantity::try_from(baseline_integral.wrapping_add(change_integral)).unwrap_or(0)
     }
 }
 
 /// A tenant's summed usage, and its changes in stored bytes and stream count, in one usage window or day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageSums {
-    /// Totals of ingress, egress, transfer and requests, indexed by [`Flow`]. They sum 64-bit values, so they cannot
+    /// Totals of ingress, egress, transfer and requests, indexed by [`FlowMeter`]. They sum 64-bit values, so they cannot
     /// overflow in practice.
-    pub flows: [Counted; 4],
-    /// Changes in stored bytes and stream count, indexed by [`Level`].
-    pub levels: [LevelChanges; 2],
+    pub flow_totals: [UsageQuantity; 4],
+    /// Changes in stored bytes and stream count, indexed by [`LevelMeter`].
+    pub level_changes: [LevelChanges; 2],
 }
 
 impl UsageSums {
     pub fn add(&mut self, other: &Self) {
-        self.flows.iter_mut().zip(other.flows).for_each(|(sum, delta)| *sum += delta);
-        self.levels.iter_mut().zip(other.levels).for_each(|(changes, delta)| changes.add(delta));
+        self.flow_totals.iter_mut().zip(other.flow_totals).for_each(|(sum, delta)| *sum += delta);
+        self.level_changes
+            .iter_mut()
+            .zip(other.level_changes)
+            .for_each(|(changes, delta)| changes.add(delta));
     }
 
     /// Returns the usage between `from` and `until`. `levels` holds the stored bytes and stream count at `from`, and is
@@ -92,21 +98,25 @@ impl UsageSums {
         levels: &mut [i128; 2],
         from: Timestamp,
         until: Timestamp,
-    ) -> impl Iterator<Item = (Meter, Counted)> + use<> {
-        let integrals = [0, 1].map(|level| self.levels[level].integral(levels[level], from, until));
-        levels.iter_mut().zip(self.levels).for_each(|(level, changes)| *level += changes.net_change);
-        Flow::METERS.into_iter().zip(self.flows).chain(Level::METERS.into_iter().zip(integrals))
+    ) -> impl Iterator<Item = (Meter, UsageQuantity)> + use<> {
+        let integrals =
+            [0, 1].map(|level| self.level_changes[level].integrate_over_time(levels[level], from, until));
+        levels.iter_mut().zip(self.level_changes).for_each(|(level, changes)| *level += changes.net_change);
+        FlowMeter::METERS
+            .into_iter()
+            .zip(self.flow_totals)
+            .chain(LevelMeter::METERS.into_iter().zip(integrals))
     }
 }
 
 /// Converts to `i128`, saturating on overflow.
-pub(crate) fn to_signed(counted: Counted) -> i128 {
+pub(crate) fn to_signed(counted: UsageQuantity) -> i128 {
     i128::try_from(counted).unwrap_or(i128::MAX)
 }
 
 /// Returns the value for `key` in a short sorted list, inserting a default if it is missing. A list is used because it
 /// needs a tenth of a map's memory.
-pub(crate) fn entry<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
+pub(crate) fn entry_or_default<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
     let search_result = match list.last() {
         Some((last_key, _)) if *last_key == key => Ok(list.len() - 1),
         _ => list.binary_search_by(|(entry_key, _)| entry_key.cmp(&key)),

@@ -1,4 +1,4 @@
-//! Metering windows and time limits, in milliseconds.
+//! Time constants and limits in milliseconds, and calculations on metering windows.
 
 use meridian_rating::Day;
 use meridian_types::Timestamp;
@@ -9,16 +9,18 @@ pub(crate) const MINUTE_MS: u64 = 60 * SECOND_MS;
 pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;
 pub(crate) const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// A timestamp further than this from the region's current time is not trusted. The limit also bounds every loop over
-/// days.
+/// Maximum distance between a trusted timestamp and the region's current time. The limit also bounds the number of days
+/// that a loop over a time range can visit.
 pub(crate) const MAX_CLOCK_JUMP_MS: u64 = 400 * DAY_MS;
 /// How far a usage frame's timestamp may be ahead of the time in the region's last seal frame.
 pub(crate) const MAX_CLOCK_LEAD_MS: u64 = 15 * MINUTE_MS;
-/// The first day of the year 9999. Sums of earlier times do not overflow, and the calendar covers their months.
+/// The upper limit for timestamps: 1 January 9999. The limit keeps sums of times from overflowing, and keeps every
+/// month within the calendar's range.
 const MAX_TIMESTAMP_MS: u64 = 253_370_764_800_000;
 
-/// Clamps a frame's timestamp and truncates it to whole seconds, so that byte-seconds are integers.
-pub(crate) fn frame_time(ms: u64) -> Timestamp {
+/// Limits a usage frame's timestamp to `MAX_TIMESTAMP_MS` and rounds it down to whole seconds, so that storage usage in
+/// byte-seconds is an integer.
+pub(crate) fn normalise_frame_time(ms: u64) -> Timestamp {
     Timestamp(ms.min(MAX_TIMESTAMP_MS) / SECOND_MS * SECOND_MS)
 }
 
@@ -58,7 +60,7 @@ impl WindowGrid {
     }
 
     /// Returns the start of the usage window that contains `time`.
-    pub fn start_of(self, time: Timestamp) -> Timestamp {
+    pub fn window_start_of(self, time: Timestamp) -> Timestamp {
         Timestamp(time.0 / self.0 * self.0)
     }
 
@@ -67,9 +69,9 @@ impl WindowGrid {
         (self.0 / 2).min(10 * SECOND_MS)
     }
 
-    /// Returns how long to wait after a usage report with `rows` entries. Reporting is limited to 20 entries a second,
-    /// because the usage stream is retained forever.
-    pub fn scaled_interval_ms(self, rows: usize, max_ms: u64) -> u64 {
+    /// Returns how long to wait after a usage report with `rows` rows. The wait, at most `max_ms` but never below the
+    /// normal report interval, limits reporting to 20 rows a second, because the usage stream is retained forever.
+    pub fn interval_ms_for_rows(self, rows: usize, max_ms: u64) -> u64 {
         (rows as u64).saturating_mul(SECOND_MS / 20).min(max_ms).max(self.report_interval_ms())
     }
 
@@ -78,10 +80,11 @@ impl WindowGrid {
         (5 * self.0).clamp(10 * SECOND_MS, 5 * MINUTE_MS)
     }
 
-    /// Returns the start of the usage window for usage counted between `previous_count_time` and `now`. Just after a
-    /// window boundary this is the preceding window, so a scan right after midnight counts towards the previous day.
+    /// Returns the start of the window that receives the usage counted between `previous_count_time` and `now`. The
+    /// first count after a window boundary belongs to the preceding window, if taken within one report interval of the
+    /// boundary. A count just after midnight thus belongs to the previous day.
     pub fn window_for_counts(self, previous_count_time: Timestamp, now: Timestamp) -> Timestamp {
-        let window_start = self.start_of(now);
+        let window_start = self.window_start_of(now);
         if previous_count_time < window_start && now.0 - window_start.0 <= self.report_interval_ms() {
             sub_ms(window_start, self.0)
         } else {

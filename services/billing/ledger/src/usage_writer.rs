@@ -27,7 +27,6 @@ const MAX_FRAMES_PER_STEP: usize = 16;
 /// The local node's view of its region and the catalog.
 #[derive(Clone, Debug, Default)]
 pub struct UsageWriterView {
-    /// The local node.
     pub node: NodeId,
     /// The region's current origin.
     pub origin: Origin,
@@ -42,7 +41,7 @@ pub struct UsageWriterView {
     /// The number of the catalog's newest billing change record.
     pub last_fact_number: u64,
     /// The monotonic time since this writer started.
-    pub elapsed: Duration,
+    pub writer_uptime: Duration,
 }
 
 /// A node's reported clock, and the time at which the writer saw it.
@@ -57,10 +56,11 @@ struct ClockSample {
 #[derive(Clone, Debug, Default)]
 pub struct UsageWriter {
     node_clocks: BTreeMap<NodeId, ClockSample>,
-    /// The region's estimated current time, and the writer's elapsed milliseconds, at the previous step.
+    /// The clock readings at the previous step: the estimate of the region's time, and the writer's elapsed time in
+    /// milliseconds.
     last_step: Option<(Timestamp, u64)>,
-    /// The writer's elapsed milliseconds when its estimate of the current time last jumped.
-    steady_since_ms: u64,
+    /// When the writer's estimate of the current time last jumped, in milliseconds on the writer's elapsed-time clock.
+    last_time_jump_ms: u64,
 }
 
 impl UsageWriter {
@@ -69,15 +69,16 @@ impl UsageWriter {
     pub fn step(&mut self, ledger: &Ledger, view: &UsageWriterView, now: Timestamp) -> Vec<v1::UsageFrame> {
         let empty_region = RegionLedger::default();
         let region = ledger.regions.get(&view.origin.region).unwrap_or(&empty_region);
-        let seal = self.next_seal(region, view, now);
-        // Write the seal frame first, because it carries the current time against which stream creation and deletion
-        // times are checked.
+        let seal = self.next_window_seal(region, view, now);
+        // Put the frame that seals a window first. It carries the current time, which is needed to check the stream
+        // creation and deletion times in the later frames.
         let has_seal_time = seal.is_some() || region.last_seal_time().is_some();
         let mut frames: Vec<Frame> = seal.map(Frame::Seal).into_iter().collect();
-        frames.extend(fact_frames(ledger.facts(), &view.pending_facts).into_iter().map(Frame::Facts));
+        frames
+            .extend(fact_frames(ledger.billing_history(), &view.pending_facts).into_iter().map(Frame::Facts));
         if has_seal_time {
             frames.extend(
-                lifecycle_frames(ledger.facts(), view, region.last_lifecycle_fact)
+                lifecycle_frames(ledger.billing_history(), view, region.last_lifecycle_fact)
                     .into_iter()
                     .map(Frame::Lives),
             );
@@ -85,21 +86,21 @@ impl UsageWriter {
         frames.into_iter().map(|frame| v1::UsageFrame { frame: Some(frame) }).collect()
     }
 
-    fn next_seal(
+    fn next_window_seal(
         &mut self,
         region: &RegionLedger,
         view: &UsageWriterView,
         now: Timestamp,
     ) -> Option<v1::WindowSeal> {
         let window_grid = WindowGrid::new(view.metering.window_ms).unwrap_or_default();
-        let elapsed_ms = u64::try_from(view.elapsed.as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = u64::try_from(view.writer_uptime.as_millis()).unwrap_or(u64::MAX);
         let current_time = self.estimate_current_time(region, view, now, elapsed_ms, window_grid)?;
-        let has_jumped = |(previous, previous_elapsed): (Timestamp, u64)| {
+        let has_clock_jumped = |(previous, previous_elapsed): (Timestamp, u64)| {
             add_ms(previous, elapsed_ms.saturating_sub(previous_elapsed)).0.abs_diff(current_time.0)
                 > MAX_CLOCK_LEAD_MS
         };
-        if self.last_step.replace((current_time, elapsed_ms)).is_none_or(has_jumped) {
-            self.steady_since_ms = elapsed_ms;
+        if self.last_step.replace((current_time, elapsed_ms)).is_none_or(has_clock_jumped) {
+            self.last_time_jump_ms = elapsed_ms;
         }
 
         let any_node_stopped = view.nodes.iter().any(|node| region.boots.has_stopped(*node));
@@ -118,22 +119,23 @@ impl UsageWriter {
             shards_scanned_through
         };
         let mut seal_through = nodes_reported_through.min(shards_scanned_through).min(current_time);
-        // Count the grace period for late reports from when this writer could first receive them, because every node
-        // has a backlog after an outage.
-        if elapsed_ms.saturating_sub(self.steady_since_ms) >= window_grid.seal_grace_ms() {
+        // Start the grace period for late reports only when this writer could first receive reports, because after an
+        // outage every node has a backlog of reports.
+        if elapsed_ms.saturating_sub(self.last_time_jump_ms) >= window_grid.seal_grace_ms() {
             seal_through = seal_through.max(sub_ms(current_time, window_grid.seal_grace_ms()));
         } else if region.watermark().0 > 0 && seal_through > add_ms(region.watermark(), DAY_MS) {
-            // Until the clock has been steady, do not finalise more than a day of usage at once. Otherwise a brief
-            // clock error could finalise whole months.
+            // The clock has not yet been steady for the grace period, so postpone a seal that would cover more than a
+            // day of usage. Otherwise a brief clock error could finalise whole months.
             seal_through = region.watermark();
         }
-        let seal_through = window_grid.start_of(seal_through);
+        let seal_through = window_grid.window_start_of(seal_through);
 
-        let is_due = region.last_seal_time().is_none_or(|last_present| {
-            let interval = if region.has_parked_frames() { SECOND_MS } else { MINUTE_MS };
-            seal_through > region.reported_through || last_present.0.abs_diff(current_time.0) >= interval
+        let is_seal_due = region.last_seal_time().is_none_or(|last_present| {
+            let seal_interval_ms = if region.has_parked_frames() { SECOND_MS } else { MINUTE_MS };
+            seal_through > region.reported_through
+                || last_present.0.abs_diff(current_time.0) >= seal_interval_ms
         });
-        is_due.then(|| v1::WindowSeal {
+        is_seal_due.then(|| v1::WindowSeal {
             through_ms: seal_through.0,
             present_ms: current_time.0,
             window_length_ms: window_grid.length_ms(),
@@ -142,8 +144,8 @@ impl UsageWriter {
         })
     }
 
-    /// Returns the time that a majority of node clocks have reached. Returns `None` while that is uncertain, for at
-    /// most one grace period.
+    /// Returns the time that a majority of the nodes' clocks have reached. While that time is uncertain, returns
+    /// `None`, but for no longer than one grace period.
     fn estimate_current_time(
         &mut self,
         region: &RegionLedger,
@@ -156,8 +158,8 @@ impl UsageWriter {
         let mut clock_times = vec![now.max(Timestamp(view.metering.since_ms))];
         for &node in view.nodes.iter().filter(|node| **node != view.node) {
             let Some(reported_time) = region.boots.clock(node) else { continue };
-            // Start from the last seal frame's time if it is later, because a report sent before this writer started
-            // may be a whole usage window old.
+            // Estimate the node's clock from its last report, or from the last seal frame if that frame is later. A
+            // report that was sent before this writer started may be a whole usage window old.
             let estimated_time = reported_time.max(region.last_seal_time().unwrap_or_default());
             let sample = self.node_clocks.entry(node).or_insert(ClockSample {
                 reported_time,
@@ -172,23 +174,23 @@ impl UsageWriter {
         }
         clock_times.sort_unstable();
         let current_time = clock_times[(clock_times.len() - 1) / 2];
-        // Distrust the estimate if the local clock is far ahead of it, because the region may have been down and fresh
-        // reports may be in flight.
-        let is_reliable =
+        // Trust the estimated time only if it comes from a majority of the nodes and is not far behind the local
+        // clock. If it is far behind, the region may have been down, and newer reports may still be in flight.
+        let is_time_reliable =
             2 * clock_times.len() > view.nodes.len() && now <= add_ms(current_time, MAX_CLOCK_LEAD_MS);
-        (is_reliable || elapsed_ms >= window_grid.seal_grace_ms()).then_some(current_time)
+        (is_time_reliable || elapsed_ms >= window_grid.seal_grace_ms()).then_some(current_time)
     }
 }
 
-/// Packs the catalog's pending billing facts into frames, skipping those that this region has already received on any
-/// lane.
+/// Packs the catalog's pending billing facts into usage frames. Skips the facts in `recorded_facts`, which this region
+/// has already received on some lane of `system/usage`.
 fn fact_frames(
     recorded_facts: &BillingHistory,
     pending_facts: &[Arc<v1::BillingFact>],
 ) -> Vec<v1::BillingFacts> {
     let mut frames: Vec<v1::BillingFacts> = Vec::new();
     let mut frame_bytes = 0;
-    for fact in pending_facts.iter().filter(|fact| !recorded_facts.contains(fact.number)) {
+    for fact in pending_facts.iter().filter(|fact| !recorded_facts.has_received_fact(fact.number)) {
         let fact_bytes = fact.encoded_len() + 5;
         let is_full = frames.len() == MAX_FRAMES_PER_STEP;
         match frames.last_mut() {
@@ -206,34 +208,40 @@ fn fact_frames(
     frames
 }
 
-/// Builds frames of the stream creations and deletions whose billing fact number is above `written_through`. Times
-/// before the region's creation are clamped to it.
+/// Builds usage frames for the stream creations and deletions whose billing fact number is above `written_through`. A
+/// time before the region's creation is replaced by the time of that creation.
 fn lifecycle_frames(
     facts: &BillingHistory,
     view: &UsageWriterView,
-    written_through: u64,
+    last_written_fact: u64,
 ) -> Vec<v1::StreamLives> {
     let Some(metered_since) = facts
         .region_metered_since(view.origin.region)
-        .filter(|_| facts.last_applied_number() > written_through)
+        .filter(|_| facts.last_applied_number() > last_written_fact)
     else {
         return Vec::new();
     };
     let (mut remaining_events, mut after_fact, mut frames) =
-        (facts.lifecycle_events_after(written_through), written_through, Vec::new());
+        (facts.lifecycle_events_after(last_written_fact), last_written_fact, Vec::new());
     loop {
         let (chunk, later_events) =
             remaining_events.split_at(remaining_events.len().min(MAX_LIFECYCLE_FRAME_RECORDS));
         // A billing fact counts as written only once all its stream events are written. One fact, such as a tenant's
         // deletion, may delete more streams than fit in a frame.
-        let through_fact = later_events.first().map_or(facts.last_applied_number(), |(fact, _)| fact - 1);
+        let last_covered_fact =
+            later_events.first().map_or(facts.last_applied_number(), |(fact, _)| fact - 1);
         let lifecycle_records =
             chunk.iter().map(|(_, life)| v1::StreamLife { at_ms: life.at_ms.max(metered_since.0), ..*life });
-        frames.push(v1::StreamLives { after_fact, through_fact, lives: lifecycle_records.collect() });
-        if later_events.is_empty() || (frames.len() >= MAX_FRAMES_PER_STEP && through_fact > written_through)
+        frames.push(v1::StreamLives {
+            after_fact,
+            through_fact: last_covered_fact,
+            lives: lifecycle_records.collect(),
+        });
+        if later_events.is_empty()
+            || (frames.len() >= MAX_FRAMES_PER_STEP && last_covered_fact > last_written_fact)
         {
             return frames;
         }
-        (remaining_events, after_fact) = (later_events, through_fact);
+        (remaining_events, after_fact) = (later_events, last_covered_fact);
     }
 }

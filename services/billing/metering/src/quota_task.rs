@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_quota::REPORT_INTERVAL;
+use meridian_quota::DEBT_REPORT_INTERVAL;
 use meridian_rating::Month;
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::usage::meter::UsageMeter;
-use meridian_gateway::gateway::quota_table::Accounts;
+use meridian_gateway::gateway::quota_table::QuotaAccounts;
 use meridian_gateway::gateway::quota_table::account::Account;
 use meridian_gateway::gateway::quota_table::allowance::{Allowance, PeerDemands};
 use meridian_gateway::gateway::quota_table::limit::LimitKind;
@@ -24,8 +24,8 @@ use meridian_transport::metrics::QuotaLabel;
 const LEDGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of quota limits that export a usage gauge.
 const MAX_QUOTA_GAUGES: usize = 100;
-/// Maximum quota demands in one report to another node. This many always fit in a message, however long the subjects'
-/// names are.
+/// Maximum number of quota demands in one report to another node. A report of this size always fits in one message,
+/// even with the longest tenant and principal names.
 const MAX_REPORTED_DEMANDS: usize = 20_000;
 
 fn quota_label(allowance: &Allowance) -> QuotaLabel {
@@ -36,8 +36,8 @@ fn quota_label(allowance: &Allowance) -> QuotaLabel {
 #[derive(Default)]
 struct QuotaSharingState {
     last_shared_at: Duration,
-    /// Whether the last report to other nodes contained quota demands. If so, one more report must be sent to clear
-    /// them.
+    /// Whether the last report to other nodes contained quota demands. If so, another report must be sent even if there
+    /// is no demand now, so that those nodes clear the old demands.
     has_reported_demand: bool,
     /// The task sending a demand report to each node. There is at most one per node, so an unresponsive node blocks
     /// nothing.
@@ -52,7 +52,7 @@ pub async fn run_quota_sync(usage_meter: UsageMeter) {
 async fn run_quota_sharing(usage_meter: &UsageMeter) {
     let (mut catalog_changes, mut applied_version, mut sharing) =
         (usage_meter.catalog().watch_applied(), None, QuotaSharingState::default());
-    let mut ticker = interval(REPORT_INTERVAL);
+    let mut ticker = interval(DEBT_REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let state = usage_meter.catalog().state();
@@ -74,7 +74,7 @@ async fn run_quota_sharing(usage_meter: &UsageMeter) {
 fn apply_quotas(usage_meter: &UsageMeter, state: &Catalog) {
     let (table, metrics) = (usage_meter.gateway().quota_table(), usage_meter.metrics());
     let (previous, now) = (table.accounts(), table.now());
-    let account = |subject: &str, quota: &v1::Quota, previous: Option<&Arc<Account>>| {
+    let build_account = |subject: &str, quota: &v1::Quota, previous: Option<&Arc<Account>>| {
         Arc::new(Account::new(
             subject,
             quota,
@@ -84,19 +84,20 @@ fn apply_quotas(usage_meter: &UsageMeter, state: &Catalog) {
         ))
     };
     let tenants = state.billing().tenant_quotas().map(|(id, quota)| {
-        (id, account(&format!("tenant:{}", quota.tenant), quota, previous.tenants.get(&id)))
+        (id, build_account(&format!("tenant:{}", quota.tenant), quota, previous.tenants.get(&id)))
     });
     let principals = state.billing().principal_quotas();
-    let principals = principals
-        .map(|(name, quota)| (name.clone(), account(name.as_str(), quota, previous.principals.get(name))));
-    let accounts = Arc::new(Accounts { tenants: tenants.collect(), principals: principals.collect() });
-    table.replace(accounts.clone());
+    let principals = principals.map(|(name, quota)| {
+        (name.clone(), build_account(name.as_str(), quota, previous.principals.get(name)))
+    });
+    let accounts = Arc::new(QuotaAccounts { tenants: tenants.collect(), principals: principals.collect() });
+    table.replace_accounts(accounts.clone());
     let retained_allowances: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
     let labels: HashSet<_> = accounts.allowances().map(|entry| (&entry.subject, entry.kind.name())).collect();
     for removed_allowance in
         previous.allowances().filter(|entry| !retained_allowances.contains(&Arc::as_ptr(entry)))
     {
-        removed_allowance.retire();
+        removed_allowance.mark_retired();
         if !labels.contains(&(&removed_allowance.subject, removed_allowance.kind.name())) {
             metrics.quota_limited.remove(&quota_label(removed_allowance));
             metrics.quota_waited_seconds.remove(&quota_label(removed_allowance));
@@ -128,7 +129,7 @@ fn share_quotas(usage_meter: &UsageMeter, sharing: &mut QuotaSharingState) {
     let state = usage_meter.catalog().state();
     let peers = state.nodes().filter(|node| node.region == local_region).map(|node| node.id);
     let peers: Vec<NodeId> = peers.filter(|id| *id != self_id && usage_meter.region().is_live(*id)).collect();
-    let mut demands = Vec::new();
+    let mut demands_to_report = Vec::new();
     for allowance in accounts.allowances() {
         let (mut other_demands, mut local_index) = (Vec::new(), 0);
         for (node, reported_demands) in &peer_demands {
@@ -140,16 +141,17 @@ fn share_quotas(usage_meter: &UsageMeter, sharing: &mut QuotaSharingState) {
         }
         let peer_state = PeerDemands { demands: &other_demands, local_index, node_count: peers.len() + 1 };
         let update = allowance.refresh(&peer_state, now, elapsed);
-        demands.extend(update.demand);
+        demands_to_report.extend(update.demand);
         if update.limited_count > 0 || !update.throttled_time.is_zero() {
             let (metrics, label) = (usage_meter.metrics(), quota_label(allowance));
             metrics.quota_limited.get_or_create(&label).inc_by(update.limited_count);
             metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.throttled_time.as_secs_f64());
         }
     }
-    if std::mem::replace(&mut sharing.has_reported_demand, !demands.is_empty()) || sharing.has_reported_demand
+    if std::mem::replace(&mut sharing.has_reported_demand, !demands_to_report.is_empty())
+        || sharing.has_reported_demand
     {
-        broadcast_demands(usage_meter, &peers, demands, sharing);
+        broadcast_demands(usage_meter, &peers, demands_to_report, sharing);
     }
 }
 
@@ -157,15 +159,15 @@ fn broadcast_demands(
     usage_meter: &UsageMeter,
     peers: &[NodeId],
     mut demands: Vec<v1::QuotaDemand>,
-    sharing: &mut QuotaSharingState,
+    sharing_state: &mut QuotaSharingState,
 ) {
     if demands.len() > MAX_REPORTED_DEMANDS {
         demands.sort_by_key(|demand| !demand.reached);
         demands.truncate(MAX_REPORTED_DEMANDS);
     }
-    sharing.report_tasks.retain(|_, task| !task.is_finished());
+    sharing_state.report_tasks.retain(|_, task| !task.is_finished());
     for &node in peers {
-        sharing.report_tasks.entry(node).or_insert_with(|| {
+        sharing_state.report_tasks.entry(node).or_insert_with(|| {
             let (usage_meter, demands) = (usage_meter.clone(), demands.clone());
             tokio::spawn(async move {
                 if let Err(error) = usage_meter.reads().peers().report_demand(node, demands).await {
@@ -192,7 +194,7 @@ async fn run_ledger_polling(usage_meter: &UsageMeter) {
 
 async fn sync_ledger_usage(
     usage_meter: &UsageMeter,
-    accounts: &Accounts,
+    accounts: &QuotaAccounts,
 ) -> Result<(), meridian_wire::ApiError> {
     let mut allowances: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
     for (tenant, account) in &accounts.tenants {
@@ -216,18 +218,19 @@ async fn sync_ledger_usage(
         .await
 }
 
-/// Sets the gauges of the limits with the highest usage.
-fn set_usage_gauges(usage_meter: &UsageMeter, accounts: &Accounts) {
-    let usage_ratio = |allowance: &Allowance| match (allowance.status().used?, allowance.limit) {
+/// Exports the used fraction of each quota limit as a gauge, for the `MAX_QUOTA_GAUGES` limits with the highest
+/// fractions.
+fn set_usage_gauges(usage_meter: &UsageMeter, accounts: &QuotaAccounts) {
+    let usage_ratio_of = |allowance: &Allowance| match (allowance.status().region_usage?, allowance.limit) {
         (_, 0) => Some(1.0),
         (used, limit) => Some(used as f64 / limit as f64),
     };
-    let mut ratios: Vec<_> =
-        accounts.allowances().filter_map(|entry| Some((entry, usage_ratio(entry)?))).collect();
-    ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
-    let series = ratios
+    let mut usage_ratios: Vec<_> =
+        accounts.allowances().filter_map(|entry| Some((entry, usage_ratio_of(entry)?))).collect();
+    usage_ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
+    let series = usage_ratios
         .into_iter()
         .take(MAX_QUOTA_GAUGES)
         .map(|(allowance, usage_ratio)| (quota_label(allowance), usage_ratio));
-    usage_meter.metrics().quota_used_ratio.set(series.collect());
+    usage_meter.metrics().quota_used_ratio.replace_series(series.collect());
 }

@@ -82,8 +82,8 @@ impl Month {
         Day { month: self, index_in_month: self.day_count() as u8 - 1 }
     }
 
-    /// Returns the number of days from 1970 to the start of the month. A month after `LAST` serves only as an exclusive
-    /// bound, and is counted as 31 days.
+    /// Returns the number of days from 1 January 1970 to the start of the month. Each month from `LAST` onwards is
+    /// counted as 31 days, which suffices because a month after `LAST` serves only as an exclusive bound.
     fn days_since_epoch(self) -> u64 {
         let month = self.0.min(Self::LAST.0);
         let first_of_month = date((FIRST_YEAR + month / 12) as i16, (month % 12 + 1) as i8, 1);

@@ -12,7 +12,7 @@ use crate::price::Price;
 
 /// A rate card: prices and the days on which they apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Card {
+pub struct RateCard {
     pub(crate) currency: Currency,
     pub(crate) issuer: String,
     /// The pricing periods, sorted and contiguous: each starts on the day after the previous one ends.
@@ -50,29 +50,29 @@ pub(crate) struct DatedAmount {
 
 /// A problem with a rate card, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CardError {
+pub struct RateCardError {
     /// The one-based line number, if known.
     pub line: Option<usize>,
     /// The message, without the line number.
     pub message: String,
 }
 
-impl CardError {
+impl RateCardError {
     pub(crate) fn new(message: impl Into<String>) -> Self {
         Self { line: None, message: message.into() }
     }
 }
 
-impl fmt::Display for CardError {
+impl fmt::Display for RateCardError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.line.map_or(Ok(()), |line| write!(f, "line {line}: "))?;
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for CardError {}
+impl std::error::Error for RateCardError {}
 
-impl Card {
+impl RateCard {
     pub fn currency(&self) -> Currency {
         self.currency
     }
@@ -82,8 +82,8 @@ impl Card {
         &self.issuer
     }
 
-    /// Whether the card has a period for `day`.
-    pub fn covers(&self, day: Day) -> bool {
+    /// Whether the rate card has a pricing period that includes `day`.
+    pub fn has_period_for(&self, day: Day) -> bool {
         self.period(day).is_some()
     }
 
@@ -106,21 +106,21 @@ impl Card {
 
     /// Rejects `new_card` if it would change the charges of any month up to `last_billed_month`. Adding prices to
     /// unpriced days is allowed, because late usage on those days could not be billed otherwise.
-    pub fn check_unchanged_through(
+    pub fn check_billed_prices_unchanged(
         &self,
         new_card: &Self,
         last_billed_month: Month,
-    ) -> Result<(), CardError> {
+    ) -> Result<(), RateCardError> {
         let (last_billed_day, first_open_day) =
             (last_billed_month.last_day(), last_billed_month.next().first_day());
-        let reject = |description: String, remedy: String| {
-            Err(CardError::new(format!(
+        let reject_change = |description: String, remedy: String| {
+            Err(RateCardError::new(format!(
                 "cannot change the rate card for billed months (through {last_billed_month}): {description}; {remedy}"
             )))
         };
         if self.currency != new_card.currency {
             let description = format!("the currency changes from {} to {}", self.currency, new_card.currency);
-            return reject(description, "create a separate rate card for the new currency".to_owned());
+            return reject_change(description, "create a separate rate card for the new currency".to_owned());
         }
 
         let period_boundaries = self
@@ -149,31 +149,31 @@ impl Card {
             let remedy = format!(
                 "leave those days unchanged, and add a period with `from = {first_open_day}` or later"
             );
-            return reject(format!("{description} on {day}"), remedy);
+            return reject_change(format!("{description} on {day}"), remedy);
         }
 
-        let ended_commitments = |card: &Self| {
+        let list_ended_commitments = |card: &Self| {
             card.commitments.iter().filter(|entry| entry.last_day <= last_billed_day).cloned().collect()
         };
-        if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new_card)) {
-            return reject(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
+        if let Some(name) = first_difference(list_ended_commitments(self), list_ended_commitments(new_card)) {
+            return reject_change(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }
-        let started_credits = |card: &Self| {
+        let started_credits_of = |card: &Self| {
             let started_credits = card.credits.iter().filter(|entry| entry.first_day <= last_billed_day);
             started_credits
                 .map(|entry| DatedAmount { last_day: entry.last_day.min(last_billed_day), ..entry.clone() })
                 .collect()
         };
-        if let Some(name) = first_difference(started_credits(self), started_credits(new_card)) {
+        if let Some(name) = first_difference(started_credits_of(self), started_credits_of(new_card)) {
             let remedy =
                 format!("leave it unchanged, and add another credit with `from = {first_open_day}` or later");
-            return reject(format!("credit {name:?} changes"), remedy);
+            return reject_change(format!("credit {name:?} changes"), remedy);
         }
         Ok(())
     }
 }
 
-/// Returns the name of the first entry that is not in both lists.
+/// Returns the name of the first entry that appears in only one of the two lists.
 fn first_difference(old_entries: Vec<DatedAmount>, new_entries: Vec<DatedAmount>) -> Option<String> {
     let unmatched_entry = old_entries
         .iter()

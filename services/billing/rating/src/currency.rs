@@ -7,7 +7,7 @@ use crate::exact::{AmountError, ExactSum, MAX_DIGITS_PER_SIDE, parse_amount};
 use crate::money::Amount;
 
 /// Currency codes by number of decimals. Never remove or move a code, because old invoices use them.
-const CODES_BY_DECIMALS: [(u32, &str); 4] = [
+const CURRENCY_CODES_BY_DECIMALS: [(u32, &str); 4] = [
     (
         2,
         "USD EUR GBP AED AFN ALL AMD ANG AOA ARS AUD AWG AZN BAM BBD BDT BGN BMD BND BOB BOV BRL BSD BTN BWP BYN BZD CAD \
@@ -60,7 +60,7 @@ impl Currency {
     }
 
     /// The inverse of [`Currency::format`]. An amount more precise than the minor unit is rejected, not rounded.
-    pub fn parse(self, text: &str) -> Result<Amount, AmountError> {
+    pub fn parse_amount(self, text: &str) -> Result<Amount, AmountError> {
         let number = parse_amount(text)?.normalize();
         let Self { code: currency, decimals } = self;
         match decimals.checked_sub(number.scale()) {
@@ -85,7 +85,7 @@ impl FromStr for Currency {
 
     /// Parses a currency code, ignoring case because Stripe uses lower-case codes.
     fn from_str(text: &str) -> Result<Self, CurrencyError> {
-        let mut currencies = CODES_BY_DECIMALS
+        let mut currencies = CURRENCY_CODES_BY_DECIMALS
             .iter()
             .flat_map(|&(decimals, codes)| codes.split(' ').map(move |code| Self { code, decimals }));
         currencies

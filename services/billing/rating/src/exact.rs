@@ -7,7 +7,7 @@ use rust_decimal::Decimal;
 
 /// The maximum number of digits on each side of the decimal point.
 pub(crate) const MAX_DIGITS_PER_SIDE: u32 = 18;
-const FIXED_POINT_ONE: u128 = 10u128.pow(MAX_DIGITS_PER_SIDE);
+const FIXED_POINT_SCALE: u128 = 10u128.pow(MAX_DIGITS_PER_SIDE);
 
 /// An error from parsing an amount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,39 +35,40 @@ pub enum AmountError {
 /// Parses `12`, `-0.50` or `4e-7` exactly, preserving the number of decimals.
 pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     let text = text.trim();
-    let not_a_number = || AmountError::NotANumber(text.to_owned());
+    let not_a_number_error = || AmountError::NotANumber(text.to_owned());
     let (mantissa_text, exponent) = match text.split_once(['e', 'E']) {
         Some((mantissa_text, exponent)) => {
-            (mantissa_text, exponent.parse::<i16>().map_err(|_| not_a_number())?)
+            (mantissa_text, exponent.parse::<i16>().map_err(|_| not_a_number_error())?)
         }
         None => (text, 0),
     };
     let unsigned_text = mantissa_text.strip_prefix(['-', '+']).unwrap_or(mantissa_text);
     let (whole, fraction) = unsigned_text.split_once('.').unwrap_or((unsigned_text, ""));
-    let mut digits = [whole, fraction].concat();
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(not_a_number());
+    let mut significant_digits = [whole, fraction].concat();
+    if significant_digits.is_empty() || !significant_digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(not_a_number_error());
     }
     let mut scale = fraction.len() as i64 - i64::from(exponent);
-    while scale > i64::from(MAX_DIGITS_PER_SIDE) && digits.ends_with('0') {
-        digits.pop();
+    while scale > i64::from(MAX_DIGITS_PER_SIDE) && significant_digits.ends_with('0') {
+        significant_digits.pop();
         scale -= 1;
     }
-    let digits = digits.trim_start_matches('0');
-    if digits.is_empty() {
+    let significant_digits = significant_digits.trim_start_matches('0');
+    if significant_digits.is_empty() {
         return Ok(Decimal::new(0, scale.clamp(0, MAX_DIGITS_PER_SIDE.into()) as u32));
     }
-    if digits.len() as i64 - scale > i64::from(MAX_DIGITS_PER_SIDE) {
+    if significant_digits.len() as i64 - scale > i64::from(MAX_DIGITS_PER_SIDE) {
         return Err(AmountError::TooLarge(text.to_owned()));
     }
-    let too_many_digits = || AmountError::TooManyDigits(text.to_owned());
-    if scale > i64::from(MAX_DIGITS_PER_SIDE) || digits.len() > 28 {
-        return Err(too_many_digits());
+    let too_many_digits_error = || AmountError::TooManyDigits(text.to_owned());
+    if scale > i64::from(MAX_DIGITS_PER_SIDE) || significant_digits.len() > 28 {
+        return Err(too_many_digits_error());
     }
-    let magnitude =
-        digits.parse::<i128>().map_err(|_| too_many_digits())? * 10i128.pow((-scale).max(0) as u32);
+    let magnitude = significant_digits.parse::<i128>().map_err(|_| too_many_digits_error())?
+        * 10i128.pow((-scale).max(0) as u32);
     let signed_mantissa = if mantissa_text.starts_with('-') { -magnitude } else { magnitude };
-    Decimal::try_from_i128_with_scale(signed_mantissa, scale.max(0) as u32).map_err(|_| too_many_digits())
+    Decimal::try_from_i128_with_scale(signed_mantissa, scale.max(0) as u32)
+        .map_err(|_| too_many_digits_error())
 }
 
 /// A non-negative number from a rate card, in units of 10⁻¹⁸.
@@ -77,9 +78,10 @@ pub(crate) struct FixedPoint(pub(crate) u128);
 impl FixedPoint {
     pub(crate) const ZERO: Self = Self(0);
 
-    /// Multiplies by `size`, rounding down. Saturates on overflow, which gives a threshold that usage never reaches.
+    /// Multiplies this number of units by the unit's `size`, rounding down. Saturates on overflow, which is safe
+    /// because the result is a usage threshold, and usage never reaches `u128::MAX`.
     pub(crate) fn mul_floor(self, size: u128) -> u128 {
-        scaled(self.0, size, FIXED_POINT_ONE)
+        scale_by_ratio(self.0, size, FIXED_POINT_SCALE)
     }
 }
 
@@ -96,7 +98,11 @@ impl FromStr for FixedPoint {
 
 impl fmt::Display for FixedPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format_decimal(self.0 / FIXED_POINT_ONE, self.0 % FIXED_POINT_ONE, MAX_DIGITS_PER_SIDE))
+        f.write_str(&format_decimal(
+            self.0 / FIXED_POINT_SCALE,
+            self.0 % FIXED_POINT_SCALE,
+            MAX_DIGITS_PER_SIDE,
+        ))
     }
 }
 
@@ -107,7 +113,7 @@ pub(crate) fn format_decimal(whole: u128, fraction: u128, decimal_places: u32) -
 }
 
 /// Returns `number × numerator / denominator`, rounded down and saturating. Returns 0 if `denominator` is 0.
-pub fn scaled(number: u128, numerator: u128, denominator: u128) -> u128 {
+pub fn scale_by_ratio(number: u128, numerator: u128, denominator: u128) -> u128 {
     if denominator == 0 {
         0
     } else {
@@ -163,7 +169,7 @@ impl ExactSum {
     }
 
     /// Adds `price × times`.
-    pub(crate) fn add_multiple(&mut self, price: FixedPoint, times: u128) {
+    pub(crate) fn add_product(&mut self, price: FixedPoint, times: u128) {
         self.whole_units = self.whole_units.and_then(|units| units.checked_add(price.0.checked_mul(times)?));
     }
 
@@ -171,8 +177,8 @@ impl ExactSum {
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
         let (units, minor_unit_size) = (self.whole_units?, 10u128.pow(MAX_DIGITS_PER_SIDE - decimals));
         let (minor_units, leftover) = (units / minor_unit_size, units % minor_unit_size);
-        let round_up = leftover > minor_unit_size / 2
+        let should_round_up = leftover > minor_unit_size / 2
             || (leftover == minor_unit_size / 2 && (self.remainder > 0 || minor_units % 2 == 1));
-        i128::try_from(minor_units + u128::from(round_up)).ok()
+        i128::try_from(minor_units + u128::from(should_round_up)).ok()
     }
 }

@@ -16,11 +16,11 @@ mod section;
 mod unit;
 
 pub use calendar::{DateError, Day, Month};
-pub use card::{Card, CardError};
+pub use card::{RateCard, RateCardError};
 pub use currency::{Currency, CurrencyError};
-pub use exact::{AmountError, parse_amount, scaled};
-pub use meter::{Counted, Meter, MeterError};
-pub use money::{Amount, split};
+pub use exact::{AmountError, parse_amount, scale_by_ratio};
+pub use meter::{Meter, UnknownMeterError, UsageQuantity};
+pub use money::{Amount, split_by_weights};
 pub use parser::MAX_CARD_BYTES;
 pub use rate::{
     BillingTerms, CarryOver, Charge, ChargeItem, InvoicedMonth, InvoicedTotals, MonthUsage, RateError,

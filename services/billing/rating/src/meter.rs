@@ -6,7 +6,7 @@ use std::str::FromStr;
 use meridian_types::listed;
 
 /// Usage in its meter's own unit: bytes, byte-seconds, stream-seconds or requests.
-pub type Counted = u128;
+pub type UsageQuantity = u128;
 
 /// A kind of usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +19,7 @@ pub enum Meter {
     Transfer,
     /// Stored bytes in a region, multiplied by seconds.
     Storage,
-    /// Streams in a region, multiplied by seconds.
+    /// Stream-seconds: the number of streams in a region, multiplied by how long they exist.
     Streams,
     Requests,
 }
@@ -27,7 +27,7 @@ pub enum Meter {
 /// An unknown meter name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown meter {0:?}; valid meters are {all}", all = listed(Meter::ALL))]
-pub struct MeterError(String);
+pub struct UnknownMeterError(String);
 
 impl Meter {
     /// All meters in display order, indexed by `meter as usize`.
@@ -57,7 +57,7 @@ impl Meter {
     }
 
     /// Formats a rounded quantity: `1.5 GiB`, `12.0 MiB-hours`, `0.5 stream-hours` or `1200` (requests).
-    pub fn format_human(self, quantity: Counted) -> String {
+    pub fn format_human(self, quantity: UsageQuantity) -> String {
         match self {
             Self::Ingress | Self::Egress | Self::Transfer => format_bytes(quantity),
             Self::Storage => format!("{}-hours", format_bytes(quantity.div_ceil(3_600))),
@@ -68,7 +68,7 @@ impl Meter {
     }
 }
 
-fn format_bytes(count: Counted) -> String {
+fn format_bytes(count: UsageQuantity) -> String {
     const BYTE_UNIT_NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     match (1..=BYTE_UNIT_NAMES.len()).rev().find(|power| count >> (10 * power) > 0) {
         Some(power) => format!("{} {}", format_tenths(count, 1 << (10 * power)), BYTE_UNIT_NAMES[power - 1]),
@@ -76,7 +76,7 @@ fn format_bytes(count: Counted) -> String {
     }
 }
 
-fn format_tenths(count: Counted, unit: Counted) -> String {
+fn format_tenths(count: UsageQuantity, unit: UsageQuantity) -> String {
     let tenths = count / unit * 10 + (count % unit * 10 + unit / 2) / unit;
     format!("{}.{}", tenths / 10, tenths % 10)
 }
@@ -88,9 +88,12 @@ impl fmt::Display for Meter {
 }
 
 impl FromStr for Meter {
-    type Err = MeterError;
+    type Err = UnknownMeterError;
 
-    fn from_str(text: &str) -> Result<Self, MeterError> {
-        Self::ALL.into_iter().find(|meter| meter.as_str() == text).ok_or_else(|| MeterError(text.to_owned()))
+    fn from_str(text: &str) -> Result<Self, UnknownMeterError> {
+        Self::ALL
+            .into_iter()
+            .find(|meter| meter.as_str() == text)
+            .ok_or_else(|| UnknownMeterError(text.to_owned()))
     }
 }

@@ -15,26 +15,27 @@ impl Amount {
     pub const ZERO: Self = Self(0);
 
     /// Returns the amount's weight in a [`split`]. Negative amounts weigh 0.
-    pub fn weight(self) -> u128 {
+    pub fn split_weight(self) -> u128 {
         self.0.max(0).unsigned_abs()
     }
 }
 
-/// Splits `total` in proportion to `weights`, so that the parts sum to it exactly. Each part is rounded towards 0, and
-/// the leftover goes to the largest remainders, earliest first. If all weights are 0, the split is even.
-pub fn split(total: Amount, weights: &[u128]) -> Vec<Amount> {
-    let shifted_weight_sum =
+/// Splits `total` in proportion to `weights`, so that the parts sum to exactly `total`. Each part is rounded towards 0,
+/// and the leftover units go to the parts with the largest remainders; in a tie, the earlier part wins. If all weights
+/// are 0, the split is even.
+pub fn split_by_weights(total: Amount, weights: &[u128]) -> Vec<Amount> {
+    let sum_shifted_weights =
         |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
-    let (shift, sum) = shifted_weight_sum(0)
-        .map_or_else(|| (64, shifted_weight_sum(64).unwrap_or(u128::MAX)), |sum| (0, sum));
-    let magnitude = total.0.unsigned_abs();
+    let (shift, sum) = sum_shifted_weights(0)
+        .map_or_else(|| (64, sum_shifted_weights(64).unwrap_or(u128::MAX)), |sum| (0, sum));
+    let absolute_total = total.0.unsigned_abs();
     let share_and_remainder_of = |weight: &u128| match sum {
-        0 => mul_div(magnitude, 1, weights.len() as u128),
-        _ => mul_div(magnitude, weight >> shift, sum),
+        0 => mul_div(absolute_total, 1, weights.len() as u128),
+        _ => mul_div(absolute_total, weight >> shift, sum),
     };
     let mut shares_and_remainders: Vec<(u128, u128)> =
         weights.iter().map(|weight| share_and_remainder_of(weight).unwrap_or_default()).collect();
-    let leftover_units = magnitude - shares_and_remainders.iter().map(|(part, _)| part).sum::<u128>();
+    let leftover_units = absolute_total - shares_and_remainders.iter().map(|(part, _)| part).sum::<u128>();
     let mut by_largest_remainder: Vec<usize> = (0..shares_and_remainders.len()).collect();
     by_largest_remainder.sort_by_key(|&index| Reverse(shares_and_remainders[index].1));
     for index in by_largest_remainder.into_iter().take(leftover_units as usize) {

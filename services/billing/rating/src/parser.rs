@@ -4,7 +4,7 @@ use meridian_types::RegionName;
 use toml::de::DeTable;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, CardError, DatedAmount, PricesByRegion, PricingPeriod};
+use crate::card::{DatedAmount, PricesByRegion, PricingPeriod, RateCard, RateCardError};
 use crate::currency::Currency;
 use crate::exact::FixedPoint;
 use crate::meter::Meter;
@@ -19,11 +19,11 @@ pub const MAX_CARD_BYTES: usize = 64 << 10;
 /// The maximum length of a name that is printed on invoices.
 const MAX_NAME_CHARS: usize = 200;
 
-impl Card {
+impl RateCard {
     /// Parses a TOML rate card, as described in docs/billing/rate-cards.md.
-    pub fn parse(text: &str) -> Result<Self, CardError> {
+    pub fn parse(text: &str) -> Result<Self, RateCardError> {
         if text.len() > MAX_CARD_BYTES {
-            return Err(CardError::new(format!(
+            return Err(RateCardError::new(format!(
                 "the rate card is {} bytes, but the limit is 64 KiB",
                 text.len()
             )));
@@ -35,7 +35,7 @@ impl Card {
         })?;
         let allowed_keys = ["currency", "issuer", "period", "commitment", "credit"];
         let card = TomlSection::new(text, table.get_ref(), 0, "a rate card", &allowed_keys)?;
-        let currency = card.require("currency", "\"USD\"")?;
+        let currency = card.parse_required("currency", "\"USD\"")?;
         Ok(Self {
             currency,
             issuer: if card.has("issuer") { parse_name(&card, "issuer")? } else { String::new() },
@@ -46,8 +46,8 @@ impl Card {
     }
 }
 
-fn parse_name(section: &TomlSection, key: &str) -> Result<String, CardError> {
-    let name: String = section.require(key, "\"welcome\"")?;
+fn parse_name(section: &TomlSection, key: &str) -> Result<String, RateCardError> {
+    let name: String = section.parse_required(key, "\"welcome\"")?;
     if name.trim().is_empty() || name.chars().count() > MAX_NAME_CHARS || name.contains(char::is_control) {
         return Err(
             section.error(key, format!("`{key}` must be a single line of 1 to {MAX_NAME_CHARS} characters"))
@@ -57,8 +57,8 @@ fn parse_name(section: &TomlSection, key: &str) -> Result<String, CardError> {
 }
 
 /// Parses `from` and `until`. Without `until`, the range ends on the last representable day.
-fn parse_date_range(section: &TomlSection) -> Result<(Day, Day), CardError> {
-    let from = section.require("from", "2026-01-01")?;
+fn parse_date_range(section: &TomlSection) -> Result<(Day, Day), RateCardError> {
+    let from = section.parse_required("from", "2026-01-01")?;
     match section.get("until")?.unwrap_or(Month::LAST.last_day()) {
         until if until < from => Err(section.error(
             "until",
@@ -68,7 +68,7 @@ fn parse_date_range(section: &TomlSection) -> Result<(Day, Day), CardError> {
     }
 }
 
-fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, CardError> {
+fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, RateCardError> {
     let mut periods = Vec::new();
     for section in card.child_sections("period", "a period", &["from", "until", "minimum", "price"])? {
         let (first_day, last_day) = parse_date_range(&section)?;
@@ -111,17 +111,17 @@ fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, CardError> {
     Ok(periods.into_iter().map(|(period, _)| period).collect())
 }
 
-fn parse_prices(period: &TomlSection) -> Result<[PricesByRegion; Meter::ALL.len()], CardError> {
+fn parse_prices(period: &TomlSection) -> Result<[PricesByRegion; Meter::ALL.len()], RateCardError> {
     let mut prices: [PricesByRegion; Meter::ALL.len()] = Default::default();
     let allowed_keys = ["meter", "region", "unit", "free", "model", "price", "size", "tiers"];
     for section in period.child_sections("price", "a price", &allowed_keys)? {
-        let meter: Meter = section.require("meter", "\"ingress\"")?;
+        let meter: Meter = section.parse_required("meter", "\"ingress\"")?;
         let region = section.get::<RegionName>("region")?.map(|region| region.to_string());
-        let unit: String = section.require("unit", &format!("\"{}\"", Unit::default_for(meter)))?;
+        let unit: String = section.parse_required("unit", &format!("\"{}\"", Unit::default_for(meter)))?;
         let unit = Unit::parse(meter, &unit).ok_or_else(|| {
             section.error(
                 "unit",
-                format!("invalid unit {unit:?} for {meter}: expected {}", Unit::choices(meter)),
+                format!("invalid unit {unit:?} for {meter}: expected {}", Unit::valid_units_text(meter)),
             )
         })?;
         let price = Price {
@@ -139,9 +139,9 @@ fn parse_prices(period: &TomlSection) -> Result<[PricesByRegion; Meter::ALL.len(
     Ok(prices)
 }
 
-fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, CardError> {
+fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, RateCardError> {
     let name = price.get::<String>("model")?.unwrap_or_else(|| "flat".to_owned());
-    let allow_only = |allowed_keys: &[&str]| {
+    let check_allowed_keys = |allowed_keys: &[&str]| {
         let Some(key) =
             ["tiers", "size", "price"].into_iter().find(|key| price.has(key) && !allowed_keys.contains(key))
         else {
@@ -155,28 +155,32 @@ fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, CardErro
         Err(price.error(key, format!("a {name} price cannot have `{key}`; {remedy}")))
     };
     match name.as_str() {
-        "flat" => {
-            allow_only(&["price"]).and_then(|()| price.require("price", "0.05")).map(PricingModel::Flat)
+        "flat" => check_allowed_keys(&["price"])
+            .and_then(|()| price.parse_required("price", "0.05"))
+            .map(PricingModel::Flat),
+        "graduated" => {
+            check_allowed_keys(&["tiers"]).and_then(|()| parse_tiers(price)).map(PricingModel::Graduated)
         }
-        "graduated" => allow_only(&["tiers"]).and_then(|()| parse_tiers(price)).map(PricingModel::Graduated),
-        "volume" => allow_only(&["tiers"]).and_then(|()| parse_tiers(price)).map(PricingModel::Volume),
+        "volume" => {
+            check_allowed_keys(&["tiers"]).and_then(|()| parse_tiers(price)).map(PricingModel::Volume)
+        }
         "package" => {
-            allow_only(&["price", "size"])?;
-            let size: FixedPoint = price.require("size", "100")?;
-            if size.mul_floor(unit.size(Month::FIRST.next())) == 0 {
+            check_allowed_keys(&["price", "size"])?;
+            let package_size: FixedPoint = price.parse_required("size", "100")?;
+            if package_size.mul_floor(unit.size_in_base_units(Month::FIRST.next())) == 0 {
                 return Err(price.error(
                     "size",
-                    format!("a package size of {size} {unit} is too small; increase `size`"),
+                    format!("a package size of {package_size} {unit} is too small; increase `size`"),
                 ));
             }
-            Ok(PricingModel::Package { size, price: price.require("price", "5")? })
+            Ok(PricingModel::Package { size: package_size, price: price.parse_required("price", "5")? })
         }
         _ => Err(price
             .error("model", format!("unknown model {name:?}: expected flat, graduated, volume or package"))),
     }
 }
 
-fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, CardError> {
+fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, RateCardError> {
     let sections = unit_price.child_sections("tiers", "a tier", &["up_to", "price", "flat", "from"])?;
     if sections.is_empty() {
         let example = "`tiers = [{ up_to = 100, price = 0.05 }, { price = 0.04 }]`";
@@ -193,9 +197,9 @@ fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, CardError> {
             ));
         }
         // Stripe writes the last tier's limit as `inf`.
-        let is_unbounded = tier.get::<String>("up_to")?.is_some_and(|up_to| up_to == "inf");
-        let up_to: Option<FixedPoint> = if is_unbounded { None } else { tier.get("up_to")? };
-        let problem = match (up_to, number == sections.len()) {
+        let is_unbounded = tier.get::<String>("up_to")?.is_some_and(|tier_end| tier_end == "inf");
+        let tier_end: Option<FixedPoint> = if is_unbounded { None } else { tier.get("up_to")? };
+        let problem = match (tier_end, number == sections.len()) {
             (Some(end), _) if end <= tier_start => Some(format!(
                 "overlapping tiers: tier {number} starts at {tier_start} and ends at {end}; `up_to` must \
                  increase with each tier"
@@ -215,10 +219,10 @@ fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, CardError> {
         let unit_price = if flat_fee.is_some() {
             tier.get("price")?.unwrap_or_default()
         } else {
-            tier.require("price", "0.05")?
+            tier.parse_required("price", "0.05")?
         };
-        tiers.push(Tier { up_to, unit_price, flat_fee: flat_fee.unwrap_or_default() });
-        tier_start = up_to.unwrap_or(tier_start);
+        tiers.push(Tier { upper_bound: tier_end, unit_price, flat_fee: flat_fee.unwrap_or_default() });
+        tier_start = tier_end.unwrap_or(tier_start);
     }
     Ok(tiers)
 }
@@ -228,11 +232,11 @@ fn parse_dated_amounts<'a>(
     key: &str,
     description: &'static str,
     currency: Currency,
-) -> Result<Vec<(DatedAmount, TomlSection<'a>)>, CardError> {
+) -> Result<Vec<(DatedAmount, TomlSection<'a>)>, RateCardError> {
     let mut entries: Vec<(DatedAmount, TomlSection)> = Vec::new();
     for section in card.child_sections(key, description, &["name", "amount", "from", "until"])? {
         let (name, (first_day, last_day)) = (parse_name(&section, "name")?, parse_date_range(&section)?);
-        let amount = currency.parse(&section.require::<String>("amount", "100")?);
+        let amount = currency.parse_amount(&section.parse_required::<String>("amount", "100")?);
         let amount = amount.map_err(|error| section.error("amount", format!("`amount`: {error}")))?;
         if amount <= Amount::ZERO {
             return Err(
@@ -248,12 +252,12 @@ fn parse_dated_amounts<'a>(
     Ok(entries)
 }
 
-fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
+fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, RateCardError> {
     let mut entries = parse_dated_amounts(card, "commitment", "a commitment", currency)?;
     entries.sort_by_key(|(entry, _)| entry.first_day);
     let mut previous_entry: Option<&DatedAmount> = None;
     for (entry, section) in &entries {
-        section.require::<Day>("until", "2026-12-31")?;
+        section.parse_required::<Day>("until", "2026-12-31")?;
         let month_boundaries = [
             ("from", entry.first_day, entry.first_day.month().first_day()),
             ("until", entry.last_day, entry.last_day.month().last_day()),
@@ -279,7 +283,7 @@ fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<Dated
     Ok(entries.into_iter().map(|(entry, _)| entry).collect())
 }
 
-fn parse_credits(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
+fn parse_credits(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, RateCardError> {
     let mut entries: Vec<DatedAmount> = parse_dated_amounts(card, "credit", "a credit", currency)?
         .into_iter()
         .map(|(entry, _)| entry)

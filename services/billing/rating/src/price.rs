@@ -1,8 +1,8 @@
-//! Pricing models, and the cost of a range of a month's usage under one price.
+//! Defines the pricing models, and computes what a part of a month's usage costs at a given price.
 
 use crate::calendar::Month;
 use crate::exact::{ExactSum, FixedPoint};
-use crate::meter::Counted;
+use crate::meter::UsageQuantity;
 use crate::unit::Unit;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) enum PricingModel {
 /// One price tier. It starts where the previous tier ends, and only the last tier has no upper limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tier {
-    pub(crate) up_to: Option<FixedPoint>,
+    pub(crate) upper_bound: Option<FixedPoint>,
     pub(crate) unit_price: FixedPoint,
     pub(crate) flat_fee: FixedPoint,
 }
@@ -32,29 +32,31 @@ pub(crate) struct Tier {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UsageRange {
     /// The month's usage before the first day of the range.
-    pub(crate) cumulative_start: Counted,
+    pub(crate) cumulative_usage_at_start: UsageQuantity,
     /// The month's usage up to and including the last day of the range.
-    pub(crate) cumulative_end: Counted,
-    pub(crate) month_total: Counted,
+    pub(crate) cumulative_end: UsageQuantity,
+    pub(crate) month_total: UsageQuantity,
 }
 
 impl Price {
     /// Returns the cost of `usage_range` and the calculation steps to show on the invoice. Splitting a range in two
     /// does not change its total cost.
     pub(crate) fn cost(&self, usage_range: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
-        let unit_size = self.unit.size(month);
+        let unit_size = self.unit.size_in_base_units(month);
         let format_quantity =
             |counted| format!("{} {}", self.unit.format_quantity(counted, month), self.unit);
         let (mut cost, mut steps) = (ExactSum::with_divisor(unit_size), Vec::new());
 
         let free_quantity = self.free_units.mul_floor(unit_size);
         let [from, to, month_total] =
-            [usage_range.cumulative_start, usage_range.cumulative_end, usage_range.month_total]
+            [usage_range.cumulative_usage_at_start, usage_range.cumulative_end, usage_range.month_total]
                 .map(|counted| counted.saturating_sub(free_quantity));
-        if usage_range.cumulative_start < free_quantity {
+        if usage_range.cumulative_usage_at_start < free_quantity {
             steps.push(format!(
                 "{} free",
-                format_quantity(usage_range.cumulative_end.min(free_quantity) - usage_range.cumulative_start)
+                format_quantity(
+                    usage_range.cumulative_end.min(free_quantity) - usage_range.cumulative_usage_at_start
+                )
             ));
         }
         if from == to {
@@ -69,7 +71,7 @@ impl Price {
             PricingModel::Package { size: units, price } => {
                 let package_size = units.mul_floor(unit_size).max(1);
                 let packages_started = to.div_ceil(package_size) - from.div_ceil(package_size);
-                cost.add_multiple(*price, packages_started);
+                cost.add_product(*price, packages_started);
                 let name = if packages_started == 1 { "package" } else { "packages" };
                 steps.push(format!("{packages_started} {name} of {units} {} × {price}", self.unit));
             }
@@ -77,7 +79,8 @@ impl Price {
                 let is_volume_priced = matches!(self.model, PricingModel::Volume(_));
                 let mut tier_start = 0;
                 for (number, tier) in (1..).zip(tiers) {
-                    let tier_end = tier.up_to.map_or(Counted::MAX, |up_to| up_to.mul_floor(unit_size));
+                    let tier_end =
+                        tier.upper_bound.map_or(UsageQuantity::MAX, |up_to| up_to.mul_floor(unit_size));
                     let quantity_in_tier = match is_volume_priced {
                         false => to.min(tier_end).saturating_sub(from.max(tier_start)),
                         true if tier_start < month_total && month_total <= tier_end => to - from,
@@ -92,7 +95,7 @@ impl Price {
                         ));
                         // Charge a tier's flat fee only once, in the range of days in which usage enters the tier.
                         if tier.flat_fee > FixedPoint::ZERO && from <= tier_start && tier_start < to {
-                            cost.add_multiple(tier.flat_fee, 1);
+                            cost.add_product(tier.flat_fee, 1);
                             steps.push(format!("tier {number}: flat fee of {}", tier.flat_fee));
                         }
                     }

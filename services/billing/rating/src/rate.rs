@@ -1,17 +1,18 @@
-//! Computes a month's charges: usage at the card's prices, then the minimum, any commitment that ends, and credits.
+//! Computes a month's charges. Prices the usage with the rate card, then applies the minimum charge, any spend
+//! commitment that ends in the month, and credits.
 
 use std::collections::BTreeMap;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, PricesByRegion, has_regional_price};
+use crate::card::{PricesByRegion, RateCard, has_regional_price};
 use crate::currency::Currency;
 use crate::exact::ExactSum;
-use crate::meter::{Counted, Meter};
+use crate::meter::{Meter, UsageQuantity};
 use crate::money::Amount;
 use crate::price::UsageRange;
 use crate::unit::Unit;
 
-type DailyCounts = [Counted; 31];
+type DailyCounts = [UsageQuantity; 31];
 
 /// One organisation's usage in a month, by meter, region and day.
 #[derive(Clone, Debug)]
@@ -27,11 +28,11 @@ impl<'a> MonthUsage<'a> {
     }
 
     /// Adds usage to `day`. A day in another month is ignored.
-    pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, quantity: Counted) {
+    pub fn add(&mut self, meter: Meter, region: &'a str, day: Day, quantity: UsageQuantity) {
         if quantity > 0 && day.month() == self.month {
-            let sum =
+            let day_total =
                 &mut self.usage_by_meter[meter as usize].entry(region).or_default()[day.index_in_month()];
-            *sum = sum.saturating_add(quantity);
+            *day_total = day_total.saturating_add(quantity);
         }
     }
 }
@@ -39,7 +40,8 @@ impl<'a> MonthUsage<'a> {
 /// The kind of a charge.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ChargeItem {
-    /// Usage in a region that has its own price, or in all other regions if `None`.
+    /// Usage of a meter in the named region, which has its own price. `None` stands for all regions without their own
+    /// price.
     Usage(Meter, Option<String>),
     /// The shortfall from the monthly minimum.
     Minimum,
@@ -56,7 +58,7 @@ pub struct Charge {
     pub first_day: Day,
     pub last_day: Day,
     /// For a usage charge, the quantity and the unit of its price.
-    pub quantity_and_unit: Option<(Counted, Unit)>,
+    pub quantity_and_unit: Option<(UsageQuantity, Unit)>,
     /// The rounded amount. Negative for a credit.
     pub amount: Amount,
     /// The calculation steps shown on the invoice.
@@ -70,7 +72,8 @@ pub struct CarryOver {
     commitment_spend: BTreeMap<(Currency, Month), Amount>,
     /// The amount used of each credit, by name.
     credits_used: BTreeMap<(Currency, String), Amount>,
-    /// The charges per month that the original cluster had invoiced, if this cluster was restored from a backup.
+    /// If this cluster was restored from a backup: the charges that the backed-up cluster had already invoiced, by
+    /// currency and month.
     invoiced_before_restore: BTreeMap<(Currency, Month), InvoicedMonth>,
 }
 
@@ -89,24 +92,26 @@ pub struct InvoicedMonth {
     /// The amount charged for usage.
     pub usage: Amount,
     /// The amount charged beyond usage, to reach a minimum or a spend commitment.
-    pub shortfall: Amount,
+    pub shortfall_charge: Amount,
 }
 
 impl From<InvoicedTotals> for CarryOver {
     fn from(InvoicedTotals { months, credits_used }: InvoicedTotals) -> Self {
         let commitment_spend =
-            months.iter().map(|(key, month)| (*key, month.usage + month.shortfall)).collect();
+            months.iter().map(|(key, month)| (*key, month.usage + month.shortfall_charge)).collect();
         Self { commitment_spend, credits_used, invoiced_before_restore: months }
     }
 }
 
-/// Selects which of a card's terms apply to a month.
+/// Selects whether a rate card's monthly minimum and spend commitment apply to a month, in addition to its usage
+/// prices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BillingTerms {
     All,
     /// Only usage is charged, without a monthly minimum or spend commitment.
     UsageOnly,
-    /// All terms apply, and this is the organisation's last month, so an unexpired spend commitment is due now.
+    /// The organisation's last month. All billing terms apply, and any spend commitment that has not expired is also
+    /// due.
     FinalMonth,
 }
 
@@ -119,9 +124,9 @@ pub enum RateError {
          if the usage is free)"
     )]
     Uncovered {
-        /// The first meter with uncovered usage.
+        /// The first meter with usage on a day that no period of the rate card covers.
         meter: Meter,
-        /// That meter's first uncovered day.
+        /// The first day on which the meter has usage that the rate card does not cover.
         day: Day,
     },
     /// An amount is too large to represent.
@@ -132,9 +137,11 @@ pub enum RateError {
     TooLarge(Month),
 }
 
-impl Card {
-    /// Computes the charges of a month. Rate an organisation's months in order with the same `carry_over`, which is
-    /// unchanged on error.
+impl RateCard {
+    /// Computes the charges of one month.
+    ///
+    /// The caller must rate an organisation's months in order, and pass the same `carry_over` each time. On error,
+    /// `carry_over` is unchanged.
     pub fn rate(
         &self,
         usage: &MonthUsage,
@@ -144,7 +151,7 @@ impl Card {
         let (month, currency) = (usage.month, self.currency);
         let mut charges = Vec::new();
         for meter in Meter::ALL {
-            self.rate_meter(meter, usage, &mut charges)?;
+            self.add_meter_charges(meter, usage, &mut charges)?;
         }
         let sum_charges = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
         let (first_day, last_day) = (month.first_day(), month.last_day());
@@ -162,17 +169,17 @@ impl Card {
         let mut month_spend = if let Some(invoiced) =
             carry_over.invoiced_before_restore.get(&(currency, month))
         {
-            // The month was partly invoiced before a restore, including any top-up to the monthly minimum. Offset
-            // further usage against that top-up first.
-            let prepaid_amount = usage_cost.min(invoiced.shortfall);
+            // Part of the month was invoiced before a restore, possibly with a top-up to the monthly minimum. That
+            // top-up is already paid, so deduct it from the cost of further usage.
+            let prepaid_amount = usage_cost.min(invoiced.shortfall_charge);
             if prepaid_amount > Amount::ZERO {
                 let pricing_step = format!(
                     "{} was invoiced beyond usage before the restore",
-                    format_amount(invoiced.shortfall)
+                    format_amount(invoiced.shortfall_charge)
                 );
                 charges.push(whole_month_charge(ChargeItem::Minimum, -prepaid_amount, pricing_step));
             }
-            invoiced.usage + usage_cost.max(invoiced.shortfall)
+            invoiced.usage + usage_cost.max(invoiced.shortfall_charge)
         } else {
             let minimum =
                 if terms == BillingTerms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
@@ -209,8 +216,8 @@ impl Card {
                     commitment.amount - total_spent,
                     pricing_step,
                 ));
-                // If the unspent commitment is billed early, count that charge as spend. Otherwise the commitment's
-                // last month would bill it again.
+                // If the unspent part of the commitment is billed before the commitment ends, count that charge as
+                // spend. Otherwise the invoice for the commitment's last month would bill the same amount again.
                 if last_day < commitment.last_day {
                     month_spend += commitment.amount - total_spent;
                 }
@@ -246,33 +253,33 @@ impl Card {
     }
 
     fn prorated_minimum(&self, month: Month) -> Result<Amount, RateError> {
-        let mut minimum = ExactSum::with_divisor(month.day_count() as u128);
+        let mut minimum_charge_sum = ExactSum::with_divisor(month.day_count() as u128);
         month
             .days()
             .filter_map(|day| self.period(day))
-            .for_each(|period| minimum.add_fraction(period.monthly_minimum, 1));
-        self.currency.round(minimum).ok_or(RateError::TooLarge(month))
+            .for_each(|period| minimum_charge_sum.add_fraction(period.monthly_minimum, 1));
+        self.currency.round(minimum_charge_sum).ok_or(RateError::TooLarge(month))
     }
 
     /// Splits `month` into ranges of consecutive days with the same prices for `meter`, even across pricing periods.
     /// Each range is billed as one invoice line.
-    fn price_runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&PricesByRegion>)> {
-        let mut runs: Vec<(Day, Day, Option<&PricesByRegion>)> = Vec::new();
-        let mut run_start = month.first_day();
-        while run_start.month() == month {
-            let period = self.period(run_start);
-            let run_end = period.map_or(run_start, |period| period.last_day.min(month.last_day()));
+    fn price_day_ranges(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&PricesByRegion>)> {
+        let mut price_runs: Vec<(Day, Day, Option<&PricesByRegion>)> = Vec::new();
+        let mut run_first_day = month.first_day();
+        while run_first_day.month() == month {
+            let period = self.period(run_first_day);
+            let run_end = period.map_or(run_first_day, |period| period.last_day.min(month.last_day()));
             let prices = period.map(|period| &period.prices[meter as usize]);
-            match runs.last_mut() {
+            match price_runs.last_mut() {
                 Some(run) if run.2 == prices && prices.is_some() => run.1 = run_end,
-                _ => runs.push((run_start, run_end, prices)),
+                _ => price_runs.push((run_first_day, run_end, prices)),
             }
-            run_start = run_end.next();
+            run_first_day = run_end.next();
         }
-        runs
+        price_runs
     }
 
-    fn rate_meter(
+    fn add_meter_charges(
         &self,
         meter: Meter,
         usage: &MonthUsage,
@@ -282,7 +289,7 @@ impl Card {
         if regions.is_empty() {
             return Ok(());
         }
-        for (first_day, last_day, prices) in self.price_runs(meter, month) {
+        for (first_day, last_day, prices) in self.price_day_ranges(meter, month) {
             let Some(prices) = prices else {
                 if regions.values().any(|days| days[first_day.index_in_month()] > 0) {
                     return Err(RateError::Uncovered { meter, day: first_day });
@@ -291,26 +298,33 @@ impl Card {
             };
             let mut ranges_by_region: BTreeMap<Option<&str>, UsageRange> = BTreeMap::new();
             for (&region, days) in regions {
-                let is_regional = has_regional_price(prices, region);
-                let sum = ranges_by_region.entry(is_regional.then_some(region)).or_insert(UsageRange {
-                    cumulative_start: 0,
-                    cumulative_end: 0,
-                    month_total: 0,
-                });
-                let add = |sum: Counted, days: &[Counted]| {
+                let is_priced_by_region = has_regional_price(prices, region);
+                let usage_range =
+                    ranges_by_region.entry(is_priced_by_region.then_some(region)).or_insert(UsageRange {
+                        cumulative_usage_at_start: 0,
+                        cumulative_end: 0,
+                        month_total: 0,
+                    });
+                let add_days = |usage_range: UsageQuantity, days: &[UsageQuantity]| {
                     days.iter()
-                        .try_fold(sum, |sum, day| sum.checked_add(*day))
+                        .try_fold(usage_range, |usage_range, day| usage_range.checked_add(*day))
                         .ok_or(RateError::TooLarge(month))
                 };
-                *sum = UsageRange {
-                    cumulative_start: add(sum.cumulative_start, &days[..first_day.index_in_month()])?,
-                    cumulative_end: add(sum.cumulative_end, &days[..=last_day.index_in_month()])?,
-                    month_total: add(sum.month_total, days)?,
+                *usage_range = UsageRange {
+                    cumulative_usage_at_start: add_days(
+                        usage_range.cumulative_usage_at_start,
+                        &days[..first_day.index_in_month()],
+                    )?,
+                    cumulative_end: add_days(
+                        usage_range.cumulative_end,
+                        &days[..=last_day.index_in_month()],
+                    )?,
+                    month_total: add_days(usage_range.month_total, days)?,
                 };
             }
             for (region, range) in ranges_by_region
                 .into_iter()
-                .filter(|(_, range)| range.cumulative_start < range.cumulative_end)
+                .filter(|(_, range)| range.cumulative_usage_at_start < range.cumulative_end)
             {
                 let region = region.map(str::to_owned);
                 let (unit, amount, pricing_steps) = match prices.get(&region) {
@@ -324,7 +338,7 @@ impl Card {
                         )
                     }
                 };
-                let quantity_and_unit = Some((range.cumulative_end - range.cumulative_start, unit));
+                let quantity_and_unit = Some((range.cumulative_end - range.cumulative_usage_at_start, unit));
                 charges.push(Charge {
                     item: ChargeItem::Usage(meter, region),
                     first_day,

@@ -7,7 +7,7 @@ use meridian_types::listed;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::card::CardError;
+use crate::card::RateCardError;
 
 pub(crate) struct TomlSection<'a> {
     file_text: &'a str,
@@ -18,9 +18,9 @@ pub(crate) struct TomlSection<'a> {
     description: &'static str,
 }
 
-pub(crate) fn error_at(text: &str, byte_offset: usize, message: impl Into<String>) -> CardError {
+pub(crate) fn error_at(text: &str, byte_offset: usize, message: impl Into<String>) -> RateCardError {
     let newline_count = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count();
-    CardError { line: Some(newline_count + 1), message: message.into() }
+    RateCardError { line: Some(newline_count + 1), message: message.into() }
 }
 
 impl<'a> TomlSection<'a> {
@@ -31,7 +31,7 @@ impl<'a> TomlSection<'a> {
         byte_offset: usize,
         description: &'static str,
         allowed_keys: &[&str],
-    ) -> Result<Self, CardError> {
+    ) -> Result<Self, RateCardError> {
         let unknown_keys = table.keys().filter(|key| !allowed_keys.contains(&&**key.get_ref()));
         if let Some(key) = unknown_keys.min_by_key(|key| key.span().start) {
             let name: &str = key.get_ref();
@@ -63,7 +63,7 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Creates an error at the line of `key`, or of the section if the key is absent.
-    pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> CardError {
+    pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> RateCardError {
         error_at(
             self.file_text,
             self.value(key).map_or(self.byte_offset, |value| value.span().start),
@@ -72,7 +72,7 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Parses an optional value, whether quoted or not.
-    pub(crate) fn get<T: FromStr<Err: Display>>(&self, key: &str) -> Result<Option<T>, CardError> {
+    pub(crate) fn get<T: FromStr<Err: Display>>(&self, key: &str) -> Result<Option<T>, RateCardError> {
         let text = match self.value(key).map(Spanned::get_ref) {
             None => return Ok(None),
             Some(DeValue::String(text)) => text.to_string(),
@@ -90,7 +90,11 @@ impl<'a> TomlSection<'a> {
     }
 
     /// Parses a required value.
-    pub(crate) fn require<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
+    pub(crate) fn parse_required<T: FromStr<Err: Display>>(
+        &self,
+        key: &str,
+        example: &str,
+    ) -> Result<T, RateCardError> {
         let missing_key_error = || {
             self.error(
                 key,
@@ -106,7 +110,7 @@ impl<'a> TomlSection<'a> {
         key: &str,
         description: &'static str,
         allowed_keys: &[&str],
-    ) -> Result<Vec<Self>, CardError> {
+    ) -> Result<Vec<Self>, RateCardError> {
         let to_section = |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
             DeValue::Table(table) => {
                 Self::new(self.file_text, table, value.span().start, description, allowed_keys)

@@ -3,10 +3,10 @@
 use std::fmt;
 
 use crate::calendar::Month;
-use crate::exact::{format_decimal, scaled};
-use crate::meter::{Counted, Meter};
+use crate::exact::{format_decimal, scale_by_ratio};
+use crate::meter::{Meter, UsageQuantity};
 
-type UnitDefinition = (&'static str, Counted);
+type UnitDefinition = (&'static str, UsageQuantity);
 
 const GIB: UnitDefinition = ("GiB", 1 << 30);
 const BYTE_UNITS: [UnitDefinition; 12] = [
@@ -49,11 +49,11 @@ impl TimeUnit {
         }
     }
 
-    fn seconds(self, month: Month) -> Counted {
+    fn seconds(self, month: Month) -> UsageQuantity {
         match self {
             Self::Hour => 3_600,
             Self::Day => 86_400,
-            Self::Month => 86_400 * month.day_count() as Counted,
+            Self::Month => 86_400 * month.day_count() as UsageQuantity,
         }
     }
 }
@@ -73,12 +73,15 @@ impl Unit {
             Meter::Requests => (&REQUEST_UNITS, text, None),
             Meter::Storage | Meter::Streams => {
                 let (name, time_unit) = text.split_once('-')?;
-                let time_unit =
-                    TimeUnit::ALL.into_iter().find(|candidate| candidate.as_str() == singular(time_unit))?;
+                let time_unit = TimeUnit::ALL
+                    .into_iter()
+                    .find(|candidate| candidate.as_str() == strip_plural_suffix(time_unit))?;
                 (if meter == Meter::Storage { &BYTE_UNITS } else { &STREAM_UNITS }, name, Some(time_unit))
             }
         };
-        let definition = definitions.iter().find(|(scale_name, _)| singular(scale_name) == singular(name))?;
+        let definition = definitions
+            .iter()
+            .find(|(scale_name, _)| strip_plural_suffix(scale_name) == strip_plural_suffix(name))?;
         Some(Self { definition: *definition, time_unit })
     }
 
@@ -93,7 +96,7 @@ impl Unit {
     }
 
     /// Lists the valid units of `meter`, for error messages.
-    pub(crate) fn choices(meter: Meter) -> &'static str {
+    pub(crate) fn valid_units_text(meter: Meter) -> &'static str {
         match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => {
                 "B, kB, MB, GB, TB, PB, KiB, MiB, GiB, TiB or PiB"
@@ -105,23 +108,24 @@ impl Unit {
     }
 
     /// Returns the size of one unit in `month`, in the meter's base unit.
-    pub fn size(self, month: Month) -> Counted {
+    pub fn size_in_base_units(self, month: Month) -> UsageQuantity {
         self.definition.1 * self.time_unit.map_or(1, |span| span.seconds(month))
     }
 
-    /// Formats `counted` in this unit, truncated to 6 decimals, or to 12 if it is below a thousandth.
-    pub fn format_quantity(self, counted: Counted, month: Month) -> String {
-        let size = self.size(month);
-        let decimal_places = if counted < size / 1_000 { 12 } else { 6 };
+    /// Formats the raw meter count `counted` in this unit. The result is truncated to 6 decimal places, or to 12 if the
+    /// quantity is less than a thousandth of the unit.
+    pub fn format_quantity(self, counted: UsageQuantity, month: Month) -> String {
+        let unit_size = self.size_in_base_units(month);
+        let decimal_places = if counted < unit_size / 1_000 { 12 } else { 6 };
         format_decimal(
-            counted / size,
-            scaled(counted % size, 10u128.pow(decimal_places), size),
+            counted / unit_size,
+            scale_by_ratio(counted % unit_size, 10u128.pow(decimal_places), unit_size),
             decimal_places,
         )
     }
 }
 
-fn singular(name: &str) -> &str {
+fn strip_plural_suffix(name: &str) -> &str {
     name.strip_suffix('s').unwrap_or(name)
 }
 

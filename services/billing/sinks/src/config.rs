@@ -31,22 +31,22 @@ pub(crate) struct SinkConfig {
 }
 
 pub(crate) enum Destination {
-    Http(Uri, HttpKind),
+    Http(Uri, HttpSinkKind),
     Postgres(DatabaseConfig),
 }
 
 #[derive(Clone)]
-pub(crate) enum HttpKind {
+pub(crate) enum HttpSinkKind {
     /// A webhook, with the number of CloudEvents sent per request.
     Webhook(usize),
-    Stripe(ServiceMapping),
-    Lago(ServiceMapping),
-    OpenMeter(ServiceMapping),
+    Stripe(BillingServiceMapping),
+    Lago(BillingServiceMapping),
+    OpenMeter(BillingServiceMapping),
 }
 
 /// Maps organisations and meters to their names in a billing service.
 #[derive(Clone)]
-pub(crate) struct ServiceMapping {
+pub(crate) struct BillingServiceMapping {
     /// The label that holds the customer id. If `None`, the organisation's name is used.
     pub customer_label: Option<String>,
     pub meter_prefix: String,
@@ -76,10 +76,11 @@ pub(crate) enum SslMode {
 }
 
 impl Config {
-    /// Reads the file. Relative paths in it are resolved against its directory.
+    /// Reads the configuration file at `path`. Relative paths in the file are resolved against the file's directory.
     ///
     /// # Errors
-    /// [`SinkError::Input`], naming the sink and the key.
+    /// Fails if the file cannot be read. An invalid setting gives [`SinkError::Input`], whose message names the sink
+    /// and the key.
     pub fn read(path: &Path) -> Result<Self, SinkError> {
         let text = meridian_files::read_text(path).map_err(|error| SinkError::file(path, &error))?;
         Self::parse(&text, path).map_err(|reason| SinkError::Input(format!("{}: {reason}", path.display())))
@@ -95,7 +96,7 @@ impl Config {
         let mut reader = TableReader { table, dir, known_keys: Vec::new() };
         let state_path = reader.take_path("state")?.unwrap_or_else(|| path.with_extension("state"));
         let sink_tables =
-            reader.take("sink", "an array of tables, each starting with [[sink]]", |value| {
+            reader.take_value("sink", "an array of tables, each starting with [[sink]]", |value| {
                 value.as_array()?.iter().map(|sink| sink.as_table().cloned()).collect::<Option<Vec<_>>>()
             })?;
         reader.reject_unknown_keys()?;
@@ -122,21 +123,21 @@ impl SinkConfig {
         let destination = match kind.as_str() {
             "webhook" => Destination::Http(
                 reader.take_url()?,
-                HttpKind::Webhook(reader.take_number("batch", 1000)?.map_or(1, usize::from)),
+                HttpSinkKind::Webhook(reader.take_number("batch", 1000)?.map_or(1, usize::from)),
             ),
             "stripe" => {
                 let (url, mapping) = (reader.take_url()?, reader.take_mapping(Some("stripe-customer"))?);
                 Destination::Http(
                     url,
-                    HttpKind::Stripe(ServiceMapping { units: reader.take_units()?, ..mapping }),
+                    HttpSinkKind::Stripe(BillingServiceMapping { units: reader.take_units()?, ..mapping }),
                 )
             }
             "lago" => Destination::Http(
                 reader.take_url()?,
-                HttpKind::Lago(reader.take_mapping(Some("lago-subscription"))?),
+                HttpSinkKind::Lago(reader.take_mapping(Some("lago-subscription"))?),
             ),
             "openmeter" => {
-                Destination::Http(reader.take_url()?, HttpKind::OpenMeter(reader.take_mapping(None)?))
+                Destination::Http(reader.take_url()?, HttpSinkKind::OpenMeter(reader.take_mapping(None)?))
             }
             "postgres" => Destination::Postgres(reader.take_database()?),
             _ => return Err("kind must be webhook, stripe, lago, openmeter or postgres".to_owned()),
@@ -147,14 +148,15 @@ impl SinkConfig {
             }
             (file, variable) => file.map(SecretSource::File).or(variable.map(SecretSource::EnvVar)),
         };
-        let export_since = reader.take("since", "a date, such as 2026-03-01", |value| {
-            let day = value.as_datetime().map(ToString::to_string).or(value.as_str().map(str::to_owned));
-            day?.parse().ok().map(Day::start)
+        let export_since = reader.take_value("since", "a date, such as 2026-03-01", |value| {
+            let day_text = value.as_datetime().map(ToString::to_string).or(value.as_str().map(str::to_owned));
+            day_text?.parse().ok().map(Day::start)
         })?;
-        let meters =
-            reader.take("meters", &format!("a list of meters from {}", listed(Meter::ALL)), |value| {
-                value.as_array()?.iter().map(|meter| meter.as_str()?.parse().ok()).collect()
-            })?;
+        let meters = reader.take_value(
+            "meters",
+            &format!("a list of meters from {}", listed(Meter::ALL)),
+            |value| value.as_array()?.iter().map(|meter| meter.as_str()?.parse().ok()).collect(),
+        )?;
         let tls = TlsFiles {
             ca: reader.take_path("tls_ca")?,
             certificate: reader.take_path("tls_cert")?,
@@ -163,7 +165,10 @@ impl SinkConfig {
         };
         reader.reject_unknown_keys()?;
         if secret.is_none()
-            && !matches!(destination, Destination::Postgres(_) | Destination::Http(_, HttpKind::OpenMeter(_)))
+            && !matches!(
+                destination,
+                Destination::Postgres(_) | Destination::Http(_, HttpSinkKind::OpenMeter(_))
+            )
         {
             return Err("a secret is required: set secret_file or secret_variable".to_owned());
         }
@@ -184,7 +189,7 @@ struct TableReader<'a> {
 }
 
 impl TableReader<'_> {
-    fn take<T>(
+    fn take_value<T>(
         &mut self,
         key: &'static str,
         expected: &str,
@@ -198,7 +203,7 @@ impl TableReader<'_> {
     }
 
     fn take_text(&mut self, key: &'static str) -> Result<Option<String>, String> {
-        self.take(key, "a non-empty quoted string", |value| {
+        self.take_value(key, "a non-empty quoted string", |value| {
             value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
         })
     }
@@ -214,7 +219,7 @@ impl TableReader<'_> {
                 || character.is_ascii_digit()
                 || allowed_symbols.contains(character)
         };
-        self.take(
+        self.take_value(
             key,
             &format!("1 to 63 characters: lowercase letters, digits or any of \"{allowed_symbols}\""),
             |value| {
@@ -227,7 +232,7 @@ impl TableReader<'_> {
     }
 
     fn take_number(&mut self, key: &'static str, max: u16) -> Result<Option<u16>, String> {
-        self.take(key, &format!("a number from 1 to {max}"), |value| {
+        self.take_value(key, &format!("a number from 1 to {max}"), |value| {
             u16::try_from(value.as_integer()?).ok().filter(|number| (1..=max).contains(number))
         })
     }
@@ -237,7 +242,7 @@ impl TableReader<'_> {
     }
 
     fn take_url(&mut self) -> Result<Uri, String> {
-        let url = self.take("url", "a URL that starts with https://", |value| {
+        let url = self.take_value("url", "a URL that starts with https://", |value| {
             let url: Uri = value.as_str()?.parse().ok()?;
             (matches!(url.scheme_str()?, "http" | "https") && !url.host()?.is_empty()).then_some(url)
         })?;
@@ -250,7 +255,8 @@ impl TableReader<'_> {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_loopback =
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-        let allow_plain = self.take("allow_plain", "true or false", Value::as_bool)?.unwrap_or(is_loopback);
+        let allow_plain =
+            self.take_value("allow_plain", "true or false", Value::as_bool)?.unwrap_or(is_loopback);
         if url.scheme_str() == Some("http") && !allow_plain {
             return Err(
                 "url is not encrypted; use https://, or set allow_plain = true if the network is trusted"
@@ -260,8 +266,8 @@ impl TableReader<'_> {
         Ok(url)
     }
 
-    fn take_mapping(&mut self, label: Option<&str>) -> Result<ServiceMapping, String> {
-        Ok(ServiceMapping {
+    fn take_mapping(&mut self, label: Option<&str>) -> Result<BillingServiceMapping, String> {
+        Ok(BillingServiceMapping {
             customer_label: self.take_text("customer_label")?.or(label.map(str::to_owned)),
             meter_prefix: self.take_identifier("prefix", "-_")?.unwrap_or_else(|| "meridian_".to_owned()),
             units: Vec::new(),
@@ -269,21 +275,21 @@ impl TableReader<'_> {
     }
 
     fn take_units(&mut self) -> Result<Vec<(Meter, Unit)>, String> {
-        let expected =
+        let expected_format =
             r#"a table of meters and rate card units, such as { storage = "GiB-hour", egress = "GB" }"#;
-        let read = |(meter, unit): (&String, &Value)| {
+        let parse_meter_unit = |(meter, unit): (&String, &Value)| {
             let meter: Meter = meter.parse().ok()?;
             Some((meter, Unit::parse(meter, unit.as_str()?)?))
         };
-        let units = self.take("units", expected, |value| {
-            value.as_table()?.iter().map(read).collect::<Option<Vec<_>>>()
+        let units = self.take_value("units", expected_format, |value| {
+            value.as_table()?.iter().map(parse_meter_unit).collect::<Option<Vec<_>>>()
         })?;
         Ok(units.unwrap_or_default())
     }
 
     fn take_database(&mut self) -> Result<DatabaseConfig, String> {
         let sslmode =
-            self.take("sslmode", "disable, prefer, require, verify-ca or verify-full", |value| {
+            self.take_value("sslmode", "disable, prefer, require, verify-ca or verify-full", |value| {
                 Some(match value.as_str()? {
                     "disable" => SslMode::Disable,
                     "prefer" => SslMode::Prefer,
@@ -300,7 +306,7 @@ impl TableReader<'_> {
                     .to_owned(),
             );
         }
-        let host = self.take("host", "a hostname or an IP address, not a URL", |value| {
+        let host = self.take_value("host", "a hostname or an IP address, not a URL", |value| {
             value
                 .as_str()
                 .filter(|host| !host.is_empty() && !host.contains(['/', '@', '=', ' ']))

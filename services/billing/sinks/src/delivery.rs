@@ -6,16 +6,16 @@ use meridian_types::{Clock as _, SystemClock};
 
 use crate::config::SinkConfig;
 use crate::error::SinkError;
-use crate::outcome::{DeliveryError, Eligibility};
+use crate::outcome::{DeliveryError, RecordEligibility};
 use crate::position::ExportPosition;
 use crate::receiver::Receiver;
-use crate::record::Record;
+use crate::record::ExportRecord;
 use crate::retry::{RetryTracker, SinkEvent};
 use crate::retry_file::{DeferredRecord, RetryFile};
 
 /// How long the usage of a tenant without an organisation is kept for export after its day ends. A disconnected region
 /// may report late that the tenant joined an organisation on that day.
-const UNASSIGNED_RETENTION_MS: u64 = 7 * 86_400_000;
+const UNASSIGNED_USAGE_RETENTION_MS: u64 = 7 * 86_400_000;
 
 /// The reason that an export pass over the usage stream ended early.
 pub(crate) enum ExportPassError {
@@ -30,26 +30,26 @@ pub(crate) enum ExportPassError {
 pub(crate) struct RecordDeliverer<'a> {
     pub sink: &'a SinkConfig,
     pub receiver: Receiver,
-    pub retry: RetryTracker<'a>,
+    pub retry_tracker: RetryTracker<'a>,
     pub position: ExportPosition,
     /// Usage held back until its tenant has an organisation.
-    pub unassigned_file: RetryFile,
+    pub unassigned_usage_file: RetryFile,
 }
 
 impl RecordDeliverer<'_> {
     /// Decides whether to send a record, based on the sink's settings and the receiver.
-    pub fn classify(&self, record: &Record) -> Eligibility {
+    pub fn classify(&self, record: &ExportRecord) -> RecordEligibility {
         let is_excluded_meter =
             record.usage().is_some_and(|usage| !self.sink.meters.contains(&usage.entry.meter));
         if record.time() < self.sink.export_since || is_excluded_meter {
-            return Eligibility::Skip;
+            return RecordEligibility::Skip;
         }
         let now = SystemClock.now();
         match self.receiver.classify(record, now) {
-            Eligibility::Unassigned
-                if now.0.saturating_sub(Day::of(record.time()).end().0) > UNASSIGNED_RETENTION_MS =>
+            RecordEligibility::Unassigned
+                if now.0.saturating_sub(Day::of(record.time()).end().0) > UNASSIGNED_USAGE_RETENTION_MS =>
             {
-                Eligibility::Skip
+                RecordEligibility::Skip
             }
             eligibility => eligibility,
         }
@@ -58,27 +58,29 @@ impl RecordDeliverer<'_> {
     pub async fn deliver(
         &mut self,
         cluster: &str,
-        records: Vec<(Record, Eligibility)>,
+        records: Vec<(ExportRecord, RecordEligibility)>,
         next_position: ExportPosition,
         rejected_file: &RetryFile,
     ) -> Result<(), ExportPassError> {
         let (mut eligible_records, mut ineligible_records, mut rejections) =
             (Vec::new(), Vec::new(), Vec::new());
         let (mut sent_count, mut skipped_count, mut unassigned_records) = (0, 0, Vec::new());
-        let to_deferred = |record: &Record, reason| DeferredRecord {
+        let to_deferred = |record: &ExportRecord, reason| DeferredRecord {
             id: record.id.clone(),
             why: reason,
-            entry: record.entry(),
+            entry: record.to_entry(),
         };
         for (record, eligibility) in records {
             match eligibility {
-                Eligibility::Eligible => eligible_records.push(record),
-                Eligibility::Skip => skipped_count += 1,
-                Eligibility::Unassigned => unassigned_records.push(to_deferred(
+                RecordEligibility::Eligible => eligible_records.push(record),
+                RecordEligibility::Skip => skipped_count += 1,
+                RecordEligibility::Unassigned => unassigned_records.push(to_deferred(
                     &record,
                     "cannot export the usage record: its tenant belongs to no organisation".to_owned(),
                 )),
-                Eligibility::Ineligible(reason) => ineligible_records.push(to_deferred(&record, reason)),
+                RecordEligibility::Ineligible(reason) => {
+                    ineligible_records.push(to_deferred(&record, reason))
+                }
             }
         }
         // Bisect a rejected batch to find the offending records. Only the last sub-batch carries the new export
@@ -93,10 +95,10 @@ impl RecordDeliverer<'_> {
                 (Ok(()), []) => {}
                 (Ok(()), _) => {
                     sent_count += part.len() as u64;
-                    self.retry.record_success().map_err(ExportPassError::Fatal)?;
+                    self.retry_tracker.record_success().map_err(ExportPassError::Fatal)?;
                 }
                 (Err(DeliveryError::Retryable { reason, retry_after }), _) => {
-                    self.retry
+                    self.retry_tracker
                         .back_off(SinkError::DeliveryFailed(reason), retry_after)
                         .await
                         .map_err(ExportPassError::Fatal)?;
@@ -118,16 +120,16 @@ impl RecordDeliverer<'_> {
                 (Err(DeliveryError::PositionMismatch(position)), _) => {
                     let mismatch_message = "the database and the state file record different export positions; resuming from \
                      the position in the database";
-                    self.retry.notify(SinkEvent::Notice(mismatch_message.to_owned()));
+                    self.retry_tracker.notify(SinkEvent::Notice(mismatch_message.to_owned()));
                     self.commit_position(position, 0, 0)?;
                     return Err(ExportPassError::PositionMoved);
                 }
             }
         }
-        // Save the unsendable records to the retry file only after all other records are accepted. Otherwise each run
-        // that fails earlier would append them again.
+        // Save `ineligible_records` to the retry file only after the sink has accepted all other records. If they were
+        // saved first, every export pass that failed during sending would append them again.
         self.save_rejected(&mut ineligible_records, rejected_file)?;
-        self.unassigned_file.add(&unassigned_records).map_err(ExportPassError::Fatal)?;
+        self.unassigned_usage_file.add(&unassigned_records).map_err(ExportPassError::Fatal)?;
         self.commit_position(next_position, sent_count, skipped_count)
     }
 
@@ -137,9 +139,9 @@ impl RecordDeliverer<'_> {
         rejected_file: &RetryFile,
     ) -> Result<(), ExportPassError> {
         rejected_file.add(rejections).map_err(ExportPassError::Fatal)?;
-        let records = rejections.len();
+        let rejected_count = rejections.len();
         if let Some(DeferredRecord { id, why: reason, .. }) = rejections.drain(..).next() {
-            self.retry.notify(SinkEvent::SetAside { records, first_id: id, reason });
+            self.retry_tracker.notify(SinkEvent::SetAside { records: rejected_count, first_id: id, reason });
         }
         Ok(())
     }
@@ -150,7 +152,7 @@ impl RecordDeliverer<'_> {
         sent_count: u64,
         skipped_count: u64,
     ) -> Result<(), ExportPassError> {
-        let write_result = self.retry.state_file.update_sink(&self.sink.name, |state| {
+        let write_result = self.retry_tracker.state_file.update_sink(&self.sink.name, |state| {
             state.position = position.clone();
             state.sent = state.sent.saturating_add(sent_count);
             state.passed_over = state.passed_over.saturating_add(skipped_count);

@@ -10,25 +10,25 @@ use meridian_wire::{Message as _, v1};
 
 use crate::error::SinkError;
 use crate::ledger::out_of_order_error;
-use crate::source::{StreamExtent, UsageSource, read_chunk};
+use crate::source::{UsageSource, UsageStreamExtent, read_chunk};
 
 #[derive(Default)]
 pub(crate) struct FactsReader {
-    /// A ledger that receives only the billing change records, as if they came from one lane. Merging lanes is safe
-    /// because these records carry their own sequence numbers.
+    /// A ledger that receives only the billing facts, from all lanes merged into one. Merging the lanes is safe because
+    /// facts carry their own sequence numbers.
     ledger: Ledger,
     next_offsets: BTreeMap<Origin, Offset>,
 }
 
 impl FactsReader {
     pub fn facts(&self) -> &BillingHistory {
-        self.ledger.facts()
+        self.ledger.billing_history()
     }
 
     pub async fn catch_up(
         &mut self,
         source: &impl UsageSource,
-        extent: &StreamExtent,
+        extent: &UsageStreamExtent,
     ) -> Result<(), SinkError> {
         let merged_origin = Origin::default();
         for (&origin, &end) in &extent.lane_ends {

@@ -12,56 +12,60 @@ use tokio::time::sleep;
 use crate::delivery::{ExportPassError, RecordDeliverer};
 use crate::error::SinkError;
 use crate::facts_reader::FactsReader;
-use crate::outcome::Eligibility;
+use crate::outcome::RecordEligibility;
 use crate::position::{ExportPosition, LanePosition, RestoreRepair};
-use crate::record::{Entry, Record, UsageEntry};
+use crate::record::{ExportRecord, RecordEntry, UsageEntry};
 use crate::restore;
 use crate::retry::SinkEvent;
 use crate::retry_file::{DeferredRecord, RetryFile};
-use crate::source::{StreamExtent, UsageSource, read_chunk};
+use crate::source::{UsageSource, UsageStreamExtent, read_chunk};
 
-/// The maximum number of records processed between position writes, including those that need no request.
+/// Maximum number of records that a sink processes before it saves its export position. Records that need no request to
+/// the receiving system also count.
 const MAX_RECORDS_PER_STEP: usize = 1000;
 
 pub(crate) struct SinkFollower<'a, S> {
     source: &'a S,
     deliverer: RecordDeliverer<'a>,
     facts_reader: FactsReader,
-    /// The sink's own usage ledger, which is never ahead of its export position. Frames before that position are
-    /// applied without being sent.
+    /// The sink's own usage ledger, which never runs ahead of the sink's export position. Usage frames before that
+    /// position are applied to the ledger, but are not sent to the receiver.
     ledger: Ledger,
     rejected_file: RetryFile,
-    has_retried_rejected: bool,
-    /// The count of organisation versions, and the day, at the last retry of usage that has no organisation. A change
-    /// in either triggers another retry.
-    last_unassigned_retry: Option<(usize, Day)>,
-    /// The lanes that end before the sink's export position and have already been warned about.
-    warned_short_lanes: BTreeSet<Origin>,
+    has_retried_rejected_records: bool,
+    /// The number of organisation versions and the current day when usage without an organisation was last retried. A
+    /// change in either value triggers another retry.
+    last_retry_trigger: Option<(usize, Day)>,
+    /// The origins for which a warning has already been logged that their lane ends before the sink's export position.
+    warned_short_origins: BTreeSet<Origin>,
 }
 
 impl<'a, S: UsageSource> SinkFollower<'a, S> {
     pub fn new(source: &'a S, deliverer: RecordDeliverer<'a>) -> Self {
-        let rejected_file = RetryFile::for_rejected(deliverer.retry.state_file.path(), &deliverer.sink.name);
-        let (facts_reader, ledger, warned_short_lanes) = Default::default();
+        let rejected_file =
+            RetryFile::for_rejected_records(deliverer.retry_tracker.state_file.path(), &deliverer.sink.name);
+        let (facts_reader, ledger, warned_short_origins) = Default::default();
         Self {
             source,
             deliverer,
             facts_reader,
             ledger,
             rejected_file,
-            has_retried_rejected: false,
-            last_unassigned_retry: None,
-            warned_short_lanes,
+            has_retried_rejected_records: false,
+            last_retry_trigger: None,
+            warned_short_origins,
         }
     }
 
     pub async fn follow(mut self) -> Result<(), SinkError> {
-        let options = self.deliverer.retry.options;
+        let options = self.deliverer.retry_tracker.options;
         loop {
             match Box::pin(self.run_export_pass()).await {
                 Ok(()) if options.run_once_timeout.is_some() => return Ok(()),
                 Ok(()) => sleep(options.poll_interval).await,
-                Err(ExportPassError::Source(error)) => self.deliverer.retry.back_off(error, None).await?,
+                Err(ExportPassError::Source(error)) => {
+                    self.deliverer.retry_tracker.back_off(error, None).await?
+                }
                 Err(ExportPassError::PositionMoved) => self.ledger = Ledger::default(),
                 Err(ExportPassError::Fatal(error)) => return Err(error),
             }
@@ -70,22 +74,22 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
 
     async fn run_export_pass(&mut self) -> Result<(), ExportPassError> {
         let extent = self.refresh_extent().await?;
-        // Send an empty batch first. A receiver that stores the export position can then correct ours before any
-        // frames are applied needlessly.
+        // Send an empty batch first, so that a receiver that stores the export position can correct this follower's
+        // position. This avoids applying frames needlessly.
         self.deliverer
             .deliver(&extent.cluster, Vec::new(), self.deliverer.position.clone(), &self.rejected_file)
             .await?;
-        if !self.has_retried_rejected {
+        if !self.has_retried_rejected_records {
             self.retry_rejected(&extent).await?;
-            self.has_retried_rejected = true;
+            self.has_retried_rejected_records = true;
         }
-        Box::pin(self.retry_unassigned(&extent)).await?;
+        Box::pin(self.retry_deferred_usage(&extent)).await?;
         // Finish sending the adjustments for a region restore before any lane advances, because the adjustments are
         // computed from the current export position.
         if let Some(repair) = self.deliverer.position.mending {
             self.send_restore_adjustments(&extent, repair).await?;
         }
-        self.warn_short_lanes(&extent);
+        self.warn_if_past_end(&extent);
         for (&origin, &end) in &extent.lane_ends {
             let position = &self.deliverer.position;
             let end = if position.is_superseded(origin) { end.min(position.lane(origin).next) } else { end };
@@ -99,30 +103,35 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         }
         let delivered_invoices = self.deliverer.position.invoices;
         let invoices = self.facts_reader.facts().invoices().iter().skip(delivered_invoices);
-        let entries: Vec<Entry> = invoices.map(|invoice| Entry::Invoice(invoice.number.clone())).collect();
-        self.send(&extent, &entries, None, |position, through| {
-            position.invoices = delivered_invoices + through
+        let entries: Vec<RecordEntry> =
+            invoices.map(|invoice| RecordEntry::Invoice(invoice.number.clone())).collect();
+        self.send(&extent, &entries, None, |position, sealed_through| {
+            position.invoices = delivered_invoices + sealed_through
         })
         .await?;
-        let through = self.ledger.sealed_through();
-        let retry = &mut self.deliverer.retry;
-        retry
+        let sealed_through = self.ledger.sealed_through();
+        let retry_state = &mut self.deliverer.retry_tracker;
+        retry_state
             .state_file
-            .update_sink(retry.sink_name, |state| state.through = state.through.max(through))
+            .update_sink(retry_state.sink_name, |state| state.through = state.through.max(sealed_through))
             .map_err(ExportPassError::Fatal)?;
-        retry.record_success().map_err(ExportPassError::Fatal)
+        retry_state.record_success().map_err(ExportPassError::Fatal)
     }
 
-    async fn refresh_extent(&mut self) -> Result<StreamExtent, ExportPassError> {
+    async fn refresh_extent(&mut self) -> Result<UsageStreamExtent, ExportPassError> {
         let extent = self.source.extent().await.map_err(ExportPassError::Source)?;
-        self.deliverer.retry.state_file.bind_to_cluster(&extent.cluster).map_err(ExportPassError::Fatal)?;
+        self.deliverer
+            .retry_tracker
+            .state_file
+            .bind_to_cluster(&extent.cluster)
+            .map_err(ExportPassError::Fatal)?;
         self.facts_reader.catch_up(self.source, &extent).await.map_err(ExportPassError::Source)?;
         Ok(extent)
     }
 
     async fn follow_lane(
         &mut self,
-        extent: &StreamExtent,
+        extent: &UsageStreamExtent,
         origin: Origin,
         end: Offset,
     ) -> Result<(), ExportPassError> {
@@ -135,7 +144,7 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
                     self.ledger.apply(origin, offset, &value)
                 } else {
                     let mut collect_entry =
-                        |event| entries.extend(UsageEntry::from_event(event).map(Entry::Used));
+                        |event| entries.extend(UsageEntry::from_event(event).map(RecordEntry::Used));
                     self.ledger.apply_with_watcher(origin, offset, &value, &mut collect_entry)
                 };
                 if apply_result.is_err() {
@@ -174,14 +183,18 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
 
     async fn send_restore_adjustments(
         &mut self,
-        extent: &StreamExtent,
+        extent: &UsageStreamExtent,
         repair: RestoreRepair,
     ) -> Result<(), ExportPassError> {
         let RestoreRepair { origin, until, done } = repair;
         let adjustments =
             restore::compute_adjustments(self.source, extent, &self.deliverer.position, repair).await;
-        let entries: Vec<Entry> =
-            adjustments.map_err(ExportPassError::Source)?.into_iter().skip(done).map(Entry::Used).collect();
+        let entries: Vec<RecordEntry> = adjustments
+            .map_err(ExportPassError::Source)?
+            .into_iter()
+            .skip(done)
+            .map(RecordEntry::Used)
+            .collect();
         let mut next_position = self.deliverer.position.clone();
         next_position.mending = Some(repair);
         self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
@@ -196,42 +209,45 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         Err(ExportPassError::PositionMoved)
     }
 
-    async fn retry_rejected(&mut self, extent: &StreamExtent) -> Result<(), ExportPassError> {
-        let replacement = self.rejected_file.create_replacement().map_err(ExportPassError::Fatal)?;
+    async fn retry_rejected(&mut self, extent: &UsageStreamExtent) -> Result<(), ExportPassError> {
+        let replacement_file = self.rejected_file.create_replacement().map_err(ExportPassError::Fatal)?;
         let rejections = self.rejected_file.read().map_err(ExportPassError::Fatal)?;
-        self.resend(extent, rejections, Some(&replacement)).await?;
-        self.rejected_file.replace_with(&replacement).map_err(ExportPassError::Fatal)
+        self.resend(extent, rejections, Some(&replacement_file)).await?;
+        self.rejected_file.replace_with(&replacement_file).map_err(ExportPassError::Fatal)
     }
 
     /// Sends the deferred usage of tenants that have since joined an organisation, and drops expired deferred usage.
-    async fn retry_unassigned(&mut self, extent: &StreamExtent) -> Result<(), ExportPassError> {
-        let version_count: usize =
+    async fn retry_deferred_usage(&mut self, extent: &UsageStreamExtent) -> Result<(), ExportPassError> {
+        let organisation_version_count: usize =
             self.facts_reader.facts().organisations().map(|history| history.versions().len()).sum();
-        let retry_trigger = Some((version_count, Day::of(SystemClock.now())));
-        if self.last_unassigned_retry == retry_trigger {
+        let retry_trigger = Some((organisation_version_count, Day::of(SystemClock.now())));
+        if self.last_retry_trigger == retry_trigger {
             return Ok(());
         }
-        let waiting_records = self.deliverer.unassigned_file.read().map_err(ExportPassError::Fatal)?;
-        let replacement =
-            self.deliverer.unassigned_file.create_replacement().map_err(ExportPassError::Fatal)?;
-        let file = std::mem::replace(&mut self.deliverer.unassigned_file, replacement);
+        let waiting_records = self.deliverer.unassigned_usage_file.read().map_err(ExportPassError::Fatal)?;
+        let new_unassigned_file =
+            self.deliverer.unassigned_usage_file.create_replacement().map_err(ExportPassError::Fatal)?;
+        let file = std::mem::replace(&mut self.deliverer.unassigned_usage_file, new_unassigned_file);
         let resend_result = self.resend(extent, waiting_records, None).await;
-        let replacement = std::mem::replace(&mut self.deliverer.unassigned_file, file);
+        let new_unassigned_file = std::mem::replace(&mut self.deliverer.unassigned_usage_file, file);
         resend_result?;
-        self.deliverer.unassigned_file.replace_with(&replacement).map_err(ExportPassError::Fatal)?;
-        self.last_unassigned_retry = retry_trigger;
+        self.deliverer
+            .unassigned_usage_file
+            .replace_with(&new_unassigned_file)
+            .map_err(ExportPassError::Fatal)?;
+        self.last_retry_trigger = retry_trigger;
         Ok(())
     }
 
     async fn resend(
         &mut self,
-        extent: &StreamExtent,
+        extent: &UsageStreamExtent,
         records: impl Iterator<Item = Result<DeferredRecord, SinkError>>,
         rejected_file: Option<&RetryFile>,
     ) -> Result<(), ExportPassError> {
         let mut records = records.peekable();
         while records.peek().is_some() {
-            let entries: Result<Vec<Entry>, _> = records
+            let entries: Result<Vec<RecordEntry>, _> = records
                 .by_ref()
                 .take(MAX_RECORDS_PER_STEP)
                 .map(|deferred| deferred.map(|record| record.entry))
@@ -241,11 +257,12 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         Ok(())
     }
 
-    /// Sends entries in batches. `advance` updates the position for the number of entries sent so far.
+    /// Sends `entries` to the sink in batches. For each batch, calls `advance` with the export position to update and
+    /// the number of entries covered so far.
     async fn send(
         &mut self,
-        extent: &StreamExtent,
-        entries: &[Entry],
+        extent: &UsageStreamExtent,
+        entries: &[RecordEntry],
         rejected_file: Option<&RetryFile>,
         advance: impl Fn(&mut ExportPosition, usize),
     ) -> Result<(), ExportPassError> {
@@ -253,7 +270,7 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         for (sent_count, entry) in (1..).zip(entries) {
             let record = self.resolve_record(extent, entry).await?;
             let eligibility = self.deliverer.classify(&record);
-            eligible_count += usize::from(eligibility == Eligibility::Eligible);
+            eligible_count += usize::from(eligibility == RecordEligibility::Eligible);
             records.push((record, eligibility));
             if eligible_count == self.deliverer.receiver.batch_size()
                 || records.len() == MAX_RECORDS_PER_STEP
@@ -271,19 +288,20 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         Ok(())
     }
 
-    /// Builds the record for an entry, waiting until the names of its tenant and region are known.
+    /// Builds the record to export for a usage entry. Waits until the names of the entry's tenant and region have been
+    /// mirrored to this region.
     async fn resolve_record(
         &mut self,
-        extent: &StreamExtent,
-        entry: &Entry,
-    ) -> Result<Record, ExportPassError> {
+        extent: &UsageStreamExtent,
+        entry: &RecordEntry,
+    ) -> Result<ExportRecord, ExportPassError> {
         let mut error = None;
         loop {
-            if let Some(record) = Record::resolve(entry, &extent.cluster, self.facts_reader.facts()) {
+            if let Some(record) = ExportRecord::resolve(entry, &extent.cluster, self.facts_reader.facts()) {
                 return Ok(record);
             }
             if let Some(error) = error {
-                self.deliverer.retry.back_off(error, None).await.map_err(ExportPassError::Fatal)?;
+                self.deliverer.retry_tracker.back_off(error, None).await.map_err(ExportPassError::Fatal)?;
             }
             error = Some(match self.refresh_extent().await {
                 Ok(_) => SinkError::MissingFrames(
@@ -297,11 +315,11 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         }
     }
 
-    fn warn_short_lanes(&mut self, extent: &StreamExtent) {
+    fn warn_if_past_end(&mut self, extent: &UsageStreamExtent) {
         for lane in self.deliverer.position.lanes() {
             let (origin, end) = (lane.origin, extent.lane_end(lane.origin));
-            if end < lane.next && self.warned_short_lanes.insert(origin) {
-                self.deliverer.retry.notify(SinkEvent::Notice(format!(
+            if end < lane.next && self.warned_short_origins.insert(origin) {
+                self.deliverer.retry_tracker.notify(SinkEvent::Notice(format!(
                     "the sink has processed more usage frames than this region stores (origin {origin}: \
                      {end} stored, {} processed). A restore may have lost frames; if so, compare the \
                      totals in the sink's destination with `meridian usage`",

@@ -7,17 +7,17 @@ use meridian_sdk::{SdkError, v1};
 use meridian_types::{Offset, Origin};
 
 use crate::error::SinkError;
-use crate::source::{StreamExtent, UsageSource, read_chunk};
+use crate::source::{UsageSource, UsageStreamExtent, read_chunk};
 
-/// Builds a ledger from `system/usage` up to the per-lane end offsets in `cut`, or else from everything that the region
-/// stores. `watcher` receives each frame's effects.
+/// Builds a ledger from `system/usage`, up to the lane end offsets in `cut`. Without a cut, reads all usage frames that
+/// the region stores. `watcher` receives the ledger events that each frame causes.
 ///
 /// # Errors
 /// Fails if the stream cannot be read, or the region lacks frames before those offsets.
 pub async fn build_ledger(
     source: &impl UsageSource,
     cut: Option<&v1::UsageCut>,
-    watcher: &mut dyn FnMut(LedgerEvent),
+    on_ledger_event: &mut dyn FnMut(LedgerEvent),
 ) -> Result<Ledger, SinkError> {
     let extent = source.extent().await?;
     let parse_lane_end = |lane: &v1::UsageCutLane| match meridian_wire::parse_origin(lane.origin.as_ref()) {
@@ -28,13 +28,14 @@ pub async fn build_ledger(
         Some(cut) => cut.lanes.iter().map(parse_lane_end).collect::<Result<_, _>>()?,
         None => extent.lane_ends.clone(),
     };
-    build_ledger_to(source, &extent, &end_offsets, watcher).await
+    build_ledger_to(source, &extent, &end_offsets, on_ledger_event).await
 }
 
-/// Applies lanes in ascending origin order, so each region's incarnations are applied in sequence.
+/// Builds a ledger from the usage frames before `end_offsets`. Lanes are applied in ascending origin order, so that
+/// each region's incarnations are applied oldest first.
 pub(crate) async fn build_ledger_to(
     source: &impl UsageSource,
-    extent: &StreamExtent,
+    extent: &UsageStreamExtent,
     end_offsets: &BTreeMap<Origin, Offset>,
     watcher: &mut dyn FnMut(LedgerEvent),
 ) -> Result<Ledger, SinkError> {

@@ -29,6 +29,6 @@ pub use config::Config;
 pub use error::SinkError;
 pub use ledger::build_ledger;
 pub use retry::{RunOptions, SinkEvent};
-pub use run::{CheckResult, SinkStatus, check, read_statuses, run};
-pub use source::{StreamExtent, UsageSource};
+pub use run::{CheckResult, SinkStatus, check_sinks, read_statuses, run};
+pub use source::{UsageSource, UsageStreamExtent};
 pub use state::SinkFailure;

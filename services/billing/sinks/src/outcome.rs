@@ -6,11 +6,12 @@ use crate::position::ExportPosition;
 
 /// Whether a record can be sent to a receiver, as far as is known without a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Eligibility {
+pub(crate) enum RecordEligibility {
     Eligible,
     /// The record does not apply to this receiver.
     Skip,
-    /// The receiver needs a customer, but no organisation owns the tenant on that day yet.
+    /// The receiver needs a customer for the record, but no organisation yet owns the record's tenant on the day of the
+    /// usage.
     Unassigned,
     /// The record applies to this receiver but cannot be sent, for the given reason.
     Ineligible(String),
@@ -23,7 +24,7 @@ pub(crate) enum DeliveryError {
     Retryable { reason: String, retry_after: Option<Duration> },
     /// The receiver permanently rejects at least one of the records.
     Rejected(String),
-    /// The receiver stores its own export position, which is given here and differs from the sink's.
+    /// The export position that the receiver has stored differs from the sink's. Holds the receiver's position.
     PositionMismatch(ExportPosition),
 }
 

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct ExportPosition {
     /// The export position in each usage lane, sorted by origin.
     lanes: Vec<LanePosition>,
-    /// The number of invoices and credit notes delivered, in sealing order. Counted separately because any lane may
-    /// carry them.
+    /// The number of invoices and credit notes delivered, in sealing order. This count is kept apart from the lane
+    /// positions, because an invoice or credit note may arrive in any lane.
     pub invoices: usize,
     pub mending: Option<RestoreRepair>,
 }
@@ -22,11 +22,12 @@ pub(crate) struct LanePosition {
     pub done: usize,
 }
 
-/// The progress of exporting adjustments for usage frames that arrived late from before a region's restore.
+/// Tracks the export of the adjustments that a region's restore makes necessary. The adjustments cover usage frames
+/// that were written before the restore but arrived late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoreRepair {
     pub origin: Origin,
-    /// The lane's end offset when the late frames were noticed.
+    /// The offset at which the repair ends: the lane's end offset when the late usage frames were noticed.
     pub until: Offset,
     /// The number of adjustments already delivered.
     pub done: usize,
@@ -48,7 +49,7 @@ impl ExportPosition {
         self.lanes.sort_by_key(|lane| lane.origin);
     }
 
-    /// Whether the sink has started on a later incarnation of the same region.
+    /// Returns whether the sink has started exporting a later incarnation of `origin`'s region.
     pub fn is_superseded(&self, origin: Origin) -> bool {
         self.lanes.iter().any(|lane| lane.origin.region == origin.region && lane.origin > origin)
     }

@@ -4,10 +4,10 @@ use meridian_types::Timestamp;
 
 use crate::config::{Destination, SinkConfig};
 use crate::http::HttpReceiver;
-use crate::outcome::{DeliveryError, Eligibility};
+use crate::outcome::{DeliveryError, RecordEligibility};
 use crate::position::ExportPosition;
 use crate::postgres::PostgresReceiver;
-use crate::record::Record;
+use crate::record::ExportRecord;
 
 pub(crate) enum Receiver {
     Http(Box<HttpReceiver>),
@@ -33,18 +33,19 @@ impl Receiver {
         }
     }
 
-    pub fn classify(&self, record: &Record, now: Timestamp) -> Eligibility {
+    pub fn classify(&self, record: &ExportRecord, now: Timestamp) -> RecordEligibility {
         match self {
             Self::Http(service) => service.classify(record, now),
-            Self::Postgres(_) => Eligibility::Eligible,
+            Self::Postgres(_) => RecordEligibility::Eligible,
         }
     }
 
-    /// Delivers `records`, the usage and invoices between the stream positions `from` and `to`. The list may be empty.
+    /// Delivers `records`, which are the usage and invoice records between the positions `from` and `to` in
+    /// `system/usage`. `records` may be empty.
     pub async fn send(
         &mut self,
         cluster: &str,
-        records: &[Record],
+        records: &[ExportRecord],
         from: &ExportPosition,
         to: &ExportPosition,
     ) -> Result<(), DeliveryError> {
@@ -56,7 +57,7 @@ impl Receiver {
     }
 
     /// Tests the connection and the secret without sending usage. Returns a description of the result.
-    pub async fn check(&mut self, cluster: &str) -> Result<String, String> {
+    pub async fn check_connection(&mut self, cluster: &str) -> Result<String, String> {
         match self {
             Self::Http(service) => Box::pin(service.check(cluster)).await,
             Self::Postgres(postgres) => Box::pin(postgres.check(cluster)).await,

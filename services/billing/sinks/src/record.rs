@@ -1,5 +1,5 @@
-//! The data that sinks export: ledger entries, which use ids, and the records that they become once names are resolved.
-//! Does no I/O.
+//! The data that sinks export. Ledger entries contain IDs, and become records when the IDs are resolved to names.
+//! Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,11 +56,11 @@ impl UsageEntry {
     }
 }
 
-/// A usage entry or an invoice number, from which a `Record` is built. Rejected records are stored in this form, so
+/// A usage entry or an invoice number, from which a `ExportRecord` is built. Rejected records are stored in this form, so
 /// that each retry looks up the tenant and region names again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Entry {
+pub(crate) enum RecordEntry {
     Used(UsageEntry),
     /// An invoice or credit note, identified by its number.
     Invoice(String),
@@ -68,7 +68,7 @@ pub(crate) enum Entry {
 
 /// A usage or invoice entry with its ids resolved to names, ready to send to a sink.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
+pub(crate) struct ExportRecord {
     /// The record's id, which is unique even across clusters.
     pub id: String,
     pub body: RecordBody,
@@ -85,32 +85,32 @@ pub(crate) struct ResolvedUsage {
     pub entry: UsageEntry,
     pub region: String,
     pub tenant: String,
-    /// The organisation that owned the tenant on the day of the usage. This is its latest version, because the customer
-    /// label may be added after the usage.
+    /// The organisation that owned the tenant on the day of the usage. This is the latest version of the organisation's
+    /// record, because its customer label may have been added after the usage occurred.
     pub organisation: Option<Arc<v1::Organisation>>,
     /// The organisation's labels, overridden by the tenant's.
     pub labels: BTreeMap<String, String>,
 }
 
-impl Record {
+impl ExportRecord {
     /// Builds a record by looking up the ids of `entry` in the billing `facts`. `None` if a region, tenant or invoice
     /// is not known yet.
-    pub fn resolve(entry: &Entry, cluster: &str, facts: &BillingHistory) -> Option<Self> {
+    pub fn resolve(entry: &RecordEntry, cluster: &str, facts: &BillingHistory) -> Option<Self> {
         let (id, body) = match entry {
-            Entry::Used(usage_entry) => {
+            RecordEntry::Used(usage_entry) => {
                 (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?))
             }
-            Entry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?.clone())),
+            RecordEntry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?.clone())),
         };
         // The Standard Webhooks signature format joins its fields with `.`, so the id must not contain one.
         let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");
         Some(Self { id, body })
     }
 
-    pub fn entry(&self) -> Entry {
+    pub fn to_entry(&self) -> RecordEntry {
         match &self.body {
-            RecordBody::ResolvedUsage(usage) => Entry::Used(usage.entry.clone()),
-            RecordBody::Invoice(invoice) => Entry::Invoice(invoice.number.clone()),
+            RecordBody::ResolvedUsage(usage) => RecordEntry::Used(usage.entry.clone()),
+            RecordBody::Invoice(invoice) => RecordEntry::Invoice(invoice.number.clone()),
         }
     }
 
@@ -190,28 +190,28 @@ impl ResolvedUsage {
 }
 
 fn invoice_to_json(invoice: &v1::Invoice) -> Value {
-    let kind_label = |name: &str| name.trim_start_matches("KIND_").to_lowercase();
-    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let to_kind_label = |name: &str| name.trim_start_matches("KIND_").to_lowercase();
+    let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let lines = invoice.lines.iter().map(|line| {
         let shares = line.shares.iter().map(|share| {
-            json!({ "tenant_id": share.tenant_id, "counted": non_empty(&share.counted), "amount": share.amount })
+            json!({ "tenant_id": share.tenant_id, "counted": none_if_empty(&share.counted), "amount": share.amount })
         });
         json!({
-            "number": line.number, "kind": kind_label(line.kind().as_str_name()), "description": line.description,
-            "meter": non_empty(&line.meter), "region": non_empty(&line.region), "first_day": non_empty(&line.first_day),
-            "last_day": non_empty(&line.last_day), "quantity": non_empty(&line.quantity), "unit": non_empty(&line.unit),
-            "counted": non_empty(&line.counted), "amount": line.amount, "shares": shares.collect::<Value>(),
+            "number": line.number, "kind": to_kind_label(line.kind().as_str_name()), "description": line.description,
+            "meter": none_if_empty(&line.meter), "region": none_if_empty(&line.region), "first_day": none_if_empty(&line.first_day),
+            "last_day": none_if_empty(&line.last_day), "quantity": none_if_empty(&line.quantity), "unit": none_if_empty(&line.unit),
+            "counted": none_if_empty(&line.counted), "amount": line.amount, "shares": shares.collect::<Value>(),
         })
     });
     let tenants = invoice.tenants.iter().map(|tenant| {
         json!({ "id": tenant.id, "name": tenant.name, "labels": tenant.labels, "amount": tenant.amount })
     });
     json!({
-        "number": invoice.number, "kind": kind_label(invoice.kind().as_str_name()), "organisation": invoice.organisation,
+        "number": invoice.number, "kind": to_kind_label(invoice.kind().as_str_name()), "organisation": invoice.organisation,
         "organisation_id": invoice.organisation_id, "display_name": invoice.display_name, "month": invoice.month,
         "currency": invoice.currency, "total": invoice.total, "rate_card": invoice.rate_card,
         "rate_card_version": invoice.rate_card_version, "sealed_at": format_rfc3339(Timestamp(invoice.sealed_at_ms)),
-        "early": invoice.early, "corrects": non_empty(&invoice.corrects), "reason": non_empty(&invoice.reason),
+        "early": invoice.early, "corrects": none_if_empty(&invoice.corrects), "reason": none_if_empty(&invoice.reason),
         "digest": invoice.digest, "lines": lines.collect::<Value>(), "tenants": tenants.collect::<Value>(),
     })
 }

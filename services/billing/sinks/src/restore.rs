@@ -13,13 +13,13 @@ use crate::error::SinkError;
 use crate::ledger::build_ledger_to;
 use crate::position::{ExportPosition, RestoreRepair};
 use crate::record::UsageEntry;
-use crate::source::{StreamExtent, UsageSource};
+use crate::source::{UsageSource, UsageStreamExtent};
 
 /// Computes the daily usage adjustments caused by frames that arrived late after a region restore. The result depends
 /// only on the arguments, so an interrupted run can recompute it and send the remaining adjustments.
 pub(crate) async fn compute_adjustments(
     source: &impl UsageSource,
-    extent: &StreamExtent,
+    extent: &UsageStreamExtent,
     position: &ExportPosition,
     RestoreRepair { origin, until, .. }: RestoreRepair,
 ) -> Result<Vec<UsageEntry>, SinkError> {
@@ -32,8 +32,9 @@ pub(crate) async fn compute_adjustments(
     for (lane_ends, sign) in [(exported_end_offsets, -1), (repaired_end_offsets, 1)] {
         let mut add_to_differences = |event| {
             if let Some(usage) = UsageEntry::from_event(event) {
-                let sum = differences.entry((Day::of(usage.from), usage.tenant, usage.meter)).or_default();
-                *sum = sum.saturating_add(usage.quantity.saturating_mul(sign));
+                let net_difference =
+                    differences.entry((Day::of(usage.from), usage.tenant, usage.meter)).or_default();
+                *net_difference = net_difference.saturating_add(usage.quantity.saturating_mul(sign));
             }
         };
         build_ledger_to(source, extent, &lane_ends, &mut add_to_differences).await?;

@@ -1,4 +1,4 @@
-//! Retry backoff for sinks, and the events that they report.
+//! Retry backoff for sinks, and `SinkEvent`, which a running sink reports to its caller.
 
 use std::time::Duration;
 
@@ -14,11 +14,12 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 /// The polling and retry timing of `meridian sink run`.
 #[derive(Clone, Copy, Debug)]
 pub struct RunOptions {
-    /// If set, `run` returns once each sink has caught up or has been failing for this long. If `None`, it never stops.
+    /// If set, `run` returns once every sink has either caught up or been failing for this long. If `None`, `run`
+    /// continues indefinitely.
     pub run_once_timeout: Option<Duration>,
     /// The interval between polls of the usage stream for new frames.
     pub poll_interval: Duration,
-    /// The maximum delay after the first failure. It doubles with each further failure.
+    /// The backoff after the first failure, before jitter. The backoff doubles with each further failure.
     pub initial_backoff: Duration,
     /// The upper limit on the exponential retry delay.
     pub max_backoff: Duration,
@@ -26,12 +27,12 @@ pub struct RunOptions {
 
 impl Default for RunOptions {
     fn default() -> Self {
-        let seconds = Duration::from_secs;
+        let from_secs = Duration::from_secs;
         Self {
             run_once_timeout: None,
-            poll_interval: seconds(5),
-            initial_backoff: seconds(1),
-            max_backoff: seconds(300),
+            poll_interval: from_secs(5),
+            initial_backoff: from_secs(1),
+            max_backoff: from_secs(300),
         }
     }
 }
@@ -40,9 +41,9 @@ impl RunOptions {
     /// Returns a random delay between 50% and 100% of the exponential backoff, so that sinks which failed together do
     /// not retry together.
     fn backoff(&self, failure_count: u32, jitter_byte: u8) -> Duration {
-        let half_delay =
+        let half_backoff =
             self.initial_backoff.saturating_mul(1 << failure_count.min(20)).min(self.max_backoff) / 2;
-        half_delay + half_delay * u32::from(jitter_byte) / 255
+        half_backoff + half_backoff * u32::from(jitter_byte) / 255
     }
 }
 

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::error::SinkError;
-use crate::record::Entry;
+use crate::record::RecordEntry;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DeferredRecord {
     pub id: String,
     pub why: String,
-    pub entry: Entry,
+    pub entry: RecordEntry,
 }
 
 pub(crate) struct RetryFile {
@@ -22,11 +22,11 @@ pub(crate) struct RetryFile {
 }
 
 impl RetryFile {
-    pub fn for_rejected(state_path: &Path, sink: &str) -> Self {
+    pub fn for_rejected_records(state_path: &Path, sink: &str) -> Self {
         Self { path: state_path.with_added_extension(format!("{sink}.refused")) }
     }
 
-    pub fn for_unassigned(state_path: &Path, sink: &str) -> Self {
+    pub fn for_unassigned_usage(state_path: &Path, sink: &str) -> Self {
         Self { path: state_path.with_added_extension(format!("{sink}.unassigned")) }
     }
 

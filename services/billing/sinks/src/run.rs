@@ -13,8 +13,8 @@ use crate::follower::SinkFollower;
 use crate::receiver::Receiver;
 use crate::retry::{RetryTracker, RunOptions, SinkEvent};
 use crate::retry_file::RetryFile;
-use crate::source::{StreamExtent, UsageSource, read_chunk};
-use crate::state::{SinkFailure, State, StateFile};
+use crate::source::{UsageSource, UsageStreamExtent, read_chunk};
+use crate::state::{SinkFailure, StateFile, StateFileContents};
 
 /// Runs the sinks concurrently. The future may be dropped at any time, because the next run resends what was in flight.
 /// If [`RunOptions::run_once_timeout`] is set, returns the sinks that failed once all have stopped.
@@ -25,26 +25,26 @@ pub async fn run(
     listener: &dyn Fn(&str, SinkEvent),
 ) -> Result<Vec<(String, SinkError)>, SinkError> {
     let state_file = StateFile::open(config)?;
-    let mut followers = Vec::new();
+    let mut sink_tasks = Vec::new();
     for sink in &config.sinks {
         let receiver = Receiver::new(sink)
             .map_err(|reason| SinkError::Input(format!("sink {}: {reason}", sink.name)))?;
-        let retry = RetryTracker {
+        let retry_tracker = RetryTracker {
             sink_name: &sink.name,
             state_file: &state_file,
             options,
             listener,
             failure_streak: None,
         };
-        let unassigned_file = RetryFile::for_unassigned(state_file.path(), &sink.name);
+        let unassigned_usage_file = RetryFile::for_unassigned_usage(state_file.path(), &sink.name);
         let deliverer = RecordDeliverer {
             sink,
             receiver,
-            retry,
+            retry_tracker,
             position: state_file.position(&sink.name),
-            unassigned_file,
+            unassigned_usage_file,
         };
-        followers.push(async move {
+        sink_tasks.push(async move {
             let result = Box::pin(SinkFollower::new(source, deliverer).follow()).await;
             match (result, options.run_once_timeout) {
                 (Err(error), Some(_)) => Ok(Some((sink.name.clone(), error))),
@@ -55,7 +55,7 @@ pub async fn run(
         });
     }
     state_file.bind_to_cluster(&source.extent().await?.cluster)?;
-    Ok(futures::future::try_join_all(followers).await?.into_iter().flatten().collect())
+    Ok(futures::future::try_join_all(sink_tasks).await?.into_iter().flatten().collect())
 }
 
 /// The result of [`check`] for one sink.
@@ -71,16 +71,16 @@ pub struct CheckResult {
 ///
 /// # Errors
 /// Fails if the state file is invalid or belongs to another cluster, or the stream cannot be read.
-pub async fn check(config: &Config, source: &impl UsageSource) -> Result<Vec<CheckResult>, SinkError> {
+pub async fn check_sinks(config: &Config, source: &impl UsageSource) -> Result<Vec<CheckResult>, SinkError> {
     let extent = source.extent().await?;
-    State::read(config)?.check_cluster(&config.state_path, &extent.cluster)?;
-    // Permission to describe a stream does not imply permission to read it.
+    StateFileContents::read(config)?.check_cluster(&config.state_path, &extent.cluster)?;
+    // Read one event to check the read permission, because permission to describe the stream does not imply it.
     if let Some((&origin, &end)) = extent.lane_ends.iter().find(|(_, end)| end.0 > 0) {
         read_chunk(source, &extent, origin, (end.0 - 1).into(), end).await?;
     }
     let cluster = &extent.cluster;
     let check_futures = config.sinks.iter().map(|sink| async move {
-        let result = async { Receiver::new(sink)?.check(cluster).await }.await;
+        let result = async { Receiver::new(sink)?.check_connection(cluster).await }.await;
         CheckResult { sink: sink.name.clone(), result }
     });
     Ok(join_all(check_futures).await)
@@ -112,16 +112,19 @@ pub struct SinkStatus {
 ///
 /// # Errors
 /// Fails if the state file is invalid or belongs to another cluster.
-pub fn read_statuses(config: &Config, extent: Option<&StreamExtent>) -> Result<Vec<SinkStatus>, SinkError> {
-    let mut state = State::read(config)?;
+pub fn read_statuses(
+    config: &Config,
+    extent: Option<&UsageStreamExtent>,
+) -> Result<Vec<SinkStatus>, SinkError> {
+    let mut state = StateFileContents::read(config)?;
     if let Some(extent) = extent {
         state.check_cluster(&config.state_path, &extent.cluster)?;
     }
     let mut statuses = Vec::new();
     for sink in &config.sinks {
         let sink_state = state.sinks.remove(&sink.name).unwrap_or_default();
-        let rejected_file = RetryFile::for_rejected(&config.state_path, &sink.name);
-        let count_unread_frames = |extent: &StreamExtent| {
+        let rejected_file = RetryFile::for_rejected_records(&config.state_path, &sink.name);
+        let count_unread_frames = |extent: &UsageStreamExtent| {
             extent
                 .lane_ends
                 .iter()

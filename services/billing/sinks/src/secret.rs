@@ -24,17 +24,17 @@ impl SecretSource {
             Self::EnvVar(name) => std::env::var(name)
                 .map_err(|_| "secret_variable refers to an environment variable that is not set")?,
             Self::File(path) => {
-                let read_error = |error: std::io::Error| format!("cannot read secret_file: {error}");
-                let file = File::open(path).map_err(read_error)?;
+                let describe_read_error = |error: std::io::Error| format!("cannot read secret_file: {error}");
+                let file = File::open(path).map_err(describe_read_error)?;
                 let mut bytes = Vec::new();
-                (&file).take(MAX_SECRET_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
-                if meridian_files::exposed_mode(&file, path).map_err(read_error)?.is_some() {
+                (&file).take(MAX_SECRET_BYTES).read_to_end(&mut bytes).map_err(describe_read_error)?;
+                if meridian_files::mode_if_not_private(&file, path).map_err(describe_read_error)?.is_some() {
                     return Err(format!(
                         "the secret file is readable by other users; run chmod 600 {}",
                         path.display()
                     ));
                 }
-                meridian_files::decode_text(&bytes).map_err(read_error)?
+                meridian_files::decode_text(&bytes).map_err(describe_read_error)?
             }
         };
         match text.trim() {

@@ -18,7 +18,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The end offsets of the `system/usage` stream in the connected region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StreamExtent {
+pub struct UsageStreamExtent {
     /// The cluster's UUID.
     pub cluster: String,
     /// The stream's id.
@@ -27,7 +27,7 @@ pub struct StreamExtent {
     pub lane_ends: BTreeMap<Origin, Offset>,
 }
 
-impl StreamExtent {
+impl UsageStreamExtent {
     pub(crate) fn lane_end(&self, origin: Origin) -> Offset {
         self.lane_ends.get(&origin).copied().unwrap_or_default()
     }
@@ -36,13 +36,13 @@ impl StreamExtent {
 /// A source of the `system/usage` stream, such as a [`Client`] of tenant `system`.
 pub trait UsageSource {
     /// Returns the current end of each lane.
-    fn extent(&self) -> impl Future<Output = Result<StreamExtent, SinkError>>;
+    fn extent(&self) -> impl Future<Output = Result<UsageStreamExtent, SinkError>>;
 
-    /// Reads the event values of one lane at offsets `from..until`, which must not exceed the lane's end in `extent`.
-    /// Returns at least one value and at most a few MiB.
+    /// Reads the event values of the lane of `origin` at offsets `from..until`. `until` must not exceed the lane's end
+    /// in `extent`. Returns at least one value, and at most a few MiB in total.
     fn read(
         &self,
-        extent: &StreamExtent,
+        extent: &UsageStreamExtent,
         origin: Origin,
         from: Offset,
         until: Offset,
@@ -50,11 +50,11 @@ pub trait UsageSource {
 }
 
 impl UsageSource for Client {
-    async fn extent(&self) -> Result<StreamExtent, SinkError> {
+    async fn extent(&self) -> Result<UsageStreamExtent, SinkError> {
         let admin = self.admin();
         let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM)).await;
-        // Listing lanes may be denied, but the permission that a sink really needs is `consume`. If `consume` is
-        // missing too, name that permission in the error instead.
+        // If listing lanes is denied and the sink also lacks `consume`, make the error name `consume`, because that is
+        // the permission to grant to a sink.
         if let Err(SdkError::Refused(rejection)) = &mut lanes
             && rejection.reason == Reason::PermissionDenied
             && let Ok(access) =
@@ -70,7 +70,7 @@ impl UsageSource for Client {
             }
             error => error,
         })?;
-        Ok(StreamExtent {
+        Ok(UsageStreamExtent {
             cluster: Box::pin(admin.topology()).await?.cluster_uuid,
             stream: lanes.first().map(|lane_extent| lane_extent.lane.stream).unwrap_or_default(),
             lane_ends: lanes.iter().map(|lane_extent| (lane_extent.lane.origin, lane_extent.end)).collect(),
@@ -79,7 +79,7 @@ impl UsageSource for Client {
 
     async fn read(
         &self,
-        extent: &StreamExtent,
+        extent: &UsageStreamExtent,
         origin: Origin,
         from: Offset,
         until: Offset,
@@ -124,23 +124,24 @@ fn missing_frames_error(origin: Origin, from: Offset, until: Offset) -> SinkErro
     ))
 }
 
-/// Reads the next chunk of a lane, with each value's offset. Empty if `from >= until`.
+/// Reads the next usage frames in `[from, until)` from the lane of `origin`, and returns each with its offset. The
+/// result is empty if `from >= until`.
 pub(crate) async fn read_chunk(
     source: &impl UsageSource,
-    extent: &StreamExtent,
+    extent: &UsageStreamExtent,
     origin: Origin,
     from: Offset,
-    until: Offset,
+    end_offset: Offset,
 ) -> Result<Vec<(Offset, Bytes)>, SinkError> {
-    if from >= until {
+    if from >= end_offset {
         return Ok(Vec::new());
     }
-    if extent.lane_end(origin) < until {
-        return Err(missing_frames_error(origin, extent.lane_end(origin), until));
+    if extent.lane_end(origin) < end_offset {
+        return Err(missing_frames_error(origin, extent.lane_end(origin), end_offset));
     }
-    let values = Box::pin(source.read(extent, origin, from, until)).await?;
-    if values.is_empty() {
-        return Err(missing_frames_error(origin, from, until));
+    let frame_payloads = Box::pin(source.read(extent, origin, from, end_offset)).await?;
+    if frame_payloads.is_empty() {
+        return Err(missing_frames_error(origin, from, end_offset));
     }
-    Ok((from.0..until.0).map(Offset).zip(values).collect())
+    Ok((from.0..end_offset.0).map(Offset).zip(frame_payloads).collect())
 }

@@ -18,7 +18,7 @@ use crate::position::ExportPosition;
 const STATE_FILE_VERSION: u32 = 1;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct StateFileContents {
     version: u32,
     cluster: Option<String>,
     /// The state of each sink, by name. Includes sinks that are no longer configured, because they may be added back.
@@ -39,19 +39,20 @@ pub(crate) struct SinkState {
 /// An ongoing failure of a sink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkFailure {
-    /// The time of the first consecutive failure.
+    /// When the current run of consecutive failures began.
     pub since: Timestamp,
     /// The error of the last delivery attempt. It may quote the receiving service's response.
     pub why: String,
 }
 
-impl State {
+impl StateFileContents {
     pub fn read(config: &Config) -> Result<Self, SinkError> {
         let path = &config.state_path;
-        let invalid_file_error = |reason: String| SinkError::Input(format!("{}: {reason}", path.display()));
+        let to_invalid_file_error =
+            |reason: String| SinkError::Input(format!("{}: {reason}", path.display()));
         let mut state = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
-                invalid_file_error(format!(
+                to_invalid_file_error(format!(
                     "the state file is corrupt or incompatible with this release ({error}); restore the \
                      file from a backup. If you delete the file instead, all usage records are sent again"
                 ))
@@ -62,7 +63,7 @@ impl State {
             Err(error) => return Err(SinkError::file(path, &error)),
         };
         if state.version != STATE_FILE_VERSION {
-            return Err(invalid_file_error(
+            return Err(to_invalid_file_error(
                 "the state file was written by a newer release; use that release".to_owned(),
             ));
         }
@@ -70,7 +71,7 @@ impl State {
             let initial_state = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
             let kind = &state.sinks.entry(sink.name.clone()).or_insert(initial_state).kind;
             if *kind != sink.kind {
-                return Err(invalid_file_error(format!(
+                return Err(to_invalid_file_error(format!(
                     "sink name {} was previously used for a sink of kind {kind}; give the new sink another name",
                     sink.name
                 )));
@@ -95,25 +96,30 @@ impl State {
 /// The locked state file, shared by all sinks in this process.
 pub(crate) struct StateFile {
     path: PathBuf,
-    state: RefCell<State>,
-    /// The lock is a separate file, because the state file is replaced on every write.
+    state: RefCell<StateFileContents>,
+    /// The lock that keeps other processes from using the state file. A separate file is locked, because the state file
+    /// is replaced on every write.
     _lock: File,
 }
 
 impl StateFile {
     pub fn open(config: &Config) -> Result<Self, SinkError> {
         let path = config.state_path.with_added_extension("lock");
-        let file_error = |error| SinkError::file(&path, &error);
+        let to_file_error = |error| SinkError::file(&path, &error);
         let lock =
-            OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(file_error)?;
+            OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(to_file_error)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => SinkError::Input(format!(
                 "another `meridian sink run` is using {}; stop that process first",
                 config.state_path.display()
             )),
-            TryLockError::Error(error) => file_error(error),
+            TryLockError::Error(error) => to_file_error(error),
         })?;
-        Ok(Self { path: config.state_path.clone(), state: RefCell::new(State::read(config)?), _lock: lock })
+        Ok(Self {
+            path: config.state_path.clone(),
+            state: RefCell::new(StateFileContents::read(config)?),
+            _lock: lock,
+        })
     }
 
     pub fn path(&self) -> &Path {
@@ -133,7 +139,7 @@ impl StateFile {
         self.update_and_save(|state| change(state.sinks.entry(sink.to_owned()).or_default()))
     }
 
-    fn update_and_save(&self, change: impl FnOnce(&mut State)) -> Result<(), SinkError> {
+    fn update_and_save(&self, change: impl FnOnce(&mut StateFileContents)) -> Result<(), SinkError> {
         let mut state = self.state.borrow().clone();
         change(&mut state);
         if state != *self.state.borrow() {

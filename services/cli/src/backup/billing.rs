@@ -53,7 +53,7 @@ async fn load_ledger(
     backup_number: Option<u64>,
 ) -> Result<(Ledger, Month), Failure> {
     let (mut ledger, mut result) = (Ledger::default(), Ok(()));
-    let created_at = meridian_backup::read_usage(
+    let backup_created_at = meridian_backup::read_usage(
         &location_args.location()?,
         backup_number,
         &mut |origin, offset, frame| {
@@ -64,14 +64,14 @@ async fn load_ledger(
     )
     .await
     .map_err(to_failure)?;
-    result.map_err(|OutOfOrderError { origin, later }| {
+    result.map_err(|OutOfOrderError { origin, later_origin }| {
         to_failure(BackupError::Damaged(format!(
             "the backup is corrupt: its usage records are \
-             out of order (origin {origin} must come before origin {later}); run \
+             out of order (origin {origin} must come before origin {later_origin}); run \
              `meridian backup verify`, or select another backup with --backup"
         )))
     })?;
-    Ok((ledger, Month::of(created_at)))
+    Ok((ledger, Month::of(backup_created_at)))
 }
 
 /// Runs `backup usage`.
@@ -83,17 +83,22 @@ pub async fn show_usage(args: UsageArgs) -> Outcome {
 /// Runs `backup invoices`.
 pub async fn list_invoices(args: InvoicesArgs) -> Outcome {
     let (ledger, _) = load_ledger(&args.source.location_args, args.backup).await?;
-    let summaries: Vec<_> =
-        ledger.facts().invoices().iter().rev().map(|document| meridian_invoice::summary(document)).collect();
+    let summaries: Vec<_> = ledger
+        .billing_history()
+        .invoices()
+        .iter()
+        .rev()
+        .map(|document| meridian_invoice::to_summary(document))
+        .collect();
     match args.source.json {
-        true => summaries.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
-        false => output::text(page::render_list(&summaries).text())?,
+        true => summaries.iter().try_for_each(|invoice| output::print_json(&page::summary_json(invoice)))?,
+        false => output::print_text(page::render_list(&summaries).print_text())?,
     }
     Ok(Exit::Ok)
 }
 
 /// Rewrites the commands suggested in an error message to their `meridian backup` equivalents.
-fn with_backup_commands(message: &str) -> String {
+fn rewrite_to_backup_commands(message: &str) -> String {
     message
         .replace("`meridian invoice list`", "`meridian backup invoices`")
         .replace("`meridian organisation list`", "`meridian backup usage --by organisation`")
@@ -103,9 +108,9 @@ fn with_backup_commands(message: &str) -> String {
 pub async fn show_invoice(args: InvoiceArgs) -> Outcome {
     let (ledger, backup_month) = load_ledger(&args.source, args.backup).await?;
     let result = meridian_invoice::find_invoice(&ledger, &args.selector.to_ref(), backup_month);
-    let invoice = result.map_err(|error| Failure::input(with_backup_commands(&error.message)))?;
-    let documents = ledger.facts().invoices_of(invoice.organisation_id).iter();
+    let invoice = result.map_err(|error| Failure::bad_input(rewrite_to_backup_commands(&error.message)))?;
+    let documents = ledger.billing_history().invoices_of(invoice.organisation_id).iter();
     let credit_notes = documents.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
-    let credit_notes: Vec<_> = credit_notes.map(|note| meridian_invoice::summary(note)).collect();
+    let credit_notes: Vec<_> = credit_notes.map(|note| meridian_invoice::to_summary(note)).collect();
     args.output.render(&invoice, &credit_notes)
 }

@@ -1,14 +1,15 @@
-//! `meridian backup create`.
+//! Implements `meridian backup create`, which writes a full or incremental backup.
 
 use std::collections::BTreeMap;
 
-use meridian_backup::{BackupSummary, Location, StreamEventCount};
+use meridian_backup::{BackupLocation, BackupSummary, StreamEventCount};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::json;
 
 use super::{
-    LocationOutputArgs, RegionArgs, format_streams, print_missing, progress_printer, streams_json, to_failure,
+    LocationOutputArgs, RegionArgs, format_streams, print_omissions, progress_printer, streams_json,
+    to_failure,
 };
 
 /// `backup create`.
@@ -26,7 +27,7 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Outcome {
     let client = args.target.client(args.destination.location_args.timeout)?;
-    Location::create_dir(&args.destination.location_args.place).map_err(to_failure)?;
+    BackupLocation::create_dir(&args.destination.location_args.place).map_err(to_failure)?;
     let location = args.destination.location_args.location()?;
     let summary = meridian_backup::create(
         &location,
@@ -48,7 +49,7 @@ pub async fn run(args: Args) -> Outcome {
         omissions,
         ..
     } = summary;
-    print_missing(&omissions);
+    print_omissions(&omissions);
     print_warnings(
         &location,
         backup_number,
@@ -57,13 +58,13 @@ pub async fn run(args: Args) -> Outcome {
         &summary.unreachable_regions,
     );
     if args.destination.json {
-        output::json(&json!({
+        output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "unseen": inaccessible_stream_count, "events": event_count,
             "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": streams_json(&summary.deleted_streams),
             "kept_elsewhere": summary.older_events_by_region.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
-        output::line(format_args!(
+        output::print_line(format_args!(
             "backup {backup_number} in {}: {}, {}; new: {} ({})",
             location.name(),
             human::pluralise(stream_count as u64, "stream"),
@@ -94,7 +95,7 @@ pub async fn run(args: Args) -> Outcome {
 
 /// Warns about data that the user may expect in this backup but that it lacks.
 fn print_warnings(
-    location: &Location,
+    location: &BackupLocation,
     backup_number: u64,
     deleted_streams: &[StreamEventCount],
     retained_in_other_regions: &BTreeMap<String, Vec<StreamEventCount>>,
@@ -108,9 +109,9 @@ fn print_warnings(
         );
     }
     if !deleted_streams.is_empty() {
-        let previous_number = backup_number - 1;
+        let previous_backup_number = backup_number - 1;
         eprintln!(
-            "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {previous_number} \
+            "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {previous_backup_number} \
              still contains those streams",
             format_streams(deleted_streams)
         );

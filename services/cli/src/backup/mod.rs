@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use meridian_backup::{BackupError, Location, Progress, StoreErrorKind, StreamEventCount};
+use meridian_backup::{BackupError, BackupLocation, BackupProgress, StoreErrorKind, StreamEventCount};
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -80,7 +80,7 @@ struct LocationArgs {
     #[arg(value_name = "LOCATION")]
     place: String,
     /// Fail if the cluster or the store sends no data for this long.
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
 }
 
@@ -95,8 +95,8 @@ struct LocationOutputArgs {
 }
 
 impl LocationArgs {
-    fn location(&self) -> Result<Location, Failure> {
-        Location::new(&self.place, self.timeout).map_err(to_failure)
+    fn location(&self) -> Result<BackupLocation, Failure> {
+        BackupLocation::new(&self.place, self.timeout).map_err(to_failure)
     }
 }
 
@@ -128,17 +128,17 @@ fn to_failure(error: BackupError) -> Failure {
         BackupError::Store { kind: StoreErrorKind::Unreachable, .. } => Exit::Unreachable,
         BackupError::Store { .. } => Exit::Rejected,
     };
-    Failure { exit: exit_code, message: error.to_string() }
+    Failure { exit_code, message: error.to_string() }
 }
 
 /// Returns a callback that prints progress at most once per `PROGRESS_INTERVAL`.
-fn progress_printer(verb: &'static str) -> impl Fn(Progress) + Sync {
+fn progress_printer(verb: &'static str) -> impl Fn(BackupProgress) + Sync {
     let last_printed_at = Mutex::new(Instant::now());
     move |progress| {
         let Ok(mut last_printed_at) = last_printed_at.lock() else { return };
         if last_printed_at.elapsed() >= PROGRESS_INTERVAL {
             *last_printed_at = Instant::now();
-            let Progress { completed_streams, total_streams, events, bytes } = progress;
+            let BackupProgress { completed_streams, total_streams, events, bytes } = progress;
             let (events, bytes) = (human::events(events), human::bytes(bytes));
             eprintln!("{completed_streams} of {total_streams} streams, {events} {verb} ({bytes})");
         }
@@ -163,8 +163,8 @@ fn streams_json(streams: &[StreamEventCount]) -> Vec<Value> {
     streams.iter().map(|entry| json!({ "stream": entry.stream, "events": entry.events })).collect()
 }
 
-/// Prints the data that the backup lacks to stderr, up to `MAX_LISTED_ITEMS` lines.
-fn print_missing(omissions: &[String]) {
+/// Prints to stderr a list of what is missing from the backup, with at most `MAX_LISTED_ITEMS` items.
+fn print_omissions(omissions: &[String]) {
     for item in omissions.iter().take(MAX_LISTED_ITEMS) {
         eprintln!("meridian: not in the backup: {item}");
     }

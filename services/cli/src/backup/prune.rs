@@ -1,4 +1,4 @@
-//! `meridian backup prune`.
+//! Implements `meridian backup prune`, which deletes old backups.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub struct Args {
     keep_last: Option<NonZeroUsize>,
     /// Keep the backups that are at most this much older than the latest backup, such as 30d. If you also pass
     /// --keep-last, a backup is kept if it matches either option.
-    #[arg(long, value_name = "TIME", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = human::parse_duration)]
     keep_within: Option<Duration>,
     /// Show what would be deleted, without deleting anything.
     #[arg(long)]
@@ -43,9 +43,9 @@ pub async fn run(args: Args) -> Outcome {
     let should_remove = !args.dry_run && !plan.is_empty();
     let should_prompt = should_remove && !args.yes && prompt::is_interactive();
     if !args.common.json {
-        output::text(render_plan(&plan).text())?;
+        output::print_text(render_plan(&plan).print_text())?;
     } else if should_prompt {
-        eprint!("{}", render_plan(&plan).text());
+        eprint!("{}", render_plan(&plan).print_text());
     }
     if should_prompt {
         prompt::confirm("Permanently delete the data listed above?")?;
@@ -56,57 +56,64 @@ pub async fn run(args: Args) -> Outcome {
         meridian_backup::prune(&plan).await.map_err(to_failure)?;
     }
     if args.common.json {
-        let backups = plan.backups.iter().map(|backup| {
-            let BackupInfo { number, begun_at_ms, region, stream_count, event_count, is_complete, is_kept } = backup;
+        let backups = plan.all_backups.iter().map(|backup| {
+            let BackupInfo { number, begun_at_ms, region, stream_count, event_count, is_complete, is_kept_by_policy } = backup;
             json!({
                 "backup": number, "begun_at_ms": begun_at_ms, "region": region, "streams": stream_count, "events": event_count, "whole": is_complete,
-                "kept": is_kept,
+                "kept": is_kept_by_policy,
             })
         });
         let backups: Vec<_> = backups.collect();
-        output::json(&json!({
+        output::print_json(&json!({
             "backups": backups, "bytes": plan.freed_bytes, "lost": streams_json(&plan.lost_events), "removed": should_remove,
         }))?;
     } else if should_remove {
-        output::line("pruning is complete")?;
+        output::print_line("pruning is complete")?;
     }
     Ok(Exit::Ok)
 }
 
 fn render_plan(plan: &PrunePlan) -> Page {
     let mut page = Page::default();
-    page.line(format_args!(
+    page.print_line(format_args!(
         "{:>6}  {:<20}  {:<12} {:>8} {:>14}",
         "BACKUP", "STARTED", "REGION", "STREAMS", "EVENTS"
     ));
-    for BackupInfo { number, begun_at_ms, region, stream_count, event_count, is_complete, is_kept } in
-        &plan.backups
+    for BackupInfo {
+        number,
+        begun_at_ms,
+        region,
+        stream_count,
+        event_count,
+        is_complete,
+        is_kept_by_policy,
+    } in &plan.all_backups
     {
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
             timestamp::format_utc(*begun_at_ms),
-            human::count(*stream_count as u64),
-            human::count(*event_count),
-            if *is_kept { "keep" } else { "remove" },
+            human::format_count(*stream_count as u64),
+            human::format_count(*event_count),
+            if *is_kept_by_policy { "keep" } else { "remove" },
             if *is_complete { "" } else { ", DAMAGED" }
         ));
     }
-    let removed_count = plan.backups.iter().filter(|backup| !backup.is_kept).count() as u64;
+    let removed_count = plan.all_backups.iter().filter(|backup| !backup.is_kept_by_policy).count() as u64;
     let freed_size_text = human::bytes(plan.freed_bytes);
-    page.line(match removed_count {
+    page.print_line(match removed_count {
         0 if plan.is_empty() => "there are no backups or unreferenced data to remove".to_owned(),
         0 => format!("pruning removes {freed_size_text} of data that no backup needs"),
         _ => format!(
             "pruning removes {} of {} and frees {freed_size_text}",
-            human::count(removed_count),
-            human::pluralise(plan.backups.len() as u64, "backup")
+            human::format_count(removed_count),
+            human::pluralise(plan.all_backups.len() as u64, "backup")
         ),
     });
     if !plan.lost_events.is_empty() {
-        page.line("after pruning, you can no longer restore these events from this location:");
+        page.print_line("after pruning, you can no longer restore these events from this location:");
     }
     for entry in &plan.lost_events {
-        page.line(format_args!("  {:<40} {:>14}", entry.stream, human::events(entry.events)));
+        page.print_line(format_args!("  {:<40} {:>14}", entry.stream, human::events(entry.events)));
     }
     page
 }

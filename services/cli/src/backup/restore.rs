@@ -11,7 +11,7 @@ use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
-use super::{LocationOutputArgs, RegionArgs, print_missing, progress_printer, to_failure};
+use super::{LocationOutputArgs, RegionArgs, print_omissions, progress_printer, to_failure};
 use crate::{retention, stream};
 
 const METERING_RESTART_NOTICE: &str = "usage metering restarts from zero in this cluster. To see earlier usage and invoices, run `meridian \
@@ -54,7 +54,7 @@ pub async fn run(args: Args) -> Outcome {
         tenant: args.tenant.map(|name| name.to_string()),
         stream: args.stream.map(|name| name.to_string()),
         new_stream_name: args.rename.map(|name| name.to_string()),
-        is_missing_only: args.missing_only,
+        restores_only_missing_streams: args.missing_only,
     };
     let plan = meridian_backup::plan_restore(
         &backup_location,
@@ -65,7 +65,7 @@ pub async fn run(args: Args) -> Outcome {
     )
     .await
     .map_err(to_failure)?;
-    print_missing(&plan.gap_messages);
+    print_omissions(&plan.gap_messages);
     if args.dry_run {
         return print_plan(&plan, args.source.json);
     }
@@ -92,7 +92,7 @@ pub async fn run(args: Args) -> Outcome {
         || !summary.groups.failure_messages.is_empty();
     if args.source.json {
         let (service_accounts_text, grants) = (plan.service_account_count, plan.grant_count);
-        output::json(&json!({
+        output::print_json(&json!({
             "backup": plan.backup_number, "streams": summary.stream_count, "published": summary.published_event_count, "service_accounts": service_accounts_text, "grants": grants,
             "passed_by": findings_json(&summary.skipped_streams), "damaged": findings_json(&summary.damaged_streams), "too_large": findings_json(&summary.oversized_event_streams),
             "terms": plan.billing_counts, "refused": summary.rejection_messages, "lacking": plan.gap_messages,
@@ -100,7 +100,7 @@ pub async fn run(args: Args) -> Outcome {
             "not_redrivable": summary.groups.orphaned_dead_letters, "invoiced_through": summary.invoiced_through,
         }))?;
     } else {
-        output::line(format_args!(
+        output::print_line(format_args!(
             "backup {} restored{}: {}, {} published; {}, {}{}{}",
             plan.backup_number,
             if !has_failed && summary.skipped_streams.is_empty() { "" } else { " in part" },
@@ -109,7 +109,7 @@ pub async fn run(args: Args) -> Outcome {
             human::pluralise(plan.service_account_count as u64, "service account"),
             human::pluralise(plan.grant_count as u64, "grant"),
             format_billing_counts(plan.billing_counts),
-            format_groups(summary.groups.restored_count)
+            format_group_count_suffix(summary.groups.restored_count)
         ))?;
     }
     let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
@@ -145,8 +145,11 @@ pub async fn run(args: Args) -> Outcome {
         None => {}
     }
     for (organisation, LastInvoicedMonth { month, carried_over }) in &summary.invoiced_through {
-        let invoiced_notice =
-            format!("{} is already invoiced through {}", human::escape(organisation), human::escape(month));
+        let invoiced_notice = format!(
+            "{} is already invoiced through {}",
+            human::escape_control_chars(organisation),
+            human::escape_control_chars(month)
+        );
         if *carried_over {
             eprintln!("{invoiced_notice}; its spending commitments and credits carry over");
         } else {
@@ -169,11 +172,11 @@ fn format_billing_counts(billing_counts: TermsBack) -> String {
 }
 
 /// Formats a group count such as `, 2 groups and queues`. Returns an empty string for zero.
-fn format_groups(count: usize) -> String {
+fn format_group_count_suffix(count: usize) -> String {
     match count {
         0 => String::new(),
         1 => ", 1 group or queue".to_owned(),
-        _ => format!(", {} groups and queues", human::count(count as u64)),
+        _ => format!(", {} groups and queues", human::format_count(count as u64)),
     }
 }
 
@@ -199,17 +202,17 @@ fn print_warnings(
              unprocessed event"
         );
     }
-    for (queue, dead_letters) in &groups.orphaned_dead_letters {
-        let dead_letters = human::pluralise(*dead_letters as u64, "dead letter");
+    for (queue, dead_letters_text) in &groups.orphaned_dead_letters {
+        let dead_letters_text = human::pluralise(*dead_letters_text as u64, "dead letter");
         eprintln!(
-            "{queue}: {dead_letters} cannot be redriven, because the original events are not in the \
+            "{queue}: {dead_letters_text} cannot be redriven, because the original events are not in the \
              backup. To retry them, read them from the dead-letter stream and publish them again"
         );
     }
     rejection_messages
         .iter()
         .chain(&groups.failure_messages)
-        .for_each(|message| eprintln!("meridian: {}", human::escape(message)));
+        .for_each(|message| eprintln!("meridian: {}", human::escape_control_chars(message)));
     for Finding { stream, message } in skipped_streams {
         eprintln!("{stream} was skipped: {message}");
     }
@@ -244,7 +247,7 @@ fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
     if commands.is_empty() {
         return Ok(());
     }
-    Err(Failure::input(format!(
+    Err(Failure::bad_input(format!(
         "cannot restore the backup: the retention of some existing streams would delete the restored \
          events; nothing was changed. Run these commands first:\n{}",
         commands.join("\n")
@@ -253,7 +256,7 @@ fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
 
 fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
     let skip_conflicts = plan.skips_conflicts;
-    let json_state = |state: &StreamState| match state {
+    let state_to_json = |state: &StreamState| match state {
         StreamState::New => "comes back".to_owned(),
         StreamState::Empty => "comes back into the empty stream".to_owned(),
         StreamState::Partial(events) => format!("goes on after {}", human::events(*events)),
@@ -278,29 +281,29 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
     });
     if as_json {
         let streams = plan.streams.iter().map(|stream| {
-            json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.event_count, "what": json_state(&stream.state) })
+            json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.event_count, "what": state_to_json(&stream.state) })
         });
-        output::json(&json!({
+        output::print_json(&json!({
             "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
             "lacking": plan.gap_messages,
         }))?;
     } else {
-        output::line(format_args!("{:<40} {:>14}  ACTION", "STREAM", "EVENTS"))?;
+        output::print_line(format_args!("{:<40} {:>14}  ACTION", "STREAM", "EVENTS"))?;
         for stream in &plan.streams {
             let name = format!("{}/{}", stream.tenant, stream.name);
-            output::line(format_args!(
+            output::print_line(format_args!(
                 "{name:<40} {:>14}  {}",
-                human::count(stream.event_count),
+                human::format_count(stream.event_count),
                 describe_action(&stream.state)
             ))?;
         }
         let service_accounts_text = human::pluralise(plan.service_account_count as u64, "service account");
-        output::line(format_args!(
+        output::print_line(format_args!(
             "{service_accounts_text}, {}{}{}",
             human::pluralise(plan.grant_count as u64, "grant"),
             format_billing_counts(plan.billing_counts),
-            format_groups(plan.group_count)
+            format_group_count_suffix(plan.group_count)
         ))?;
         if plan.billing_counts.begins_metering {
             eprintln!("{METERING_RESTART_NOTICE}");
@@ -322,5 +325,5 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         }
         (false, _) => "some streams cannot be restored; the others would be restored",
     };
-    Err(Failure { exit: Exit::CheckFailed, message: message.to_owned() })
+    Err(Failure { exit_code: Exit::CheckFailed, message: message.to_owned() })
 }

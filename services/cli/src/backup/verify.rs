@@ -5,7 +5,7 @@ use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::json;
 
-use super::{LocationOutputArgs, RegionArgs, print_missing, progress_printer, to_failure};
+use super::{LocationOutputArgs, RegionArgs, print_omissions, progress_printer, to_failure};
 
 /// Arguments for `backup verify`.
 #[derive(Debug, clap::Args)]
@@ -37,12 +37,12 @@ pub async fn run(args: Args) -> Outcome {
         stream_count,
         event_count,
         bytes,
-        matched_events,
+        matched_event_count,
         omissions,
         is_damaged,
         findings,
     } = report;
-    print_missing(&omissions);
+    print_omissions(&omissions);
     for Finding { stream, message } in &findings {
         eprintln!("{stream}: {message}");
     }
@@ -51,21 +51,21 @@ pub async fn run(args: Args) -> Outcome {
             .iter()
             .map(|finding| json!({ "stream": finding.stream, "what": finding.message }))
             .collect();
-        output::json(&json!({
+        output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "whole": findings.is_empty(), "streams": stream_count, "events": event_count, "bytes": bytes,
-            "same_in_cluster": matched_events, "lacking": omissions, "findings": findings,
+            "same_in_cluster": matched_event_count, "lacking": omissions, "findings": findings,
         }))?;
     } else {
         let integrity_label = if findings.is_empty() { "intact" } else { "NOT INTACT" };
-        let matched_events = matched_events
+        let matched_event_count = matched_event_count
             .map(|event_count| format!("; identical in the cluster: {}", human::events(event_count)));
-        output::line(format_args!(
+        output::print_line(format_args!(
             "backup {backup_number} in {} is {integrity_label}: {}, {} ({}){}",
             backup_location.name(),
             human::pluralise(stream_count as u64, "stream"),
             human::events(event_count),
             human::bytes(bytes),
-            matched_events.unwrap_or_default()
+            matched_event_count.unwrap_or_default()
         ))?;
     }
     if is_damaged {

@@ -25,27 +25,27 @@ pub fn streams() -> Vec<CompletionCandidate> {
 }
 
 /// Returns the consumer groups, limited to one stream if the command line already names it.
-pub fn groups() -> Vec<CompletionCandidate> {
+pub fn group_candidates() -> Vec<CompletionCandidate> {
     matching_groups(|_| true)
 }
 
 /// Returns the groups that are work queues.
-pub fn queues() -> Vec<CompletionCandidate> {
+pub fn queue_candidates() -> Vec<CompletionCandidate> {
     matching_groups(|group| group.is_queue)
 }
 
 fn matching_groups(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandidate> {
     let mut groups = query_cluster(|_, client| async move { Ok(client.admin().list_groups(None).await?) });
     groups.retain(filter);
-    let stream_of = |group: &GroupSummary| group.stream.as_ref().map(|stream| stream.stream.clone());
+    let stream_name_of = |group: &GroupSummary| group.stream.as_ref().map(|stream| stream.stream.clone());
     let typed_words = command_words();
     let is_in_named_stream =
-        |group: &GroupSummary| stream_of(group).is_some_and(|stream| typed_words.contains(&stream));
+        |group: &GroupSummary| stream_name_of(group).is_some_and(|stream| typed_words.contains(&stream));
     if groups.iter().any(is_in_named_stream) {
         groups.retain(is_in_named_stream);
     }
     let to_candidate = |group: GroupSummary| {
-        let stream = stream_of(&group).map(|stream| format!("stream {stream}").into());
+        let stream = stream_name_of(&group).map(|stream| format!("stream {stream}").into());
         CompletionCandidate::new(group.group).help(stream)
     };
     groups.into_iter().map(to_candidate).collect()
@@ -67,14 +67,15 @@ pub fn nodes() -> Vec<CompletionCandidate> {
         let display_name = |id: u32| names.get(id).map_or_else(|| id.to_string(), str::to_owned);
         Ok(topology.nodes.iter().map(|node| (display_name(node.id), node.region.clone())).collect())
     });
-    let with_region = |(name, region): (String, String)| {
+    let to_candidate = |(name, region): (String, String)| {
         CompletionCandidate::new(name).help(Some(format!("region {region}").into()))
     };
-    nodes.into_iter().map(with_region).collect()
+    nodes.into_iter().map(to_candidate).collect()
 }
 
-/// Returns the service accounts, the only principals that can be listed. Listing requires permission to manage them.
-pub fn principals() -> Vec<CompletionCandidate> {
+/// Returns completions for a principal's name. Only service accounts can be listed, and only by a caller with
+/// permission to manage service accounts.
+pub fn principal_candidates() -> Vec<CompletionCandidate> {
     let accounts =
         query_cluster(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
     let to_candidate = |account: ServiceAccount| {
@@ -84,19 +85,19 @@ pub fn principals() -> Vec<CompletionCandidate> {
     accounts.into_iter().map(to_candidate).collect()
 }
 
-pub fn tenants() -> Vec<CompletionCandidate> {
+pub fn tenant_candidates() -> Vec<CompletionCandidate> {
     let tenants = query_cluster(|_, client| async move { Ok(client.admin().list_tenants().await?) });
     tenants.into_iter().map(|tenant| CompletionCandidate::new(tenant.name)).collect()
 }
 
-pub fn organisations() -> Vec<CompletionCandidate> {
+pub fn organisation_candidates() -> Vec<CompletionCandidate> {
     let organisations =
         query_cluster(|_, client| async move { Ok(client.admin().list_organisations().await?) });
     organisations.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
 }
 
 /// Returns the budgets of the organisation named on the command line.
-pub fn budgets() -> Vec<CompletionCandidate> {
+pub fn budget_candidates() -> Vec<CompletionCandidate> {
     let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
     let budgets = query_cluster(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
     let typed_words = command_words();
@@ -107,13 +108,13 @@ pub fn budgets() -> Vec<CompletionCandidate> {
     matching_budgets.map(|budget| CompletionCandidate::new(budget.name)).collect()
 }
 
-pub fn rate_cards() -> Vec<CompletionCandidate> {
+pub fn rate_card_candidates() -> Vec<CompletionCandidate> {
     let cards = query_cluster(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
     cards.into_iter().map(|card| CompletionCandidate::new(card.name)).collect()
 }
 
 /// Returns the numbers of sealed invoices and credit notes.
-pub fn invoices() -> Vec<CompletionCandidate> {
+pub fn invoice_candidates() -> Vec<CompletionCandidate> {
     let invoices = query_cluster(|_, client| async move {
         Ok(client.admin().list_invoices(ListInvoicesRequest::default()).await?)
     });
@@ -123,16 +124,16 @@ pub fn invoices() -> Vec<CompletionCandidate> {
     invoices.into_iter().map(to_candidate).collect()
 }
 
-pub fn roles() -> Vec<CompletionCandidate> {
+pub fn role_candidates() -> Vec<CompletionCandidate> {
     Role::ALL.iter().map(|role| CompletionCandidate::new(role.as_str())).collect()
 }
 
-pub fn permissions() -> Vec<CompletionCandidate> {
+pub fn permission_candidates() -> Vec<CompletionCandidate> {
     Permission::ALL.iter().map(|permission| CompletionCandidate::new(permission.as_str())).collect()
 }
 
 /// Returns the names of the user's saved contexts.
-pub fn contexts() -> Vec<CompletionCandidate> {
+pub fn context_names() -> Vec<CompletionCandidate> {
     let saved_contexts = contexts::load(&env_var).unwrap_or_default();
     saved_contexts.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
 }

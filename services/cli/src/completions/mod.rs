@@ -10,11 +10,12 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 
 use self::candidates::{
-    budgets, contexts, groups, invoices, nodes, organisations, permissions, principals, queues, rate_cards,
-    regions, roles, streams, tenants,
+    budget_candidates, context_names, group_candidates, invoice_candidates, nodes, organisation_candidates,
+    permission_candidates, principal_candidates, queue_candidates, rate_card_candidates, regions,
+    role_candidates, streams, tenant_candidates,
 };
 
-const PROGRAM: &str = "meridian";
+const PROGRAM_NAME: &str = "meridian";
 /// Environment variable that the completion script sets to the name of the shell.
 const COMPLETE_ENV_VAR: &str = "MERIDIAN_COMPLETE";
 
@@ -74,7 +75,7 @@ enum Shell {
 pub fn run(args: &Args) -> Outcome {
     let shell: &dyn EnvCompleter = match args.shell {
         Shell::Bash => {
-            output::text(BASH_SCRIPT)?;
+            output::print_text(BASH_SCRIPT)?;
             return Ok(Exit::Ok);
         }
         Shell::Zsh => &Zsh,
@@ -82,22 +83,22 @@ pub fn run(args: &Args) -> Outcome {
     };
     let mut script = Vec::new();
     shell
-        .write_registration(COMPLETE_ENV_VAR, PROGRAM, PROGRAM, PROGRAM, &mut script)
-        .map_err(|error| Failure::input(format!("cannot write the script: {error}")))?;
+        .write_registration(COMPLETE_ENV_VAR, PROGRAM_NAME, PROGRAM_NAME, PROGRAM_NAME, &mut script)
+        .map_err(|error| Failure::bad_input(format!("cannot write the script: {error}")))?;
     if matches!(args.shell, Shell::Zsh) {
         script.extend_from_slice(ZSH_AUTOLOAD_SUFFIX.as_bytes());
     }
-    output::text(&String::from_utf8_lossy(&script))?;
+    output::print_text(&String::from_utf8_lossy(&script))?;
     Ok(Exit::Ok)
 }
 
 /// Prints the candidates and exits if the completion script started this process.
 pub fn complete_if_requested(command: fn() -> Command) {
-    CompleteEnv::with_factory(|| with_candidates(command())).var(COMPLETE_ENV_VAR).complete();
+    CompleteEnv::with_factory(|| with_completion_candidates(command())).var(COMPLETE_ENV_VAR).complete();
 }
 
 /// Adds tab completion to each argument according to its value name, such as `STREAM` or `REGION`.
-fn with_candidates(command: Command) -> Command {
+fn with_completion_candidates(command: Command) -> Command {
     // The last positional argument of `create` and `add` is a new name, so it has no candidates.
     let is_create = ["create", "add"].contains(&command.get_name());
     let new_name_arg = command.get_positionals().last().filter(|_| is_create).map(|arg| arg.get_id().clone());
@@ -105,25 +106,25 @@ fn with_candidates(command: Command) -> Command {
         let value_name = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
         let value_name = value_name.unwrap_or_else(|| arg.get_id().as_str().to_uppercase());
         match value_name.as_str() {
-            "PRINCIPAL" => arg.add(ArgValueCandidates::new(principals)),
-            "ROLE" => arg.add(ArgValueCandidates::new(roles)),
-            "PERMISSION" => arg.add(ArgValueCandidates::new(permissions)),
+            "PRINCIPAL" => arg.add(ArgValueCandidates::new(principal_candidates)),
+            "ROLE" => arg.add(ArgValueCandidates::new(role_candidates)),
+            "PERMISSION" => arg.add(ArgValueCandidates::new(permission_candidates)),
             _ if new_name_arg.as_ref() == Some(arg.get_id()) => arg,
             "STREAM" => arg.add(ArgValueCandidates::new(streams)),
-            "GROUP" => arg.add(ArgValueCandidates::new(groups)),
-            "QUEUE" => arg.add(ArgValueCandidates::new(queues)),
+            "GROUP" => arg.add(ArgValueCandidates::new(group_candidates)),
+            "QUEUE" => arg.add(ArgValueCandidates::new(queue_candidates)),
             "REGION" => arg.add(ArgValueCandidates::new(regions)),
             "NODE" => arg.add(ArgValueCandidates::new(nodes)),
-            "CONTEXT" => arg.add(ArgValueCandidates::new(contexts)),
-            "TENANT" => arg.add(ArgValueCandidates::new(tenants)),
-            "ORGANISATION" => arg.add(ArgValueCandidates::new(organisations)),
-            "BUDGET" => arg.add(ArgValueCandidates::new(budgets)),
-            "CARD" => arg.add(ArgValueCandidates::new(rate_cards)),
-            "INVOICE" => arg.add(ArgValueCandidates::new(invoices)),
+            "CONTEXT" => arg.add(ArgValueCandidates::new(context_names)),
+            "TENANT" => arg.add(ArgValueCandidates::new(tenant_candidates)),
+            "ORGANISATION" => arg.add(ArgValueCandidates::new(organisation_candidates)),
+            "BUDGET" => arg.add(ArgValueCandidates::new(budget_candidates)),
+            "CARD" => arg.add(ArgValueCandidates::new(rate_card_candidates)),
+            "INVOICE" => arg.add(ArgValueCandidates::new(invoice_candidates)),
             _ => arg,
         }
     };
-    command.mut_args(attach_candidates).mut_subcommands(with_candidates)
+    command.mut_args(attach_candidates).mut_subcommands(with_completion_candidates)
 }
 
 #[cfg(test)]
@@ -135,7 +136,7 @@ mod tests {
 
     #[test]
     fn attaches_candidates_to_existing_resource_arguments() {
-        let mut root = with_candidates(Cli::command());
+        let mut root = with_completion_candidates(Cli::command());
         root.build();
         let has_candidates = |path: &str, id: &str| {
             let find_subcommand =

@@ -42,21 +42,22 @@ pub enum KeyDefault {
 }
 
 /// Returns all tables of `node.toml`, in the order in which `NodeConfig` declares them.
-pub fn sections() -> Vec<ConfigSection> {
+pub fn config_sections() -> Vec<ConfigSection> {
     let generate_schema = |settings: SchemaSettings| {
         let settings = settings.with(|settings| settings.inline_subschemas = true);
         settings.into_generator().into_root_schema_for::<NodeConfig>().to_value()
     };
-    let de_schema = generate_schema(SchemaSettings::default().for_deserialize());
+    let deserialize_schema = generate_schema(SchemaSettings::default().for_deserialize());
     let ser_schema = generate_schema(SchemaSettings::default().for_serialize());
     let mut sections = Vec::new();
-    for name in property_names(&de_schema, &ser_schema) {
-        let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
+    for name in property_names(&deserialize_schema, &ser_schema) {
+        let (deserialize_schema, ser_schema) =
+            (&deserialize_schema["properties"][name], &ser_schema["properties"][name]);
         add_section(
             format!("[{name}]"),
             name,
-            [de_schema, ser_schema],
-            description(de_schema),
+            [deserialize_schema, ser_schema],
+            single_line_description(deserialize_schema),
             &mut sections,
         );
     }
@@ -86,7 +87,7 @@ fn add_section(
             .as_array()
             .into_iter()
             .flatten()
-            .any(|is_required| is_required.as_str() == Some(name))
+            .any(|required_name| required_name.as_str() == Some(name))
     };
     let map_value_schema = &de_schema["additionalProperties"];
     let mut section = ConfigSection {
@@ -102,7 +103,7 @@ fn add_section(
             table_arrays.push((
                 format!("{path}.{name}"),
                 [&de_schema["items"], &ser_schema["items"]],
-                description(de_schema),
+                single_line_description(de_schema),
             ));
         } else {
             section.keys.push(parse_key(name, de_schema, is_required(name)));
@@ -131,7 +132,7 @@ fn parse_key(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
         type_name: type_label,
         default,
         example,
-        description: description(schema),
+        description: single_line_description(schema),
     }
 }
 
@@ -144,7 +145,7 @@ fn type_name(schema: &Value) -> String {
         let names: Vec<String> = variants.iter().map(|variant| format!("`{}`", variant["const"])).collect();
         return names.join(" or ");
     }
-    // The JSON schema of an optional value has `type: [T, null]`, so take the first.
+    // The JSON schema of an optional value has `type: [T, null]`, so take the first element, `T`.
     let json_type = schema["type"].get(0).unwrap_or(&schema["type"]);
     match (schema["format"].as_str(), json_type.as_str()) {
         (Some(unit @ ("size" | "duration")), _) => unit.to_owned(),
@@ -158,7 +159,7 @@ fn type_name(schema: &Value) -> String {
 }
 
 /// Returns the schema's doc comment as a single line.
-fn description(schema: &Value) -> String {
+fn single_line_description(schema: &Value) -> String {
     let text = schema["description"].as_str().unwrap_or_default();
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -169,7 +170,7 @@ mod tests {
 
     #[test]
     fn every_key_has_description_and_type() {
-        for section in sections() {
+        for section in config_sections() {
             assert!(!section.description.is_empty(), "{} has no doc comment", section.header);
             for key in section.keys {
                 let name = format!("{} {}", section.header, key.name);
@@ -181,44 +182,39 @@ mod tests {
 
     #[test]
     fn lists_keys_in_definition_order_with_defaults() {
-        let sections = sections();
-        let section = |header: &str| sections.iter().find(|section| section.header == header).unwrap();
+        let sections = config_sections();
+        let find_section = |header: &str| sections.iter().find(|section| section.header == header).unwrap();
         let headers: Vec<&str> = sections.iter().map(|section| section.header.as_str()).take(4).collect();
         assert_eq!(headers, ["[node]", "[cluster]", "[[cluster.regions]]", "[[cluster.nodes]]"]);
-        let names: Vec<&str> = section("[placement]")
-            .keys
-            .iter()
-            .map(|type_and_default_of| type_and_default_of.name.as_str())
-            .collect();
+        let names: Vec<&str> = find_section("[placement]").keys.iter().map(|key| key.name.as_str()).collect();
         assert_eq!(names[..3], ["heartbeat", "election_min", "election_max"]);
         let type_and_default_of = |header: &str, name: &str| {
-            let type_and_default_of = section(header)
-                .keys
-                .iter()
-                .find(|type_and_default_of| type_and_default_of.name == name)
-                .unwrap();
-            (type_and_default_of.type_name.clone(), format!("{:?}", type_and_default_of.default))
+            let key = find_section(header).keys.iter().find(|key| key.name == name).unwrap();
+            (key.type_name.clone(), format!("{:?}", key.default))
         };
-        let expected = |kind: &str, default: KeyDefault| (kind.to_owned(), format!("{default:?}"));
+        let format_expected = |kind: &str, default: KeyDefault| (kind.to_owned(), format!("{default:?}"));
         let default_value = |text: &str| KeyDefault::Value(text.to_owned());
-        assert_eq!(type_and_default_of("[node]", "id"), expected("number", KeyDefault::Required));
-        assert_eq!(type_and_default_of("[node]", "advertise_peer"), expected("text", KeyDefault::Absent));
+        assert_eq!(type_and_default_of("[node]", "id"), format_expected("number", KeyDefault::Required));
+        assert_eq!(
+            type_and_default_of("[node]", "advertise_peer"),
+            format_expected("text", KeyDefault::Absent)
+        );
         assert_eq!(
             type_and_default_of("[limits]", "tail_bytes"),
-            expected("size", default_value("\"32MiB\""))
+            format_expected("size", default_value("\"32MiB\""))
         );
         assert_eq!(
             type_and_default_of("[raft]", "heartbeat"),
-            expected("duration", default_value("\"500ms\""))
+            format_expected("duration", default_value("\"500ms\""))
         );
         assert_eq!(
             type_and_default_of("[listen]", "insecure_non_loopback"),
-            expected("true or false", default_value("false"))
+            format_expected("true or false", default_value("false"))
         );
         assert_eq!(
             type_and_default_of("[log]", "format"),
-            expected("`\"text\"` or `\"json\"`", default_value("\"text\""))
+            format_expected("`\"text\"` or `\"json\"`", default_value("\"text\""))
         );
-        assert_eq!(section("[wan]").map_value_type.as_deref(), Some("duration"));
+        assert_eq!(find_section("[wan]").map_value_type.as_deref(), Some("duration"));
     }
 }

@@ -11,7 +11,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use meridian_tls::TlsError;
 
-use self::keys::{ConfigKey, KeyDefault, sections};
+use self::keys::{ConfigKey, KeyDefault, config_sections};
 
 /// Line width at which comments in the example are wrapped.
 const COMMENT_WIDTH_COLUMNS: usize = 100;
@@ -37,14 +37,14 @@ pub enum Command {
 
 pub fn run(command: &Command) -> Outcome {
     match command {
-        Command::Example => output::text(&render_example())?,
+        Command::Example => output::print_text(&render_example())?,
         Command::Check { files } => {
-            let errors: Vec<String> = files.iter().flat_map(|file| validate(file)).collect();
+            let errors: Vec<String> = files.iter().flat_map(|file| find_config_problems(file)).collect();
             if !errors.is_empty() {
-                return Err(Failure::input(errors.join("\n")));
+                return Err(Failure::bad_input(errors.join("\n")));
             }
             for file in files {
-                output::line(format_args!("{}: valid", file.display()))?;
+                output::print_line(format_args!("{}: valid", file.display()))?;
             }
         }
     }
@@ -53,7 +53,7 @@ pub fn run(command: &Command) -> Outcome {
 
 /// Returns the errors in one configuration. An unreadable TLS file is not an error, because the configuration may be
 /// for another machine.
-fn validate(file: &Path) -> Vec<String> {
+fn find_config_problems(file: &Path) -> Vec<String> {
     let config = match NodeConfig::load(file) {
         Ok(config) => config,
         Err(error) => return vec![error.to_string()],
@@ -72,7 +72,7 @@ fn validate(file: &Path) -> Vec<String> {
 /// Generates a `node.toml` that sets only the required keys and shows the others as comments.
 pub fn render_example() -> String {
     let mut example_toml = EXAMPLE_HEADER.to_owned();
-    for section in sections() {
+    for section in config_sections() {
         let keys: Vec<(&ConfigKey, String)> =
             section.keys.iter().filter_map(|key| Some((key, format_key_line(key)?))).collect();
         // Omit a section if none of its keys has a default or an example, because such keys are not for general use.
@@ -131,14 +131,13 @@ mod tests {
         // Check that the example still parses with its keys uncommented. The `advertise_` keys stay commented out,
         // because founding nodes do not set them.
         let parse_uncommented = |should_uncomment: &dyn Fn(&str) -> bool| {
-            let uncomment_if_selected =
-                |uncomment_if_selected| match uncomment_key_line(uncomment_if_selected) {
-                    Some(key) if should_uncomment(key) => key,
-                    _ => uncomment_if_selected,
-                };
+            let uncomment_if_selected = |line| match uncomment_key_line(line) {
+                Some(key) if should_uncomment(key) => key,
+                _ => line,
+            };
             parse(&example_with_uuid.lines().map(uncomment_if_selected).collect::<Vec<_>>().join("\n"))
         };
-        let keys: Vec<ConfigKey> = sections().into_iter().flat_map(|section| section.keys).collect();
+        let keys: Vec<ConfigKey> = config_sections().into_iter().flat_map(|section| section.keys).collect();
         let is_default = |name: &str| {
             keys.iter().any(|key| key.name == name && matches!(key.default, KeyDefault::Value(_)))
         };
@@ -155,12 +154,12 @@ mod tests {
             .replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
         std::fs::write(&file, text.replace("#admin_cert", "admin_cert").replace("#admin_key", "admin_key"))
             .unwrap();
-        assert_eq!(validate(&file), Vec::<String>::new(), "the files may be on another machine");
+        assert_eq!(find_config_problems(&file), Vec::<String>::new(), "the files may be on another machine");
         for (name, pem) in [("tls/admin.crt", ""), ("tls/admin.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----")]
         {
             meridian_terminal::private_file::replace(&dir.path().join(name), pem).unwrap();
         }
-        let message = validate(&file).concat();
+        let message = find_config_problems(&file).concat();
         assert!(
             message.contains("admin listener") && message.contains("admin.key is encrypted"),
             "{message}"

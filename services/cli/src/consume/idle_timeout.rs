@@ -13,7 +13,7 @@ const READER_QUOTA_NAMES: [&str; 3] = ["egress_bytes_per_second", "requests_per_
 /// Builds the idle-timeout error. It names the quota that the reader's tenant or principal has reached, if there is one
 /// and the reader may list quotas.
 pub(super) async fn diagnose_timeout(client: &Client, idle_time: Duration) -> Failure {
-    let quotas = async {
+    let quota_lookup = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
         let mut statuses =
             admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
@@ -25,18 +25,21 @@ pub(super) async fn diagnose_timeout(client: &Client, idle_time: Duration) -> Fa
         }
         Ok::<_, SdkError>(statuses)
     };
-    let quotas = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(quotas)).await;
-    timeout_failure(&quotas.ok().and_then(Result::ok).unwrap_or_default(), idle_time)
+    let quota_lookup = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(quota_lookup)).await;
+    timeout_failure(&quota_lookup.ok().and_then(Result::ok).unwrap_or_default(), idle_time)
 }
 
 fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure {
     let quota_message = quotas.iter().find_map(|status| {
-        let limit = status.reached.iter().find(|limit| READER_QUOTA_NAMES.contains(&limit.as_str()))?;
+        let reached_limit_name = status
+            .reached
+            .iter()
+            .find(|reached_limit_name| READER_QUOTA_NAMES.contains(&reached_limit_name.as_str()))?;
         let v1::Quota { tenant, principal, .. } = status.quota.as_ref()?;
         let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
-        Some(human::escape(&format!("{subject} has reached its quota ({limit})")))
+        Some(human::escape_control_chars(&format!("{subject} has reached its quota ({reached_limit_name})")))
     });
-    let (exit, reason) = match quota_message {
+    let (exit_code, reason) = match quota_message {
         Some(quota_message) => (
             Exit::Rejected,
             format!("because {quota_message}. Check `meridian quota list`, or increase --timeout"),
@@ -54,7 +57,7 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure
         "timed out after {} without an event, {reason}. Use --print-cursor to get a position to resume from",
         human::format_duration(idle_time)
     );
-    Failure { exit, message }
+    Failure { exit_code, message }
 }
 
 #[cfg(test)]
@@ -63,20 +66,20 @@ mod tests {
 
     #[test]
     fn timeout_error_names_only_quotas_that_throttle_readers() {
-        let failure_for = |limit: &str| {
+        let build_timeout_failure = |limit: &str| {
             let quota = Some(v1::Quota { tenant: "shop".into(), ..Default::default() });
             timeout_failure(
                 &[v1::QuotaStanding { quota, used: None, reached: vec![limit.into()] }],
                 Duration::from_secs(5),
             )
         };
-        let throttled_failure = failure_for("egress_bytes_per_second");
+        let throttled_failure = build_timeout_failure("egress_bytes_per_second");
         assert!(
             throttled_failure.message.contains("tenant:shop has reached its quota (egress_"),
             "{throttled_failure:?}"
         );
         assert_eq!(
-            [throttled_failure.exit, failure_for("streams").exit],
+            [throttled_failure.exit_code, build_timeout_failure("streams").exit_code],
             [Exit::Rejected, Exit::Unreachable]
         );
     }

@@ -19,7 +19,8 @@ use crate::transaction::with_stall_reporting;
 /// The interval between commits of the group's position. Events printed since the last commit may be delivered again
 /// after a crash.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// Commit interval with `--until-caught-up`. The group's progress is checked after each commit.
+/// Interval between commits when `--until-caught-up` is set. After each commit, the command checks whether the group
+/// has caught up.
 const CATCH_UP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(args: &Args, group: &str) -> Outcome {
@@ -35,15 +36,19 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     // block the other members.
     let end_cursor = match args.until_caught_up {
         true => {
-            let latest = client.latest(&args.stream).await;
-            Some(suggest::for_stream(&client.admin(), &args.stream, latest).await?.cursor)
+            let latest_cursor_result = client.latest(&args.stream).await;
+            Some(
+                suggest::with_stream_suggestions(&client.admin(), &args.stream, latest_cursor_result)
+                    .await?
+                    .cursor,
+            )
         }
         false => None,
     };
     let mut printer = EventPrinter::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
     let join_result = client.group_consumer(&args.stream, group, options).await;
-    let mut consumer = suggest::for_stream(&client.admin(), &args.stream, join_result).await?;
+    let mut consumer = suggest::with_stream_suggestions(&client.admin(), &args.stream, join_result).await?;
     let stalled_transactions = consumer.stalled_transactions();
     let read_future = Box::pin(read_and_print(
         args,
@@ -53,7 +58,7 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
         &mut printer,
         &signals,
     ));
-    let result = open_transactions::with_reporting(
+    let result = open_transactions::with_open_transaction_reports(
         &client,
         &args.stream,
         end_cursor.as_ref(),
@@ -61,14 +66,14 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     )
     .await;
     let outcome = match result {
-        Ok(exit) => flush_and_commit(&mut consumer, &mut printer).await.map(|()| exit),
-        // Do not commit after a failure, so that possibly unread events are redelivered.
+        Ok(exit_code) => flush_and_commit(&mut consumer, &mut printer).await.map(|()| exit_code),
+        // Do not commit after a failure, so that any events that may not have been read are delivered again.
         Err(failure) => Err(failure),
     };
     let close_result = consumer.close().await;
-    let exit = outcome?;
+    let exit_code = outcome?;
     close_result?;
-    Ok(exit)
+    Ok(exit_code)
 }
 
 async fn read_and_print(
@@ -92,7 +97,7 @@ async fn read_and_print(
             flush_and_commit(consumer, printer).await?;
             if let Some(end_offsets) = &mut end_offsets {
                 end_offsets.advance_to_group(&printer.client.admin().get_group(&args.stream, group).await?);
-                if end_offsets.is_reached() {
+                if end_offsets.are_all_reached() {
                     return Ok(Exit::Ok);
                 }
             }
@@ -131,8 +136,8 @@ async fn read_and_print(
 impl EndOffsets {
     /// Removes the lanes that the group as a whole has finished.
     fn advance_to_group(&mut self, group: &v1::Group) {
-        // Treat a partition without lag as finished. The cursor alone is not enough, because it does not advance over
-        // events deleted before they were read.
+        // Treat a partition without lag as finished. The group's cursor might never reach the end offset, because the
+        // cursor does not advance over events that were deleted before they were read.
         let has_no_lag = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
         let finished_partitions: HashSet<u32> =
             group.partitions.iter().filter(has_no_lag).map(|row| row.partition).collect();
@@ -204,18 +209,21 @@ mod tests {
     fn end_is_reached_when_group_passes_all_lanes() {
         let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10), (1, 20), (2, 5)]));
         end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[(0, 10), (1, 19)]), [3, 1, 5]));
-        assert!(!end_offsets.is_reached(), "partition 1 lacks one, and partition 2 all");
+        assert!(!end_offsets.are_all_reached(), "partition 1 lacks one, and partition 2 all");
         end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[(1, 25)]), [8, 900, 5]));
-        assert!(!end_offsets.is_reached(), "partition 2 lacks all");
+        assert!(!end_offsets.are_all_reached(), "partition 2 lacks all");
         end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[]), [8, 900, 0]));
-        assert!(end_offsets.is_reached(), "its events were dropped");
+        assert!(end_offsets.are_all_reached(), "its events were dropped");
 
         let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10)]));
         let without_cursor =
             v1::Group { cursor: Default::default(), ..group_with_lag(&cursor(7, &[]), [10, 0, 0]) };
         end_offsets.advance_to_group(&without_cursor);
-        assert!(!end_offsets.is_reached(), "another region has the group, and does not report its position");
+        assert!(
+            !end_offsets.are_all_reached(),
+            "another region has the group, and does not report its position"
+        );
         end_offsets.advance_to_group(&group_with_lag(&cursor(9, &[]), [1, 0, 0]));
-        assert!(end_offsets.is_reached(), "the stream was deleted and recreated");
+        assert!(end_offsets.are_all_reached(), "the stream was deleted and recreated");
     }
 }

@@ -10,11 +10,11 @@ use meridian_types::{Cursor, Lane, Offset};
 use crate::region_names::region_names;
 
 /// How long to wait before reporting open transactions. Most finish sooner and need no notice.
-const REPORT_DELAY: Duration = Duration::from_secs(2);
+const TRANSACTION_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// Awaits `read_future`. Meanwhile, if `end_cursor` is set, prints the open transactions that keep the read from
-/// reaching it.
-pub(super) async fn with_reporting<T>(
+/// reaching that cursor.
+pub(super) async fn with_open_transaction_reports<T>(
     client: &Client,
     stream: &str,
     end_cursor: Option<&Cursor>,
@@ -32,7 +32,7 @@ pub(super) async fn with_reporting<T>(
 }
 
 async fn print_blocking_transactions(client: &Client, stream: &str, end_cursor: &Cursor) {
-    tokio::time::sleep(REPORT_DELAY).await;
+    tokio::time::sleep(TRANSACTION_NOTICE_DELAY).await;
     // Ignore errors: the read itself reports unreachable nodes.
     let open_transactions = client.open_transactions(stream).await.unwrap_or_default();
     if open_transactions.is_empty() {

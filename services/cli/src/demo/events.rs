@@ -41,21 +41,21 @@ impl EventSource {
                 events_per_region[assign_region(&line, region_count)] += 1;
             }
         }
-        let description = path.display().to_string();
+        let source_description = path.display().to_string();
         if events_per_region.iter().sum::<u64>() < 100 {
-            return Err(Failure::input(format!(
-                "{description} has fewer than 100 events; the demo needs at least 100"
+            return Err(Failure::bad_input(format!(
+                "{source_description} has fewer than 100 events; the demo needs at least 100"
             )));
         }
         Ok(Self {
-            description,
+            description: source_description,
             events_per_region,
             kind: SourceKind::File { path: path.to_owned(), key_field },
         })
     }
 
     /// Creates a source of `total` generated events, split evenly between the regions.
-    pub fn generated(total: u64, region_count: usize) -> Self {
+    pub fn with_generated_events(total: u64, region_count: usize) -> Self {
         let region_count = region_count as u64;
         let events_per_region =
             (0..region_count).map(|i| total / region_count + u64::from(i < total % region_count)).collect();
@@ -63,15 +63,15 @@ impl EventSource {
     }
 
     /// Returns the events of one region, in order.
-    pub fn read(&self, region: usize, name: &str) -> Result<RegionEvents, Failure> {
+    pub fn read(&self, region: usize, name: &str) -> Result<RegionEventSource, Failure> {
         match &self.kind {
-            SourceKind::File { path, key_field } => Ok(RegionEvents::File {
+            SourceKind::File { path, key_field } => Ok(RegionEventSource::File {
                 lines: Input::open(path)?.spawn_reader(read_options(key_field)),
                 path: path.clone(),
                 region,
                 region_count: self.events_per_region.len(),
             }),
-            SourceKind::Generated => Ok(RegionEvents::Generated(
+            SourceKind::Generated => Ok(RegionEventSource::Generated(
                 OrderGenerator::new(name, region as u64),
                 self.events_per_region[region],
             )),
@@ -80,7 +80,7 @@ impl EventSource {
 }
 
 /// The events of one region.
-pub enum RegionEvents {
+pub enum RegionEventSource {
     /// The lines of a file that are assigned to this region.
     File {
         /// All lines of the file, before filtering by region.
@@ -96,7 +96,7 @@ pub enum RegionEvents {
     Generated(OrderGenerator, u64),
 }
 
-impl RegionEvents {
+impl RegionEventSource {
     /// Returns the next chunk of events, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<InputEvent>>, Failure> {
         match self {
@@ -126,7 +126,7 @@ fn read_options(key_field: &Option<String>) -> ReadOptions {
 }
 
 fn parse_failure(path: &Path, error: &InputError) -> Failure {
-    Failure::input(format!("{}, line {}: {}", path.display(), error.line_number, error.reason))
+    Failure::bad_input(format!("{}, line {}: {}", path.display(), error.line_number, error.reason))
 }
 
 fn assign_region(line: &InputEvent, region_count: usize) -> usize {
@@ -140,7 +140,7 @@ fn assign_region(line: &InputEvent, region_count: usize) -> usize {
 /// Generates order events. Each order is placed, paid, packed, shipped and delivered, in that sequence.
 pub struct OrderGenerator {
     region: String,
-    random: SplitMix,
+    rng: SplitMix,
     /// Orders in progress, as (number, customer, amount in cents, step).
     open_orders: Vec<(u64, u64, u64, usize)>,
     order_count: u64,
@@ -157,7 +157,7 @@ impl OrderGenerator {
     fn new(region: &str, seed: u64) -> Self {
         Self {
             region: region.to_owned(),
-            random: SplitMix(seed),
+            rng: SplitMix(seed),
             open_orders: Vec::new(),
             order_count: 0,
             event_count: 0,
@@ -166,16 +166,16 @@ impl OrderGenerator {
 
     fn next(&mut self) -> InputEvent {
         let is_new_order = self.open_orders.is_empty()
-            || (self.open_orders.len() < MAX_OPEN_ORDERS && self.random.next_below(3) == 0);
+            || (self.open_orders.len() < MAX_OPEN_ORDERS && self.rng.next_below(3) == 0);
         if is_new_order {
             self.order_count += 1;
-            let (customer, cents) = (self.random.next_below(20_000), 199 + self.random.next_below(40_000));
+            let (customer, cents) = (self.rng.next_below(20_000), 199 + self.rng.next_below(40_000));
             self.open_orders.push((self.order_count, customer, cents, 0));
         }
         let index = if is_new_order {
             self.open_orders.len() - 1
         } else {
-            self.random.next_below(self.open_orders.len() as u64) as usize
+            self.rng.next_below(self.open_orders.len() as u64) as usize
         };
         let (order, customer, cents, step) = self.open_orders[index];
         let key = format!("{}-{order:06}", self.region);
@@ -232,9 +232,9 @@ mod tests {
             let json: serde_json::Value = serde_json::from_slice(&line.event.value.unwrap()).unwrap();
             let order = json["order"].as_str().unwrap().to_owned();
             assert_eq!(order.as_bytes(), &line.event.key.unwrap()[..]);
-            let step = steps_by_order.entry(order).or_default();
-            assert_eq!(json["event"], ORDER_STEPS[*step]);
-            *step += 1;
+            let next_step_index = steps_by_order.entry(order).or_default();
+            assert_eq!(json["event"], ORDER_STEPS[*next_step_index]);
+            *next_step_index += 1;
         }
         assert!(steps_by_order.len() > 500);
     }
@@ -248,14 +248,14 @@ mod tests {
         for key_field in [None, Some("k".to_owned())] {
             let source = EventSource::from_file(file.path(), key_field.clone(), 3).await.unwrap();
             let mut key_regions: HashMap<Bytes, usize> = HashMap::new();
-            let mut numbers = Vec::new();
+            let mut line_numbers = Vec::new();
             for region in 0..3 {
                 let mut events = source.read(region, "x").unwrap();
                 let mut event_count = 0;
                 while let Some(chunk) = events.next().await.unwrap() {
                     for line in chunk {
                         event_count += 1;
-                        numbers.push(line.line_number);
+                        line_numbers.push(line.line_number);
                         if let Some(key) = line.event.key {
                             assert_eq!(*key_regions.entry(key).or_insert(region), region);
                         }
@@ -263,8 +263,8 @@ mod tests {
                 }
                 assert_eq!(event_count, source.events_per_region[region]);
             }
-            numbers.sort_unstable();
-            assert_eq!(numbers, (1..=1000).collect::<Vec<_>>());
+            line_numbers.sort_unstable();
+            assert_eq!(line_numbers, (1..=1000).collect::<Vec<_>>());
         }
     }
 
@@ -278,6 +278,6 @@ mod tests {
 
     #[test]
     fn generated_counts_sum_to_total() {
-        assert_eq!(EventSource::generated(10, 3).events_per_region, [4, 3, 3]);
+        assert_eq!(EventSource::with_generated_events(10, 3).events_per_region, [4, 3, 3]);
     }
 }

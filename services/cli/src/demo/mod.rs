@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_dev::{DevEvent, DevOptions, LocalCluster};
-use meridian_node::config::WanTable;
+use meridian_node::config::WanRoundTripTable;
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::verify::{RemoteCopy, verify};
 use meridian_sdk::{Client, ClientOptions};
@@ -31,11 +31,11 @@ use crate::dev;
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const WAN_ROUND_TRIPS: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
 const STREAM: &str = "demo";
-const PARTITIONS: u32 = 4;
+const PARTITION_COUNT: u32 = 4;
 /// The region whose node is killed during the demo.
 const KILLED_REGION: &str = "eu";
 /// Minimum time before the killed node is restarted.
-const MIN_DOWNTIME: Duration = Duration::from_secs(5);
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Generous timeout for steps that normally take seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -52,7 +52,7 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 60_000, value_parser = clap::value_parser!(u64).range(300..))]
     count: u64,
     /// Approximate duration of the publishing phase.
-    #[arg(long, visible_alias = "duration", value_name = "TIME", default_value = "20s", value_parser = human::parse_time)]
+    #[arg(long, visible_alias = "duration", value_name = "TIME", default_value = "20s", value_parser = human::parse_duration)]
     pace: Duration,
     /// Data directory of the demo cluster. Default: a new directory under ./data, which is removed if the demo
     /// succeeds.
@@ -66,7 +66,7 @@ pub async fn run(args: Args) -> Outcome {
     let (dir, keep_data_dir) = match &args.data {
         Some(dir) if dir.join("dev.json").exists() => {
             let dir = dir.display();
-            return Err(Failure::input(format!(
+            return Err(Failure::bad_input(format!(
                 "{dir} already contains a cluster; the demo needs a new directory"
             )));
         }
@@ -75,11 +75,11 @@ pub async fn run(args: Args) -> Outcome {
     };
     let source = match &args.events {
         Some(path) => EventSource::from_file(path, args.key_field.clone(), REGIONS.len()).await?,
-        None => EventSource::generated(args.count, REGIONS.len()),
+        None => EventSource::with_generated_events(args.count, REGIONS.len()),
     };
     let outcome = tokio::select! {
         outcome = Demo::run(&args, source, &dir) => outcome,
-        () = shutdown_token.cancelled() => Err(Failure { exit: Exit::Interrupted, message: "interrupted".to_owned() }),
+        () = shutdown_token.cancelled() => Err(Failure { exit_code: Exit::Interrupted, message: "interrupted".to_owned() }),
     };
     let succeeded = matches!(outcome, Ok(Exit::Ok));
     if succeeded && !keep_data_dir {
@@ -117,19 +117,19 @@ impl Demo {
 
     /// Runs the demo's steps on the started cluster.
     async fn run_scenario(&self, args: &Args, source: EventSource) -> Outcome {
-        let settings = StreamSettings { partitions: PARTITIONS, ..StreamSettings::default() };
+        let settings = StreamSettings { partitions: PARTITION_COUNT, ..StreamSettings::default() };
         self.clients[0].admin().create_stream(STREAM, settings).await?;
         self.check_round_trips().await?;
 
         let total_events: u64 = source.events_per_region.iter().sum();
         self.progress_display.println(format!(
-            "publishing {} from {} in all regions concurrently, to one stream with {PARTITIONS} partitions",
+            "publishing {} from {} in all regions concurrently, to one stream with {PARTITION_COUNT} partitions",
             human::events(total_events),
             source.description
         ));
         self.progress_display.start_progress(total_events, &REGIONS);
         let publishers = Publishers::start(&self.clients, &source, STREAM, args.pace);
-        let monitor = watch::start(
+        let monitor = watch::spawn_region_poller(
             &self.clients,
             STREAM,
             &REGIONS,
@@ -154,23 +154,23 @@ impl Demo {
     /// Measures each link before publishing. Fails if a round trip is shorter than configured, since the WAN is then
     /// not simulated.
     async fn check_round_trips(&self) -> Result<(), Failure> {
-        let configured_rtt: WanTable = wan_table()?;
+        let configured_rtts: WanRoundTripTable = wan_table()?;
         let regions = region_names()?;
         let mut too_fast_links = Vec::new();
         for (to, client) in regions.iter().zip(&self.clients) {
             for from in regions.iter().filter(|from| *from != to) {
                 let measured_rtt = timeout(STEP_TIMEOUT, wait_for_round_trip(client, from.as_str()));
                 let measured_rtt = measured_rtt.await.map_err(|_| Failure {
-                    exit: Exit::Unreachable,
+                    exit_code: Exit::Unreachable,
                     message: format!("timed out measuring the round trip between {from} and {to}"),
                 })??;
-                let configured_rtt = configured_rtt.round_trip(from, to);
+                let configured_rtts = configured_rtts.round_trip(from, to);
                 self.progress_display.println(format!(
                     "  link {from} -> {to}: round trip {} measured, {} configured",
                     human::format_duration(measured_rtt),
-                    human::format_duration(configured_rtt)
+                    human::format_duration(configured_rtts)
                 ));
-                if measured_rtt < configured_rtt {
+                if measured_rtt < configured_rtts {
                     too_fast_links.push(format!("{from} -> {to}"));
                 }
             }
@@ -182,12 +182,14 @@ impl Demo {
             "the simulated WAN is not adding the configured latency: the measured round trip is too short for {}",
             too_fast_links.join(", ")
         );
-        Err(Failure { exit: Exit::CheckFailed, message })
+        Err(Failure { exit_code: Exit::CheckFailed, message })
     }
 
-    /// Kills one region's node halfway through, waits for the other regions to make progress, and restarts the node.
+    /// Kills the node of `KILLED_REGION` once half of `total_events` are acknowledged, waits for the other regions to
+    /// make progress, and restarts the node.
     async fn kill_and_restart(&self, publishers: &Publishers, total_events: u64) -> Result<(), Failure> {
-        let killed_index = REGIONS.iter().position(|region| *region == KILLED_REGION).unwrap_or_default();
+        let killed_region_index =
+            REGIONS.iter().position(|region| *region == KILLED_REGION).unwrap_or_default();
         let node = format!("{KILLED_REGION}-1");
         publishers.wait_until(STEP_TIMEOUT, |acked| acked.iter().sum::<u64>() >= total_events / 2).await?;
         self.cluster.kill(&node).await.map_err(dev::to_failure)?;
@@ -195,14 +197,14 @@ impl Demo {
         let killed_at = Instant::now();
         self.progress_display.println(format!(
             "sent SIGKILL to {node}; region {KILLED_REGION} is now down. It had acknowledged {}",
-            human::events(acked_before_kill[killed_index])
+            human::events(acked_before_kill[killed_region_index])
         ));
 
-        let sum_surviving_acks = |acked: &[u64]| sum_except(acked, killed_index);
+        let sum_surviving_acks = |acked: &[u64]| sum_except(acked, killed_region_index);
         let target_acked_count = (sum_surviving_acks(&acked_before_kill) + total_events / 20)
             .min(sum_surviving_acks(publishers.events_per_region()));
         publishers.wait_until(STEP_TIMEOUT, |acked| sum_surviving_acks(acked) >= target_acked_count).await?;
-        tokio::time::sleep_until(killed_at + MIN_DOWNTIME).await;
+        tokio::time::sleep_until(killed_at + MIN_RESTART_DELAY).await;
         let acked_while_down =
             sum_surviving_acks(&publishers.acked_counts()) - sum_surviving_acks(&acked_before_kill);
         self.progress_display.println(format!(
@@ -233,13 +235,13 @@ impl Demo {
             }
             if started_at.elapsed() > STEP_TIMEOUT {
                 let stored_events: Vec<_> =
-                    stored_events.iter().map(|events| human::count(*events)).collect();
+                    stored_events.iter().map(|events| human::format_count(*events)).collect();
                 let message = format!(
                     "timed out waiting for mirroring: the regions have stored {} events; expected {} in each",
                     stored_events.join(", "),
                     human::events(total_events)
                 );
-                return Err(Failure { exit: Exit::CheckFailed, message });
+                return Err(Failure { exit_code: Exit::CheckFailed, message });
             }
             sleep(Duration::from_millis(200)).await;
         }
@@ -258,19 +260,20 @@ impl Demo {
             return Ok(Exit::CheckFailed);
         }
         if report.events != total_events {
-            let (stored_events, publish_result) = (human::events(report.events), human::count(total_events));
+            let (stored_events, publish_result) =
+                (human::events(report.events), human::format_count(total_events));
             return Err(Failure {
-                exit: Exit::CheckFailed,
+                exit_code: Exit::CheckFailed,
                 message: format!(
                     "the number of stored events ({stored_events}) differs from the number published ({publish_result})"
                 ),
             });
         }
-        output::line(format_args!(
+        output::print_line(format_args!(
             "{} published, {} acknowledged, {} stored in each of {} regions: none lost, none duplicated",
-            human::count(total_events),
-            human::count(total_events),
-            human::count(report.events),
+            human::format_count(total_events),
+            human::format_count(total_events),
+            human::format_count(report.events),
             REGIONS.len()
         ))?;
         Ok(Exit::Ok)
@@ -281,27 +284,27 @@ fn sum_except(acked: &[u64], excluded_index: usize) -> u64 {
     acked.iter().enumerate().filter(|(i, _)| *i != excluded_index).map(|(_, events)| events).sum()
 }
 
-fn wan_table() -> Result<WanTable, Failure> {
+fn wan_table() -> Result<WanRoundTripTable, Failure> {
     WAN_ROUND_TRIPS
         .parse()
-        .map_err(|error: meridian_node::config::WanError| Failure::input(error.to_string()))
+        .map_err(|error: meridian_node::config::WanError| Failure::bad_input(error.to_string()))
 }
 
 fn region_names() -> Result<Vec<RegionName>, Failure> {
     REGIONS
         .iter()
-        .map(|name| RegionName::new(*name).map_err(|error| Failure::input(error.to_string())))
+        .map(|name| RegionName::new(*name).map_err(|error| Failure::bad_input(error.to_string())))
         .collect()
 }
 
 async fn start_cluster(dir: &Path, progress_display: &Arc<ProgressDisplay>) -> Result<LocalCluster, Failure> {
     let options = DevOptions {
         regions: Some(region_names()?),
-        wan: Some(wan_table()?),
+        wan_round_trips: Some(wan_table()?),
         ..DevOptions::new(dir.to_path_buf())
     };
     let (event_tx, mut events) = mpsc::unbounded_channel();
-    let printer = Arc::clone(progress_display);
+    let task_progress_display = Arc::clone(progress_display);
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
             // Print only the cluster's startup notifications, because the demo reports the kill and restart itself.
@@ -309,7 +312,7 @@ async fn start_cluster(dir: &Path, progress_display: &Arc<ProgressDisplay>) -> R
                 event,
                 DevEvent::Ready { .. } | DevEvent::NotReady { .. } | DevEvent::ClusterFileError { .. }
             ) {
-                printer.println(format!("  {event}"));
+                task_progress_display.println(format!("  {event}"));
             }
         }
     });

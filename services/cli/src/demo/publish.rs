@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::REGIONS;
-use super::events::{EventSource, RegionEvents};
+use super::events::{EventSource, RegionEventSource};
 
 /// Number of acknowledged events in each region.
 pub type AckCounters = Arc<[AtomicU64]>;
@@ -33,8 +33,8 @@ impl Publishers {
             let ack_counters = Arc::clone(&ack_counters);
             tasks.push(tokio::spawn(async move {
                 let events = source.read(region, REGIONS[region])?;
-                let interval = duration.div_f64(source.events_per_region[region].max(1) as f64);
-                publish(&client, &stream, events, interval, &ack_counters, region).await
+                let send_interval = duration.div_f64(source.events_per_region[region].max(1) as f64);
+                publish(&client, &stream, events, send_interval, &ack_counters, region).await
             }));
         }
         Self { ack_counters, events_per_region: source.events_per_region.clone(), tasks }
@@ -63,18 +63,18 @@ impl Publishers {
     ) -> Result<(), Failure> {
         let mut last_progress = (self.acked_counts(), Instant::now());
         loop {
-            let counts = self.acked_counts();
-            if condition(&counts) {
+            let acked_counts = self.acked_counts();
+            if condition(&acked_counts) {
                 return Ok(());
             }
-            if counts != last_progress.0 {
-                last_progress = (counts, Instant::now());
+            if acked_counts != last_progress.0 {
+                last_progress = (acked_counts, Instant::now());
             } else if last_progress.1.elapsed() > stall_timeout {
                 let message = "publishing has stalled".to_owned();
-                return Err(Failure { exit: Exit::Unreachable, message });
+                return Err(Failure { exit_code: Exit::Unreachable, message });
             } else if self.tasks.iter().all(JoinHandle::is_finished) {
                 let message = "publishing stopped unexpectedly".to_owned();
-                return Err(Failure { exit: Exit::CheckFailed, message });
+                return Err(Failure { exit_code: Exit::CheckFailed, message });
             }
             sleep(Duration::from_millis(20)).await;
         }
@@ -83,12 +83,14 @@ impl Publishers {
     /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), Failure> {
         for task in self.tasks {
-            task.await.map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })??;
+            task.await
+                .map_err(|error| Failure { exit_code: Exit::CheckFailed, message: error.to_string() })??;
         }
-        let acked: Vec<u64> = self.ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).collect();
-        if acked != self.events_per_region {
-            let message = format!("acknowledged {acked:?} of {:?}", self.events_per_region);
-            return Err(Failure { exit: Exit::CheckFailed, message });
+        let acked_counts: Vec<u64> =
+            self.ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).collect();
+        if acked_counts != self.events_per_region {
+            let message = format!("acknowledged {acked_counts:?} of {:?}", self.events_per_region);
+            return Err(Failure { exit_code: Exit::CheckFailed, message });
         }
         Ok(())
     }
@@ -97,18 +99,18 @@ impl Publishers {
 async fn publish(
     client: &Client,
     stream: &str,
-    mut events: RegionEvents,
-    interval: Duration,
-    acked: &AckCounters,
+    mut events: RegionEventSource,
+    send_interval: Duration,
+    ack_counters: &AckCounters,
     region: usize,
 ) -> Result<(), Failure> {
     let publisher = client.publisher(stream, PublisherOptions::default()).await?;
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
-    let counter_task = tokio::spawn(count_acks(deliveries, Arc::clone(acked), region));
+    let counter_task = tokio::spawn(count_acks(deliveries, Arc::clone(ack_counters), region));
     let mut next_send_at = Instant::now();
     while let Some(chunk) = events.next().await? {
         for line in chunk {
-            next_send_at += interval;
+            next_send_at += send_interval;
             // Timers have millisecond resolution, so skip shorter sleeps. Late events are sent immediately to catch
             // up.
             if next_send_at > Instant::now() + Duration::from_millis(1) {
@@ -123,18 +125,18 @@ async fn publish(
     drop(delivery_tx);
     let result = counter_task
         .await
-        .map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })?;
+        .map_err(|error| Failure { exit_code: Exit::CheckFailed, message: error.to_string() })?;
     result.map_err(Failure::from)
 }
 
 async fn count_acks(
     mut deliveries: mpsc::UnboundedReceiver<Delivery>,
-    acked: AckCounters,
+    ack_counters: AckCounters,
     region: usize,
 ) -> Result<(), PublishError> {
     while let Some(delivery) = deliveries.recv().await {
         delivery.await?;
-        acked[region].fetch_add(1, Ordering::Relaxed);
+        ack_counters[region].fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }

@@ -13,13 +13,13 @@ const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(2);
 pub struct ProgressDisplay {
     bars: MultiProgress,
     is_terminal: bool,
-    inner: Mutex<Option<Inner>>,
+    display_state: Mutex<Option<DisplayState>>,
 }
 
-struct Inner {
+struct DisplayState {
     total_events: u64,
     acked_bar: ProgressBar,
-    region_lines: Vec<ProgressBar>,
+    region_bars: Vec<ProgressBar>,
     last_printed_at: Instant,
 }
 
@@ -28,7 +28,7 @@ impl ProgressDisplay {
         Self {
             bars: MultiProgress::new(),
             is_terminal: std::io::stderr().is_terminal(),
-            inner: Mutex::new(None),
+            display_state: Mutex::new(None),
         }
     }
 
@@ -43,32 +43,32 @@ impl ProgressDisplay {
     }
 
     /// Shows the progress bars.
-    pub fn start_progress(&self, total_events: u64, region_lines: &[&str]) {
+    pub fn start_progress(&self, total_events: u64, region_bars: &[&str]) {
         let style_from_template = |template: &str| {
-            let style_from_template = ProgressStyle::with_template(template);
-            style_from_template.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
+            let progress_style = ProgressStyle::with_template(template);
+            progress_style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
         };
         let acked_bar = self.bars.add(ProgressBar::new(total_events));
         acked_bar.set_style(style_from_template("{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}"));
-        let region_lines = region_lines.iter().map(|_| {
+        let region_bars = region_bars.iter().map(|_| {
             let line = self.bars.add(ProgressBar::new_spinner());
             line.set_style(style_from_template("  {msg}"));
             line
         });
-        let region_lines = region_lines.collect();
-        *self.inner.lock() =
-            Some(Inner { total_events, acked_bar, region_lines, last_printed_at: Instant::now() });
+        let region_bars = region_bars.collect();
+        *self.display_state.lock() =
+            Some(DisplayState { total_events, acked_bar, region_bars, last_printed_at: Instant::now() });
     }
 
     /// Updates the acknowledged event count and the status line of each region.
     pub fn update(&self, acked_events: u64, region_statuses: Vec<String>) {
-        let mut inner = self.inner.lock();
+        let mut inner = self.display_state.lock();
         let Some(inner) = inner.as_mut() else { return };
         let message = format!("{} acknowledged", human::events(acked_events));
         if self.is_terminal {
             inner.acked_bar.set_position(acked_events);
             inner.acked_bar.set_message(message);
-            for (bar, row) in inner.region_lines.iter().zip(region_statuses) {
+            for (bar, row) in inner.region_bars.iter().zip(region_statuses) {
                 bar.set_message(row);
             }
         } else if inner.last_printed_at.elapsed() >= PLAIN_OUTPUT_INTERVAL {
@@ -82,9 +82,9 @@ impl ProgressDisplay {
 
     /// Removes the progress bars.
     pub fn finish(&self) {
-        if let Some(inner) = self.inner.lock().take() {
+        if let Some(inner) = self.display_state.lock().take() {
             inner.acked_bar.finish_and_clear();
-            for bar in inner.region_lines {
+            for bar in inner.region_bars {
                 bar.finish_and_clear();
             }
         }

@@ -15,7 +15,7 @@ use super::screen::ProgressDisplay;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for polling one region, so that a region that is down does not delay the status of the others.
-const POLL_TIMEOUT: Duration = Duration::from_millis(800);
+const REGION_POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Returns the number of the stream's events that the client's region stores.
 pub async fn stored_events(client: &Client, stream: &str) -> Result<u64, SdkError> {
@@ -24,7 +24,7 @@ pub async fn stored_events(client: &Client, stream: &str) -> Result<u64, SdkErro
 }
 
 /// Spawns a task that polls every region twice a second until it is aborted.
-pub fn start(
+pub fn spawn_region_poller(
     clients: &[Client],
     stream: &str,
     regions: &'static [&'static str],
@@ -34,9 +34,10 @@ pub fn start(
     let (clients, stream) = (clients.to_vec(), stream.to_owned());
     tokio::spawn(async move {
         loop {
-            let polls = clients.iter().map(|client| timeout(POLL_TIMEOUT, region_status(client, &stream)));
-            let polls = futures::future::join_all(polls).await;
-            let rows = regions.iter().zip(polls).map(|(region, result)| match result {
+            let status_polls =
+                clients.iter().map(|client| timeout(REGION_POLL_TIMEOUT, region_status(client, &stream)));
+            let status_polls = futures::future::join_all(status_polls).await;
+            let rows = regions.iter().zip(status_polls).map(|(region, result)| match result {
                 Ok(Ok(text)) => format!("{region} {text}"),
                 Ok(Err(_)) | Err(_) => format!("{region} is unreachable"),
             });
@@ -50,8 +51,12 @@ pub fn start(
 async fn region_status(client: &Client, stream: &str) -> Result<String, SdkError> {
     let stored_count = stored_events(client, stream).await?;
     let lag = client.admin().lag().await?;
-    let links: Vec<_> = lag.inbound.iter().map(format_lag).collect();
-    Ok(format!("stores {:>9} events; links: {}", human::count(stored_count), links.join(", ")))
+    let link_lag_texts: Vec<_> = lag.inbound.iter().map(format_lag).collect();
+    Ok(format!(
+        "stores {:>9} events; links: {}",
+        human::format_count(stored_count),
+        link_lag_texts.join(", ")
+    ))
 }
 
 /// Describes the lag of an inbound link.
@@ -70,7 +75,7 @@ fn format_lag(link: &Link) -> String {
         0 => format!("{from} 0 behind"),
         events => {
             let age = human::format_duration(Duration::from_millis(backlog.oldest_ms));
-            format!("{from} {} behind ({age})", human::count(events))
+            format!("{from} {} behind ({age})", human::format_count(events))
         }
     }
 }
@@ -90,15 +95,15 @@ mod tests {
             backlog,
             ..Link::default()
         };
-        let backlog = |events| Some(Backlog { events, oldest_ms: 2000, ..Backlog::default() });
+        let new_backlog = |events| Some(Backlog { events, oldest_ms: 2000, ..Backlog::default() });
         use link::State::{Connecting, Live};
-        assert_eq!(format_lag(&link_with(Connecting, "", backlog(3))), "eu unreachable");
-        assert_eq!(format_lag(&link_with(Live, "ap", backlog(0))), "eu via ap lag unknown");
+        assert_eq!(format_lag(&link_with(Connecting, "", new_backlog(3))), "eu unreachable");
+        assert_eq!(format_lag(&link_with(Live, "ap", new_backlog(0))), "eu via ap lag unknown");
         assert_eq!(
-            format_lag(&Link { known: Some(false), ..link_with(Live, "", backlog(0)) }),
+            format_lag(&Link { known: Some(false), ..link_with(Live, "", new_backlog(0)) }),
             "eu lag unknown"
         );
-        assert!(format_lag(&link_with(Live, "", backlog(1200))).starts_with("eu 1,200 behind ("));
+        assert!(format_lag(&link_with(Live, "", new_backlog(1200))).starts_with("eu 1,200 behind ("));
         assert_eq!(format_lag(&link_with(Live, "", None)), "eu lag unknown");
     }
 }

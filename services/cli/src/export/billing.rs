@@ -8,13 +8,13 @@ use meridian_types::TenantName;
 use super::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// A resource with a Terraform representation.
-trait Export: Resource {
+trait TerraformExport: Resource {
     fn add_to(self, document: &mut HclDocument);
 }
 
 macro_rules! define_add_billing {
     ($($key:ident: $kind:ident,)*) => {
-        /// Adds all resources, or only those that belong to `tenant`.
+        /// Adds the billing resources to `document`. If `tenant` is set, adds only that tenant's resources.
         pub(super) async fn add_billing(
             document: &mut HclDocument,
             tenant: Option<&TenantName>,
@@ -32,40 +32,47 @@ macro_rules! define_add_billing {
 
 meridian_sdk::with_resources!(define_add_billing);
 
-fn name_ref(document: &HclDocument, kind: &str, name: &str) -> Option<HclValue> {
-    (!name.is_empty()).then(|| document.reference(kind, name, "name", name, ""))
+fn resource_name_reference(document: &HclDocument, kind: &str, name: &str) -> Option<HclValue> {
+    (!name.is_empty()).then(|| document.reference_or_literal(kind, name, "name", name, ""))
 }
 
 fn principal_ref(document: &HclDocument, name: &str) -> Option<HclValue> {
     let account = name.trim_start_matches("service:");
-    (!name.is_empty()).then(|| document.reference("meridian_service_account", account, "principal", name, ""))
+    (!name.is_empty())
+        .then(|| document.reference_or_literal("meridian_service_account", account, "principal", name, ""))
 }
 
-impl Export for v1::RateCard {
+impl TerraformExport for v1::RateCard {
     fn add_to(self, document: &mut HclDocument) {
         let block = ResourceBlock::new()
-            .with("name", HclValue::text(&self.name))
-            .with("text", HclValue::Multiline(self.text));
+            .with_attribute("name", HclValue::text(&self.name))
+            .with_attribute("text", HclValue::Multiline(self.text));
         document.add("meridian_rate_card", &self.name, &self.name, block);
     }
 }
 
-impl Export for v1::Organisation {
+impl TerraformExport for v1::Organisation {
     fn add_to(self, document: &mut HclDocument) {
         let owners: Vec<HclValue> =
             self.owners.iter().filter_map(|owner| principal_ref(document, owner)).collect();
-        let tenant = |tenant: v1::OrganisationTenant| {
-            Some((name_ref(document, "meridian_tenant", &tenant.name)?, tenant.labels.into_iter().collect()))
+        let export_tenant = |tenant: v1::OrganisationTenant| {
+            Some((
+                resource_name_reference(document, "meridian_tenant", &tenant.name)?,
+                tenant.labels.into_iter().collect(),
+            ))
         };
-        let tenants: Vec<_> = self.tenants.into_iter().filter_map(tenant).collect();
+        let tenants: Vec<_> = self.tenants.into_iter().filter_map(export_tenant).collect();
         let block = ResourceBlock::new()
-            .with("name", HclValue::text(&self.name))
+            .with_attribute("name", HclValue::text(&self.name))
             .with_optional(
                 "display_name",
                 (!self.display_name.is_empty()).then(|| HclValue::text(&self.display_name)),
             )
             .with_optional("owners", (!owners.is_empty()).then_some(HclValue::List(owners)))
-            .with_optional("rate_card", name_ref(document, "meridian_rate_card", &self.rate_card))
+            .with_optional(
+                "rate_card",
+                resource_name_reference(document, "meridian_rate_card", &self.rate_card),
+            )
             .with_optional(
                 "labels",
                 (!self.labels.is_empty()).then(|| HclValue::Map(self.labels.into_iter().collect())),
@@ -75,15 +82,18 @@ impl Export for v1::Organisation {
     }
 }
 
-impl Export for v1::Budget {
+impl TerraformExport for v1::Budget {
     fn add_to(self, document: &mut HclDocument) {
         let v1::Budget { organisation, name, amount, labels, thresholds } = self;
         let thresholds: Vec<HclValue> =
             thresholds.into_iter().map(|percent| HclValue::Number(percent.into())).collect();
         let block = ResourceBlock::new()
-            .with_optional("organisation", name_ref(document, "meridian_organisation", &organisation))
-            .with("name", HclValue::text(&name))
-            .with("amount", HclValue::Text(amount))
+            .with_optional(
+                "organisation",
+                resource_name_reference(document, "meridian_organisation", &organisation),
+            )
+            .with_attribute("name", HclValue::text(&name))
+            .with_attribute("amount", HclValue::Text(amount))
             .with_optional("thresholds", (!thresholds.is_empty()).then_some(HclValue::List(thresholds)))
             .with_optional(
                 "labels",
@@ -98,10 +108,10 @@ impl Export for v1::Budget {
     }
 }
 
-impl Export for v1::Quota {
+impl TerraformExport for v1::Quota {
     fn add_to(self, document: &mut HclDocument) {
         let mut block = ResourceBlock::new()
-            .with_optional("tenant", name_ref(document, "meridian_tenant", &self.tenant))
+            .with_optional("tenant", resource_name_reference(document, "meridian_tenant", &self.tenant))
             .with_optional("principal", principal_ref(document, &self.principal));
         for limit in quota::quota_fields(&self) {
             block = block.with_optional(
@@ -123,15 +133,15 @@ mod tests {
         let mut document = HclDocument::default();
         document.add("meridian_tenant", "shop", "shop", ResourceBlock::new());
         document.add("meridian_service_account", "erp", "erp", ResourceBlock::new());
-        let labels = || [("team".to_owned(), "web".to_owned())].into();
+        let team_labels = || [("team".to_owned(), "web".to_owned())].into();
         let tenants = vec![
             v1::OrganisationTenant { name: "default".into(), ..Default::default() },
-            v1::OrganisationTenant { name: "shop".into(), labels: labels(), id: 7 },
+            v1::OrganisationTenant { name: "shop".into(), labels: team_labels(), id: 7 },
         ];
         let owners = vec!["service:erp".into(), "user:ada".into()];
         v1::Organisation { name: "acme".into(), owners, tenants, ..Default::default() }.add_to(&mut document);
         let (organisation, name, amount) = ("acme".into(), "web".into(), "99.50".into());
-        v1::Budget { organisation, name, amount, labels: labels(), thresholds: vec![80, 100] }
+        v1::Budget { organisation, name, amount, labels: team_labels(), thresholds: vec![80, 100] }
             .add_to(&mut document);
         v1::Quota { tenant: "shop".into(), streams: Some(0), ..Default::default() }.add_to(&mut document);
         let expected = r#"resource "meridian_organisation" "acme" {
@@ -168,7 +178,7 @@ resource "meridian_quota" "tenant_shop" {
   streams = 0
 }
 "#;
-        let text = document.text();
+        let text = document.into_text();
         assert!(text.ends_with(expected), "{text}");
     }
 }

@@ -10,7 +10,7 @@ use meridian_types::TenantName;
 use super::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// Maximum number of groups fetched concurrently.
-const MAX_CONCURRENT_LOOKUPS: usize = 16;
+const MAX_CONCURRENT_GROUP_LOOKUPS: usize = 16;
 
 /// Adds a tenant's global groups, and its regional groups if `include_regional` is set. Returns `false` if regional
 /// groups were skipped.
@@ -36,7 +36,7 @@ pub(super) async fn add_groups(
         }
     });
     let groups: Vec<Option<Group>> =
-        stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+        stream::iter(lookups).buffered(MAX_CONCURRENT_GROUP_LOOKUPS).try_collect().await?;
     groups.iter().flatten().for_each(|group| add_group(document, tenant, group));
     Ok(skipped_groups.is_empty())
 }
@@ -47,29 +47,31 @@ fn is_global(scope: i32) -> bool {
 
 fn add_group(document: &mut HclDocument, tenant: &TenantName, group: &Group) {
     let stream = group.stream.clone().unwrap_or_default().stream;
-    let stream_ref =
-        |name: &str| document.reference("meridian_stream", &format!("{tenant}/{name}"), "name", name, "");
-    let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
+    let stream_ref = |name: &str| {
+        document.reference_or_literal("meridian_stream", &format!("{tenant}/{name}"), "name", name, "")
+    };
+    let tenant_ref =
+        document.reference_or_literal("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
     let block = ResourceBlock::new()
-        .with("tenant", tenant_ref)
-        .with("stream", stream_ref(&stream))
-        .with("name", HclValue::text(&group.group));
+        .with_attribute("tenant", tenant_ref)
+        .with_attribute("stream", stream_ref(&stream))
+        .with_attribute("name", HclValue::text(&group.group));
     let to_hcl_number = |value: u64| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX));
     let (kind, block) = match &group.queue {
         Some(queue) => {
             let block = block
-                .with("lease_ms", to_hcl_number(queue.lease_ms))
-                .with("max_tries", to_hcl_number(queue.max_tries.into()))
-                .with("retry_after_ms", to_hcl_number(queue.retry_after_ms))
-                .with("delay_ms", to_hcl_number(queue.delay_ms))
-                .with("dead_letters", stream_ref(&queue.dead_letters))
-                .with("ordered_by_key", HclValue::Bool(queue.ordered_by_key))
+                .with_attribute("lease_ms", to_hcl_number(queue.lease_ms))
+                .with_attribute("max_tries", to_hcl_number(queue.max_tries.into()))
+                .with_attribute("retry_after_ms", to_hcl_number(queue.retry_after_ms))
+                .with_attribute("delay_ms", to_hcl_number(queue.delay_ms))
+                .with_attribute("dead_letters", stream_ref(&queue.dead_letters))
+                .with_attribute("ordered_by_key", HclValue::Bool(queue.ordered_by_key))
                 .with_optional("scope", is_global(group.scope).then(|| HclValue::text("global")));
             ("meridian_queue", block)
         }
         None => {
             let scope = if is_global(group.scope) { "global" } else { "region" };
-            ("meridian_consumer_group", block.with("scope", HclValue::text(scope)))
+            ("meridian_consumer_group", block.with_attribute("scope", HclValue::text(scope)))
         }
     };
     let resource_name = format!("{stream}_{}", group.group);
@@ -89,7 +91,7 @@ mod tests {
         let mut document = HclDocument::default();
         let tenant = TenantName::default();
         document.add("meridian_stream", "orders", "default/orders", ResourceBlock::new());
-        let billing = Group {
+        let billing_group = Group {
             stream: Some(StreamRef { tenant: tenant.to_string(), stream: "orders".into() }),
             group: "billing".into(),
             scope: GroupScope::Global.into(),
@@ -103,9 +105,13 @@ mod tests {
             ordered_by_key: true,
             ..QueueSettings::default()
         };
-        add_group(&mut document, &tenant, &billing);
-        add_group(&mut document, &tenant, &Group { group: "mails".into(), queue: Some(queue), ..billing });
-        let text = document.text();
+        add_group(&mut document, &tenant, &billing_group);
+        add_group(
+            &mut document,
+            &tenant,
+            &Group { group: "mails".into(), queue: Some(queue), ..billing_group },
+        );
+        let text = document.into_text();
         let (_, groups) = text.split_once("}\n\nimport {\n  to = meridian_consumer_group").unwrap();
         let expected = r#".orders_billing
   id = "default/orders@billing"

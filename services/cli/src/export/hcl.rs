@@ -30,7 +30,7 @@ impl HclValue {
     }
 
     /// Returns whether the value is rendered with one line per entry.
-    fn has_entries(&self) -> bool {
+    fn is_multiline(&self) -> bool {
         match self {
             Self::Map(entries) => !entries.is_empty(),
             _ => matches!(self, Self::Objects(_) | Self::LabelledObjects(_)),
@@ -82,7 +82,7 @@ impl ResourceBlock {
         Self::default()
     }
 
-    pub(super) fn with(self, name: &'static str, value: HclValue) -> Self {
+    pub(super) fn with_attribute(self, name: &'static str, value: HclValue) -> Self {
         self.with_optional(name, Some(value))
     }
 
@@ -95,7 +95,7 @@ impl ResourceBlock {
 /// A configuration file of resources, each preceded by its import block.
 #[derive(Default)]
 pub(super) struct HclDocument {
-    text: String,
+    into_text: String,
     /// Import ID of each resource, by resource address.
     import_ids: BTreeMap<String, String>,
 }
@@ -110,22 +110,22 @@ impl HclDocument {
         let (resource_type, name) = address.split_once('.').unwrap_or((resource_type, name));
         let _ = writeln!(text, "resource \"{resource_type}\" \"{name}\" {{");
         // Align the equals signs of adjacent lines.
-        let single_line_args = block.0.iter().filter(|(_, value)| !value.has_entries());
-        let width = single_line_args.map(|(name, _)| name.len()).max().unwrap_or(0);
+        let single_line_args = block.0.iter().filter(|(_, value)| !value.is_multiline());
+        let name_width = single_line_args.map(|(name, _)| name.len()).max().unwrap_or(0);
         for (name, value) in block.0 {
-            let width = if value.has_entries() { 0 } else { width };
-            let _ = writeln!(text, "  {name:width$} = {}", value.render());
+            let name_width = if value.is_multiline() { 0 } else { name_width };
+            let _ = writeln!(text, "  {name:name_width$} = {}", value.render());
         }
         text += "}\n";
-        if !self.text.is_empty() {
-            self.text.push('\n');
+        if !self.into_text.is_empty() {
+            self.into_text.push('\n');
         }
-        self.text += &text;
+        self.into_text += &text;
     }
 
-    /// Returns a reference to an attribute of the resource added under `id`, followed by `suffix`. Falls back to the
-    /// literal `text` if there is no such resource.
-    pub(super) fn reference(
+    /// Returns a Terraform reference to `attribute` of the resource with import ID `id`, or the literal `text` if the
+    /// document has no such resource. Either result is followed by `suffix`.
+    pub(super) fn reference_or_literal(
         &self,
         resource_type: &str,
         id: &str,
@@ -133,10 +133,14 @@ impl HclDocument {
         text: &str,
         suffix: &str,
     ) -> HclValue {
-        let has_kind = |address: &str| {
+        let has_resource_type = |address: &str| {
             address.split_once('.').is_some_and(|(address_kind, _)| address_kind == resource_type)
         };
-        match self.import_ids.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {
+        match self
+            .import_ids
+            .iter()
+            .find(|(address, import_id)| *import_id == id && has_resource_type(address))
+        {
             Some((address, _)) => {
                 HclValue::Reference { attribute: format!("{address}.{attribute}"), suffix: suffix.to_owned() }
             }
@@ -144,23 +148,25 @@ impl HclDocument {
         }
     }
 
-    pub(super) fn text(self) -> String {
+    pub(super) fn into_text(self) -> String {
         let header = "# Add a `terraform` block that configures the provider; see docs/operate/terraform.md.";
-        format!("{header}\n\n{}", self.text)
+        format!("{header}\n\n{}", self.into_text)
     }
 
     fn unique_address(&mut self, resource_type: &str, name: &str) -> String {
         let numbered_addresses = (2..).map(|number| format!("{resource_type}.{name}_{number}"));
-        let mut names = std::iter::once(format!("{resource_type}.{name}")).chain(numbered_addresses);
-        names.find(|name| !self.import_ids.contains_key(name)).unwrap_or_default()
+        let mut candidate_addresses =
+            std::iter::once(format!("{resource_type}.{name}")).chain(numbered_addresses);
+        candidate_addresses.find(|name| !self.import_ids.contains_key(name)).unwrap_or_default()
     }
 }
 
 /// Renders a map with one aligned line per entry.
 fn render_multiline_map(entries: impl Iterator<Item = (String, String)>) -> String {
     let entries: Vec<(String, String)> = entries.collect();
-    let width = entries.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
-    let lines: String = entries.iter().map(|(key, value)| format!("    {key:width$} = {value}\n")).collect();
+    let max_key_width = entries.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
+    let lines: String =
+        entries.iter().map(|(key, value)| format!("    {key:max_key_width$} = {value}\n")).collect();
     format!("{{\n{lines}  }}")
 }
 
@@ -180,8 +186,8 @@ fn render_heredoc(text: &str) -> Option<String> {
 
 /// Converts a name to an HCL identifier: letters, digits, `_` and `-`, starting with a letter or an underscore.
 fn to_identifier(name: &str) -> String {
-    let is_valid = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-');
-    let name: String = name.chars().map(|ch| if is_valid(ch) { ch } else { '_' }).collect();
+    let is_identifier_char = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-');
+    let name: String = name.chars().map(|ch| if is_identifier_char(ch) { ch } else { '_' }).collect();
     if name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') {
         name
     } else {
@@ -219,13 +225,16 @@ mod tests {
         let mut document = HclDocument::default();
         let labels = vec![("a".to_owned(), "1".to_owned()), ("team".to_owned(), "${x}".to_owned())];
         let block = ResourceBlock::new()
-            .with("name", HclValue::text("orders.v2"))
-            .with("partitions", HclValue::Number(4))
-            .with("labels", HclValue::Map(labels))
-            .with("regions", HclValue::Objects(vec![("eu".to_owned(), vec![("ms", 1), ("bytes", -1)])]));
+            .with_attribute("name", HclValue::text("orders.v2"))
+            .with_attribute("partitions", HclValue::Number(4))
+            .with_attribute("labels", HclValue::Map(labels))
+            .with_attribute(
+                "regions",
+                HclValue::Objects(vec![("eu".to_owned(), vec![("ms", 1), ("bytes", -1)])]),
+            );
         document.add("meridian_stream", "orders.v2", "default/orders.v2", block);
         document.add("meridian_stream", "orders_v2", "default/orders_v2", ResourceBlock::new());
-        let text = document.text();
+        let text = document.into_text();
         let (_, text) = text.split_once("\n\n").unwrap();
         let expected_prefix = r#"import {
   to = meridian_stream.orders_v2
@@ -254,13 +263,14 @@ import {
     fn references_added_resources() {
         let mut document = HclDocument::default();
         document.add("meridian_tenant", "shop", "shop", ResourceBlock::new());
-        let tenant_ref = |id, suffix| document.reference("meridian_tenant", id, "name", id, suffix);
+        let build_tenant_reference =
+            |id, suffix| document.reference_or_literal("meridian_tenant", id, "name", id, suffix);
         let block = ResourceBlock::new()
-            .with("tenant", tenant_ref("shop", ""))
-            .with("resource", tenant_ref("shop", "/${x}*"))
-            .with("other", tenant_ref("default", "/*"));
+            .with_attribute("tenant", build_tenant_reference("shop", ""))
+            .with_attribute("resource", build_tenant_reference("shop", "/${x}*"))
+            .with_attribute("other", build_tenant_reference("default", "/*"));
         document.add("meridian_grant", "a", "a", block);
-        let text = document.text();
+        let text = document.into_text();
         let lines = r#"  tenant   = meridian_tenant.shop.name
   resource = "${meridian_tenant.shop.name}/$${x}*"
   other    = "default/*"
@@ -270,10 +280,10 @@ import {
 
     #[test]
     fn uses_heredoc_only_if_lossless() {
-        let render = |text: &str| HclValue::Multiline(text.to_owned()).render();
-        assert_eq!(render("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
+        let render_multiline = |text: &str| HclValue::Multiline(text.to_owned()).render();
+        assert_eq!(render_multiline("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
         for unsuitable_text in ["no end", "a\r\n", "${x}\n", "a\nEOT\nb\n"] {
-            assert_eq!(render(unsuitable_text), quote_string(unsuitable_text));
+            assert_eq!(render_multiline(unsuitable_text), quote_string(unsuitable_text));
         }
     }
 

@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long, value_name = "REGION")]
     region: Option<String>,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: ClusterTarget,
@@ -48,7 +48,7 @@ pub async fn run(args: Args) -> Outcome {
     let mut tenants = admin.list_tenants().await?;
     tenants.retain(|tenant| is_tenant_selected(&tenant.name));
     if let (Some(tenant), []) = (&args.tenant, &tenants[..]) {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "tenant {tenant} does not exist, or you have no permissions in it"
         )));
     }
@@ -57,15 +57,20 @@ pub async fn run(args: Args) -> Outcome {
         |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
         let name = tenant.name.as_str();
-        document.add("meridian_tenant", name, name, ResourceBlock::new().with("name", HclValue::text(name)));
+        document.add(
+            "meridian_tenant",
+            name,
+            name,
+            ResourceBlock::new().with_attribute("name", HclValue::text(name)),
+        );
     }
     let is_single_region = admin.topology().await?.regions.len() == 1;
     let mut all_groups_exported = true;
     for tenant in tenants.iter().filter(|tenant| tenant.name != TenantName::system().as_str()) {
         let tenant =
-            TenantName::new(tenant.name.as_str()).map_err(|error| Failure::input(error.to_string()))?;
+            TenantName::new(tenant.name.as_str()).map_err(|error| Failure::bad_input(error.to_string()))?;
         let admin = match &args.region {
-            Some(region) => region_admin(&args, region, &tenant).await?,
+            Some(region) => region_admin_client(&args, region, &tenant).await?,
             None => args.target.tenant_client(tenant.clone(), args.timeout)?.admin(),
         };
         add_streams(&mut document, &tenant, &admin).await?;
@@ -89,12 +94,18 @@ pub async fn run(args: Args) -> Outcome {
                 .iter()
                 .find(|home_tenant| home_tenant.principal == account.name && !home_tenant.automatic);
             let home_tenant = home_tenant.map(|home_tenant| {
-                document.reference("meridian_tenant", &home_tenant.tenant, "name", &home_tenant.tenant, "")
+                document.reference_or_literal(
+                    "meridian_tenant",
+                    &home_tenant.tenant,
+                    "name",
+                    &home_tenant.tenant,
+                    "",
+                )
             });
             let name = account.name.trim_start_matches("service:");
             let description = (!account.description.is_empty()).then(|| HclValue::text(&account.description));
             let block = ResourceBlock::new()
-                .with("name", HclValue::text(name))
+                .with_attribute("name", HclValue::text(name))
                 .with_optional("description", description)
                 .with_optional("home_tenant", home_tenant);
             document.add("meridian_service_account", name, name, block);
@@ -109,23 +120,24 @@ pub async fn run(args: Args) -> Outcome {
         }
         let account = principal.trim_start_matches("service:");
         let principal_ref =
-            document.reference("meridian_service_account", account, "principal", principal, "");
+            document.reference_or_literal("meridian_service_account", account, "principal", principal, "");
         let (tenant, resource_suffix) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-        let resource_ref = document.reference("meridian_tenant", tenant, "name", tenant, resource_suffix);
+        let resource_ref =
+            document.reference_or_literal("meridian_tenant", tenant, "name", tenant, resource_suffix);
         let block = ResourceBlock::new()
-            .with("principal", principal_ref)
-            .with("role", HclValue::text(role))
-            .with("resource", resource_ref);
+            .with_attribute("principal", principal_ref)
+            .with_attribute("role", HclValue::text(role))
+            .with_attribute("resource", resource_ref);
         let name = format!("{}_{role}_{resource}", principal.trim_start_matches("service:"));
         document.add("meridian_grant", &name, &format!("{principal} {role} {resource}"), block);
     }
     add_billing(&mut document, args.tenant.as_ref(), &admin).await?;
-    output::text(&document.text())?;
+    output::print_text(&document.into_text())?;
     Ok(Exit::Ok)
 }
 
 /// Returns an admin client for `tenant` in the named region.
-async fn region_admin(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
+async fn region_admin_client(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
     let regions = args.target.tenant_region_clients(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
     let unknown_region_error = suggest::unknown_region_error(name, &names);
@@ -146,8 +158,10 @@ fn retention_limits(retention: &RegionRetention) -> Vec<(&'static str, i64)> {
     bounds.into_iter().filter_map(|(name, value)| Some((name, to_terraform_limit(value?)))).collect()
 }
 
-/// Removes a setting's label and returns the setting. A label that the Terraform attribute would spell differently
-/// stays, so that the import plans no change.
+/// Removes the label that stores setting `S`, and returns the setting.
+///
+/// Returns `None` and keeps the label if the Terraform attribute would format the value differently, so that Terraform
+/// plans no change after the import.
 fn take_setting<S: Setting>(labels: &mut Labels, is_allowed: impl Fn(&S) -> bool) -> Option<S> {
     let setting =
         S::get(labels).filter(|setting| is_allowed(setting) && labels[S::LABEL] == setting.to_string())?;
@@ -160,21 +174,23 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
         let name = stream.name.unwrap_or_default().stream;
         let settings = stream.settings.unwrap_or_default();
         let mut labels = settings.labels;
-        // An import sets `labels` if the stream has any, so the attribute is written even if it ends up empty.
+        // `terraform import` sets `labels` if the stream has any label. Write the attribute in that case, even if no
+        // label remains after the settings are extracted.
         let has_labels = !labels.is_empty();
         let max_bytes =
             take_setting(&mut labels, |bytes: &MaxMessageBytes| (1..=BATCH_BYTES as u64).contains(&bytes.0));
-        let policy = take_setting(&mut labels, |_: &CleanupPolicy| true);
+        let cleanup_policy = take_setting(&mut labels, |_: &CleanupPolicy| true);
         let regions: Vec<_> = settings
             .region_retention
             .iter()
             .map(|(name, retention)| (name.clone(), retention_limits(retention)))
             .collect();
-        let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
+        let tenant_ref =
+            document.reference_or_literal("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
         let block = ResourceBlock::new()
-            .with("tenant", tenant_ref)
-            .with("name", HclValue::text(&name))
-            .with("partitions", HclValue::Number(settings.partitions.into()))
+            .with_attribute("tenant", tenant_ref)
+            .with_attribute("name", HclValue::text(&name))
+            .with_attribute("partitions", HclValue::Number(settings.partitions.into()))
             .with_optional(
                 "retention_ms",
                 settings.retention_ms.map(to_terraform_limit).map(HclValue::Number),
@@ -191,7 +207,10 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
                 "max_message_bytes",
                 max_bytes.map(|bytes| HclValue::Number(to_terraform_limit(bytes.0))),
             )
-            .with_optional("cleanup_policy", policy.map(|policy| HclValue::Text(policy.to_string())))
+            .with_optional(
+                "cleanup_policy",
+                cleanup_policy.map(|cleanup_policy| HclValue::Text(cleanup_policy.to_string())),
+            )
             .with_optional("deletion_protection", settings.deletion_protection.map(HclValue::Bool))
             .with_optional("labels", has_labels.then(|| HclValue::Map(labels.into_iter().collect())))
             .with_optional("region_retention", (!regions.is_empty()).then_some(HclValue::Objects(regions)));

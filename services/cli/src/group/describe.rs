@@ -82,7 +82,7 @@ impl GroupView {
                 partition_lanes.map(|(lane, next)| (origin_name(lane.origin, regions), next.0)).collect();
             partitions.push(PartitionView { partition: row.partition, member, lag: row.lag.into(), next });
         }
-        let member = |row: GroupMember| MemberView {
+        let to_member_view = |row: GroupMember| MemberView {
             partitions: assignments.remove(&row.member).unwrap_or_default(),
             member: row.member,
             instance: row.instance,
@@ -100,7 +100,7 @@ impl GroupView {
             committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
             lag: group.lag.into(),
             queue: QueueView::new(group.queue, group.queue_counts),
-            members: group.members.into_iter().map(member).collect(),
+            members: group.members.into_iter().map(to_member_view).collect(),
             partitions,
             cursor: cursor.map(|cursor| cursor.to_string()),
             created: None,
@@ -112,49 +112,52 @@ impl GroupView {
         let mut page = Page::default();
         match &self.queue {
             Some(queue) => {
-                page.line(format_args!(
+                page.print_line(format_args!(
                     "queue:        {} of stream {} (tenant {}), in region {}",
                     self.group, self.stream, self.tenant, self.active_region
                 ));
-                page.line(format_args!("scope:        {}", self.scope));
+                page.print_line(format_args!("scope:        {}", self.scope));
                 if self.deletion_protection {
-                    page.line("protected:    against deletion");
+                    page.print_line("protected:    against deletion");
                 }
-                page.line(format_args!("backlog:      {}", self.lag.describe()));
+                page.print_line(format_args!("backlog:      {}", self.lag.describe()));
                 queue.write_to(&mut page);
-                page.line("");
+                page.print_line("");
                 self.write_workers(&mut page);
             }
             None => {
                 let last_commit_time =
                     self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
-                page.line(format_args!(
+                page.print_line(format_args!(
                     "group:       {} of stream {} (tenant {})",
                     self.group, self.stream, self.tenant
                 ));
-                page.line(format_args!("scope:       {}, active in {}", self.scope, self.active_region));
+                page.print_line(format_args!(
+                    "scope:       {}, active in {}",
+                    self.scope, self.active_region
+                ));
                 if self.deletion_protection {
-                    page.line("protected:   against deletion");
+                    page.print_line("protected:   against deletion");
                 }
-                page.line(format_args!("last commit: {last_commit_time}"));
-                page.line(format_args!("lag:         {}", self.lag.describe()));
-                page.line("");
+                page.print_line(format_args!("last commit: {last_commit_time}"));
+                page.print_line(format_args!("lag:         {}", self.lag.describe()));
+                page.print_line("");
                 self.write_members(&mut page);
             }
         }
-        page.line("");
+        page.print_line("");
         self.write_partitions(&mut page);
         page
     }
 
     fn write_partitions(&self, page: &mut Page) {
         // A work queue's workers share events instead of owning partitions, so omit the member column for a queue.
-        let member_cell =
+        let format_member_cell =
             |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{:>9}  {}{:>12} {:>12} {:>9}  NEXT OFFSETS",
             "PARTITION",
-            member_cell("MEMBER"),
+            format_member_cell("MEMBER"),
             "EVENTS",
             "BYTES",
             "OLDEST"
@@ -163,13 +166,13 @@ impl GroupView {
             let next_offsets: Vec<String> = row
                 .next
                 .iter()
-                .map(|(region, next_offsets)| format!("{region} {}", human::count(*next_offsets)))
+                .map(|(region, next_offsets)| format!("{region} {}", human::format_count(*next_offsets)))
                 .collect();
-            page.line(format_args!(
+            page.print_line(format_args!(
                 "{:>9}  {}{:>12} {:>12} {:>9}  {}",
                 row.partition,
-                member_cell(row.member.as_deref().map_or("-", short_id)),
-                human::count(row.lag.events),
+                format_member_cell(row.member.as_deref().map_or("-", short_id)),
+                human::format_count(row.lag.events),
                 human::bytes(row.lag.bytes),
                 row.lag.format_age(),
                 or_dash(&next_offsets.join(", "))
@@ -179,16 +182,16 @@ impl GroupView {
 
     fn write_members(&self, page: &mut Page) {
         if self.members.is_empty() {
-            page.line(self.no_members_tone().paint("no members"));
+            page.print_line(self.no_members_tone().paint("no members"));
             return;
         }
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{:<8}  {:<20} {:<24} {:>9}  PARTITIONS",
             "MEMBER", "INSTANCE", "HOST", "LAST SEEN"
         ));
         for member in &self.members {
-            let last_seen = human::approx_time(Duration::from_millis(member.silent_ms));
-            page.line(format_args!(
+            let last_seen = human::format_approx_duration(Duration::from_millis(member.silent_ms));
+            page.print_line(format_args!(
                 "{:<8}  {:<20} {:<24} {last_seen:>9}  {}",
                 short_id(&member.member),
                 or_dash(&member.instance),
@@ -200,14 +203,14 @@ impl GroupView {
 
     fn write_workers(&self, page: &mut Page) {
         if self.members.is_empty() {
-            page.line(self.no_members_tone().paint("no worker holds a lease"));
+            page.print_line(self.no_members_tone().paint("no worker holds a lease"));
             return;
         }
-        page.line(format_args!("{:<40} {:>9}", "WORKER", "LAST SEEN"));
+        page.print_line(format_args!("{:<40} {:>9}", "WORKER", "LAST SEEN"));
         for MemberView { member, host, silent_ms, .. } in &self.members {
             let worker = if host.is_empty() { member } else { host };
-            let last_seen = human::approx_time(Duration::from_millis(*silent_ms));
-            page.line(format_args!("{:<40} {last_seen:>9}", or_dash(worker)));
+            let silent_for_text = human::format_approx_duration(Duration::from_millis(*silent_ms));
+            page.print_line(format_args!("{:<40} {silent_for_text:>9}", or_dash(worker)));
         }
     }
 
@@ -254,7 +257,7 @@ mod tests {
 
     use super::*;
 
-    const MEMBER: &str = "5ad1c7f0-4b8e-4c35-9d0e-7d6a1f1f0a11";
+    const MEMBER_ID: &str = "5ad1c7f0-4b8e-4c35-9d0e-7d6a1f1f0a11";
 
     fn lag(events: u64, gone_in_ms: Option<u64>) -> Option<GroupLag> {
         Some(GroupLag { events, bytes: events * 512, oldest_ms: events * 100, gone_in_ms })
@@ -266,7 +269,7 @@ mod tests {
         cursor.set(us, Partition(0), Offset(1_200));
         cursor.set(Origin { incarnation: restored_incarnation, ..us }, Partition(0), Offset(3));
         cursor.set(Origin::first(RegionId(2)), Partition(2), Offset(9));
-        let partition = |partition, member: &str, events| GroupPartition {
+        let new_partition = |partition, member: &str, events| GroupPartition {
             partition,
             member: member.into(),
             lag: lag(events, None),
@@ -277,13 +280,17 @@ mod tests {
             scope: 1,
             active_region: "us".into(),
             members: vec![GroupMember {
-                member: MEMBER.into(),
+                member: MEMBER_ID.into(),
                 instance: "billing-0".into(),
                 host: "a.example".into(),
                 silent_ms: 1_200,
                 partitions: 2,
             }],
-            partitions: vec![partition(0, MEMBER, 0), partition(1, MEMBER, 0), partition(2, "", 40)],
+            partitions: vec![
+                new_partition(0, MEMBER_ID, 0),
+                new_partition(1, MEMBER_ID, 0),
+                new_partition(2, "", 40),
+            ],
             cursor: cursor.to_bytes().into(),
             lag: lag(40, Some(90_000)),
             ..Group::default()
@@ -295,8 +302,11 @@ mod tests {
         let regions: RegionNames = [(RegionId(1), "us".to_owned()), (RegionId(2), "eu".to_owned())].into();
         let view = GroupView::new(group(), &regions);
         let page = view.render_page();
-        let lines: Vec<String> =
-            page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let lines: Vec<String> = page
+            .print_text()
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect();
         for line in [
             "group: billing of stream orders (tenant default)",
             "scope: region, active in us",
@@ -324,17 +334,20 @@ mod tests {
             retry_after_ms: 1_000,
             ..v1::QueueSettings::default()
         };
-        let view_with = |members| {
+        let build_view = |members| {
             let counts =
                 v1::QueueCounts { leased: 12, delayed: 3, dead: 2, lost: 7, ..v1::QueueCounts::default() };
             let group = Group { queue: Some(queue.clone()), queue_counts: Some(counts), members, ..group() };
             GroupView::new(group, &RegionNames::new())
         };
         let worker = GroupMember { member: "billing-0".into(), silent_ms: 1_200, ..GroupMember::default() };
-        let view = view_with(vec![worker]);
+        let view = build_view(vec![worker]);
         let page = view.render_page();
-        let lines: Vec<String> =
-            page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let lines: Vec<String> = page
+            .print_text()
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect();
         for line in [
             "queue: billing of stream orders (tenant default), in region us",
             "scope: region",
@@ -348,7 +361,7 @@ mod tests {
         ] {
             assert!(lines.iter().any(|actual| actual == line), "no {line:?} in {lines:#?}");
         }
-        assert!(view_with(Vec::new()).render_page().text().contains("\nno worker holds a lease\n"));
+        assert!(build_view(Vec::new()).render_page().print_text().contains("\nno worker holds a lease\n"));
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(
             (&json["queue"]["leased"], &json["queue"]["settings"]["max_tries"]),
@@ -361,7 +374,9 @@ mod tests {
         let mut group = group();
         (group.lag, group.members) = (lag(0, None), Vec::new());
         let page = GroupView::new(group, &RegionNames::new()).render_page();
-        assert!(page.text().contains("lag:         none") && page.text().contains("\nno members\n"));
+        assert!(
+            page.print_text().contains("lag:         none") && page.print_text().contains("\nno members\n")
+        );
     }
 
     #[test]

@@ -36,12 +36,12 @@ impl ConsumerLag {
         if self.events == 0 {
             return "none: all events stored in this region are processed".to_owned();
         }
-        let estimate = match self.gone_in_seconds {
+        let catch_up_text = match self.gone_in_seconds {
             Some(seconds) => format!("estimated to catch up in {}", format_seconds(seconds)),
             None => "catch-up time unknown (the lag is steady, growing or not yet measured)".to_owned(),
         };
         let (events, bytes) = (human::events(self.events), human::bytes(self.bytes));
-        format!("{events}, {bytes}, oldest stored {} ago; {estimate}", format_seconds(self.seconds))
+        format!("{events}, {bytes}, oldest stored {} ago; {catch_up_text}", format_seconds(self.seconds))
     }
 
     /// Formats the age of the oldest event as a table cell.
@@ -56,5 +56,5 @@ impl ConsumerLag {
 }
 
 fn format_seconds(seconds: f64) -> String {
-    human::approx_time(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
+    human::format_approx_duration(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
 }

@@ -20,7 +20,7 @@ use super::{GroupKind, scope_name};
 use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions};
 
 /// Maximum number of concurrent lag requests.
-const MAX_CONCURRENT_LOOKUPS: usize = 16;
+const MAX_CONCURRENT_LAG_REQUESTS: usize = 16;
 
 /// Arguments for `group list` and `queue list`.
 #[derive(Debug, Args)]
@@ -71,7 +71,7 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no groups.
         let admin = target.any_region_client(*timeout)?.admin();
-        suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+        suggest::with_stream_suggestions(&admin, stream, admin.get_stream(stream).await).await?;
     }
     let regions = target.selected_region_clients(*timeout).await?;
     let responses =
@@ -88,9 +88,9 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     let mut rows: Vec<GroupRow> = rows.into_values().collect();
     let has_all_lags = !args.lag || fetch_lags(&regions, &mut rows).await;
     if args.json {
-        output::json(&rows)?;
+        output::print_json(&rows)?;
     } else if !rows.is_empty() {
-        output::text(render_page(&rows, args.lag).text())?;
+        output::print_text(render_page(&rows, args.lag).print_text())?;
     } else if responses.unreachable_regions.is_empty() {
         eprintln!("{}", empty_list_hint(kind));
     }
@@ -114,7 +114,7 @@ fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
     let active_region =
         if group.active_region.is_empty() { reported_by.to_owned() } else { group.active_region };
     let is_global = group.scope == GroupScope::Global as i32;
-    let key_region = if is_global { String::new() } else { active_region.clone() };
+    let region_in_key = if is_global { String::new() } else { active_region.clone() };
     let is_from_active_region = active_region == reported_by;
     let row = GroupRow {
         stream: stream_ref.stream.clone(),
@@ -129,7 +129,7 @@ fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
         dead: None,
         told_by: reported_by.to_owned(),
     };
-    match rows.entry((stream_ref.stream, group.group, key_region)) {
+    match rows.entry((stream_ref.stream, group.group, region_in_key)) {
         Entry::Vacant(entry) => {
             entry.insert(row);
         }
@@ -152,7 +152,7 @@ async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
                 row.lag = Some(group.lag.into());
                 true
             }
-            // The group was deleted after it was listed.
+            // This is not a failure: the group was deleted after it was listed.
             Err(error) if error.reason() == Some(Reason::GroupNotFound) => true,
             Err(error) => {
                 let GroupRow { stream, group, .. } = row;
@@ -162,7 +162,7 @@ async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
         }
     });
     lookups
-        .buffer_unordered(MAX_CONCURRENT_LOOKUPS)
+        .buffer_unordered(MAX_CONCURRENT_LAG_REQUESTS)
         .fold(true, |all_ok, is_ok| async move { all_ok && is_ok })
         .await
 }
@@ -176,28 +176,31 @@ fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
                        active_region: &str,
                        members: &str,
                        trailing_columns: &str| {
-        page.line(format_args!(
+        page.print_line(format_args!(
                 "{stream:<24} {group:<24} {kind:<5} {scope:<7} {active_region:<13} {members:>7}  {trailing_columns}"
             ));
     };
-    let lag_columns = |events: &str, age: &str, catch_up: &str, dead_letters: &str| {
+    let format_lag_columns = |events: &str, age: &str, catch_up: &str, dead_letters: &str| {
         format!("{events:>12} {age:>9} {catch_up:>9} {dead_letters:>9}")
     };
-    let trailing_columns =
-        if with_lag { lag_columns("LAG", "OLDEST", "CATCH-UP", "DEAD") } else { "LAST COMMIT".to_owned() };
+    let trailing_columns = if with_lag {
+        format_lag_columns("LAG", "OLDEST", "CATCH-UP", "DEAD")
+    } else {
+        "LAST COMMIT".to_owned()
+    };
     add_row("STREAM", "GROUP", "KIND", "SCOPE", "ACTIVE REGION", "MEMBERS", &trailing_columns);
     for row in rows {
         let (kind, no_commit_text) = if row.is_queue { ("queue", "-") } else { ("group", "never") };
         let members = row.members.map_or_else(|| "-".to_owned(), |members| members.to_string());
-        let dead_letters = row.dead.map_or_else(|| "-".to_owned(), human::count);
+        let dead_letters = row.dead.map_or_else(|| "-".to_owned(), human::format_count);
         let trailing_columns = match row.lag {
-            Some(lag) => lag_columns(
-                &human::count(lag.events),
+            Some(lag) => format_lag_columns(
+                &human::format_count(lag.events),
                 &lag.format_age(),
                 &lag.format_catch_up_time(),
                 &dead_letters,
             ),
-            None if with_lag => lag_columns("?", "?", "?", "?"),
+            None if with_lag => format_lag_columns("?", "?", "?", "?"),
             None => row.committed_at_ms.map_or_else(|| no_commit_text.to_owned(), timestamp::format_utc),
         };
         add_row(&row.stream, &row.group, kind, row.scope, &row.active_region, &members, &trailing_columns);
@@ -224,7 +227,7 @@ mod tests {
     }
 
     fn lines(page: &output::Page) -> Vec<String> {
-        page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+        page.print_text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::scope::Scope;
 
 pub use self::list::{List, list};
 pub use self::queue::QueueSettingsView;
-pub use self::reset::{Reset, reset};
+pub use self::reset::{ResetArgs, reset};
 pub use self::selector::{GroupKind, GroupSelector};
 pub use self::update::{Update, update};
 
@@ -45,7 +45,7 @@ pub enum Command {
     /// keep running.
     Update(Update),
     /// Move a group to another position in the stream. Fails if the group has members.
-    Reset(Reset),
+    Reset(ResetArgs),
     /// Delete a group and its committed positions. Fails if the group has members.
     Delete(Delete),
 }
@@ -111,7 +111,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::Describe(args) => describe(args, GroupKind::Group).await,
         Command::Update(args) => update(args, GroupKind::Group).await,
         Command::Reset(args) => reset(args, GroupKind::Group).await,
-        Command::Delete(args) => delete(args, GroupKind::Group).await,
+        Command::Delete(args) => delete_group(args, GroupKind::Group).await,
     }
 }
 
@@ -119,7 +119,7 @@ async fn create(args: Create) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
-    let (mut created_group, is_new) = suggest::for_stream(&admin, stream, result).await?;
+    let (mut created_group, is_new) = suggest::with_stream_suggestions(&admin, stream, result).await?;
     if args.deletion_protection {
         args.selector.protect_or_delete(&admin, GroupKind::Group, is_new).await?;
         created_group.deletion_protection = true;
@@ -127,7 +127,7 @@ async fn create(args: Create) -> Outcome {
     if args.json {
         let mut view = GroupView::new(created_group, &region_names(&admin).await?);
         view.created = Some(is_new);
-        output::json(&view)?;
+        output::print_json(&view)?;
     } else if is_new {
         eprintln!("group {group} of stream {stream} created");
     } else {
@@ -148,15 +148,15 @@ pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
     }
     let view = GroupView::new(existing_group, &region_names(&admin).await?);
     if args.json {
-        output::json(&view)?;
+        output::print_json(&view)?;
     } else {
-        output::text(view.render_page().text())?;
+        output::print_text(view.render_page().print_text())?;
     }
     Ok(Exit::Ok)
 }
 
 /// Runs `group delete` or `queue delete`.
-pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
+pub async fn delete_group(args: Delete, kind: GroupKind) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     // A missing stream counts as a missing group, because deleting a stream also deletes its groups.
@@ -172,7 +172,7 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
         // A group that does not exist needs no confirmation.
         Err(error) if is_ignorable_not_found(&error) => {}
         result => {
-            let existing_group = suggest::for_group(&admin, stream, group, result).await?;
+            let existing_group = suggest::with_group_suggestions(&admin, stream, group, result).await?;
             args.selector.check_kind(kind, &existing_group, "delete")?;
             let consumer_noun = if existing_group.queue.is_some() { "workers" } else { "members" };
             if should_prompt {
@@ -188,7 +188,7 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
             eprintln!("{kind} {group} of stream {stream} does not exist")
         }
         result => {
-            suggest::for_group(&admin, stream, group, result).await?;
+            suggest::with_group_suggestions(&admin, stream, group, result).await?;
             eprintln!("deleted {kind} {group} of stream {stream}");
         }
     }

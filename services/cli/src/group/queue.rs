@@ -54,28 +54,28 @@ impl QueueView {
 
     /// Appends the counts and settings as text.
     pub fn write_to(&self, page: &mut Page) {
-        let (leased, delayed) = (human::count(self.leased), human::count(self.delayed));
-        let blocked_count = human::count(self.behind_keys);
-        page.line(format_args!(
-            "in progress:  {leased} leased, {delayed} delayed, {blocked_count} blocked by an earlier event with \
+        let (leased, delayed) = (human::format_count(self.leased), human::format_count(self.delayed));
+        let blocked_count_text = human::format_count(self.behind_keys);
+        page.print_line(format_args!(
+            "in progress:  {leased} leased, {delayed} delayed, {blocked_count_text} blocked by an earlier event with \
              the same key"
         ));
         let dead = human::events(self.dead);
         let tone = if self.dead > 0 { Tone::Warning } else { Tone::Normal };
-        page.line(format_args!("dead letters: {}", tone.paint(&dead)));
+        page.print_line(format_args!("dead letters: {}", tone.paint(&dead)));
         if self.dropped > 0 {
             let dropped = human::events(self.dropped);
             let dropped = Tone::Warning.paint(&dropped);
-            page.line(format_args!(
+            page.print_line(format_args!(
                 "lost:         {dropped} never processed (deleted by retention or a trim, or part of a \
                  skipped transaction). This may be an overestimate if the stream has transactions"
             ));
         }
         if self.lost > self.dropped {
             let lost = human::events(self.lost - self.dropped);
-            page.line(format_args!("lost:         {lost}, because the dead-letter stream was deleted"));
+            page.print_line(format_args!("lost:         {lost}, because the dead-letter stream was deleted"));
         }
-        self.settings.write_to(page);
+        self.settings.append_to_page(page);
     }
 }
 
@@ -94,23 +94,23 @@ impl From<QueueSettings> for QueueSettingsView {
 
 impl QueueSettingsView {
     /// Appends one line per setting.
-    pub fn write_to(&self, page: &mut Page) {
+    pub fn append_to_page(&self, page: &mut Page) {
         let format_ms = |ms| human::exact_time(Duration::from_millis(ms));
-        page.line(format_args!("lease:        {}", format_ms(self.lease_ms)));
+        page.print_line(format_args!("lease:        {}", format_ms(self.lease_ms)));
         let attempts_text = match self.max_tries {
             1 => "one".to_owned(),
             max_attempts => format!(
                 "at most {}, first retry after {}",
-                human::count(u64::from(max_attempts)),
+                human::format_count(u64::from(max_attempts)),
                 format_ms(self.retry_after_ms)
             ),
         };
-        page.line(format_args!("attempts:     {attempts_text}"));
-        page.line(format_args!("DLQ stream:   {}", self.dead_letters));
+        page.print_line(format_args!("attempts:     {attempts_text}"));
+        page.print_line(format_args!("DLQ stream:   {}", self.dead_letters));
         let ordering_label = if self.ordered_by_key { "by key" } else { "none" };
-        page.line(format_args!("order:        {ordering_label}"));
+        page.print_line(format_args!("order:        {ordering_label}"));
         if self.delay_ms > 0 {
-            page.line(format_args!("delay:        {}", format_ms(self.delay_ms)));
+            page.print_line(format_args!("delay:        {}", format_ms(self.delay_ms)));
         }
     }
 }
@@ -119,7 +119,7 @@ impl QueueSettingsView {
 mod tests {
     use super::*;
 
-    fn render(change: fn(&mut QueueSettings)) -> String {
+    fn render_changed_settings(change: fn(&mut QueueSettings)) -> String {
         let mut settings = QueueSettings {
             lease_ms: 30_000,
             max_tries: 5,
@@ -130,14 +130,14 @@ mod tests {
         };
         change(&mut settings);
         let mut page = Page::default();
-        QueueSettingsView::from(settings).write_to(&mut page);
-        page.text().to_owned()
+        QueueSettingsView::from(settings).append_to_page(&mut page);
+        page.print_text().to_owned()
     }
 
     #[test]
     fn prints_one_setting_per_line() {
         assert_eq!(
-            render(|_| {}),
+            render_changed_settings(|_| {}),
             "lease:        30s\n\
              attempts:     at most 5, first retry after 1s\n\
              DLQ stream:   orders.mails.dead\n\
@@ -145,7 +145,7 @@ mod tests {
              delay:        5s\n"
         );
         assert!(
-            render(|settings| settings.max_tries = 1).contains("attempts:     one\n"),
+            render_changed_settings(|settings| settings.max_tries = 1).contains("attempts:     one\n"),
             "there is no second"
         );
     }

@@ -14,7 +14,7 @@ use crate::consume::parse_start_position;
 
 /// Arguments for `group reset` and `queue reset`.
 #[derive(Debug, Args)]
-pub struct Reset {
+pub struct ResetArgs {
     #[command(flatten)]
     selector: GroupSelector,
     #[arg(long, value_name = "POSITION", value_parser = parse_start_position, allow_hyphen_values = true,
@@ -23,8 +23,8 @@ pub struct Reset {
     /// Report how many events would be redelivered and skipped, without changing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Skip the confirmation prompt that appears if events would be skipped. Without a terminal, the command proceeds
-    /// unless standard input is "no".
+    /// Do not ask for confirmation when the reset would skip events. Without this option and without a terminal, the
+    /// command proceeds unless standard input is "no".
     #[arg(long, short)]
     yes: bool,
     /// Print JSON.
@@ -45,34 +45,34 @@ struct ResetSummary {
 }
 
 /// Moves a group or a queue to another position.
-pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
+pub async fn reset(args: ResetArgs, kind: GroupKind) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "reset")?;
-    let plan = admin.reset_group(stream, group, args.to, true).await;
-    let plan = suggest::for_group(&admin, stream, group, plan).await?;
+    let reset_preview = admin.reset_group(stream, group, args.to, true).await;
+    let reset_preview = suggest::with_group_suggestions(&admin, stream, group, reset_preview).await?;
     if !args.dry_run {
-        confirm_skipping(&plan, &format!("{kind} {group}"), stream, args.yes)?;
+        confirm_skipping(&reset_preview, &format!("{kind} {group}"), stream, args.yes)?;
         // Reset to the cursor from the dry run, so that the reported counts stay true even if new events have arrived.
-        let position = Cursor::from_bytes(&plan.after).map_err(|error| {
-            Failure::input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
+        let position = Cursor::from_bytes(&reset_preview.after).map_err(|error| {
+            Failure::bad_input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
         })?;
         let result = admin.reset_group(stream, group, StartFrom::Cursor(position), false).await;
-        suggest::for_group(&admin, stream, group, result).await?;
+        suggest::with_group_suggestions(&admin, stream, group, result).await?;
     }
     if args.json {
-        output::json(&ResetSummary {
-            again: plan.again,
-            skipped: plan.skipped,
-            before: cursor_text(&plan.before),
-            after: cursor_text(&plan.after),
+        output::print_json(&ResetSummary {
+            again: reset_preview.again,
+            skipped: reset_preview.skipped,
+            before: cursor_text(&reset_preview.before),
+            after: cursor_text(&reset_preview.after),
             dry_run: args.dry_run,
         })?;
     } else if args.dry_run {
-        output::line(describe_reset(&plan, true))?;
+        output::print_line(describe_reset(&reset_preview, true))?;
     } else {
-        eprintln!("reset {kind} {group} of stream {stream}: {}", describe_reset(&plan, false));
-        if let Some(previous_cursor) = undo_cursor(&plan) {
+        eprintln!("reset {kind} {group} of stream {stream}: {}", describe_reset(&reset_preview, false));
+        if let Some(previous_cursor) = cursor_for_undo(&reset_preview) {
             eprintln!("to undo, run the same command with --to {previous_cursor}");
         }
     }
@@ -85,7 +85,7 @@ fn cursor_text(bytes: &[u8]) -> Option<String> {
 }
 
 /// Returns the previous cursor if the reset changed the position.
-fn undo_cursor(plan: &ResetGroupResponse) -> Option<String> {
+fn cursor_for_undo(plan: &ResetGroupResponse) -> Option<String> {
     cursor_text(&plan.before).filter(|_| plan.again > 0 || plan.skipped > 0)
 }
 
@@ -107,14 +107,14 @@ fn confirm_skipping(
 }
 
 fn describe_reset(plan: &ResetGroupResponse, is_dry_run: bool) -> String {
-    let verb = if is_dry_run { "would be" } else { "will be" };
-    let redelivered = format!("{} {verb} redelivered", human::events(plan.again));
-    let skipped = format!("{} {verb} skipped", human::events(plan.skipped));
+    let would_or_will_be = if is_dry_run { "would be" } else { "will be" };
+    let redelivered_text = format!("{} {would_or_will_be} redelivered", human::events(plan.again));
+    let skipped = format!("{} {would_or_will_be} skipped", human::events(plan.skipped));
     match (plan.again, plan.skipped) {
         (0, 0) => "no events redelivered or skipped".to_owned(),
-        (_, 0) => format!("{redelivered}, none skipped"),
+        (_, 0) => format!("{redelivered_text}, none skipped"),
         (0, _) => skipped,
-        _ => format!("{redelivered}, and {skipped}"),
+        _ => format!("{redelivered_text}, and {skipped}"),
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
         let previous_cursor = Cursor::start(StreamId(7));
         let undo_cursor_for = |redelivered_count, skipped| {
             let previous_cursor = previous_cursor.to_bytes().into();
-            undo_cursor(&ResetGroupResponse {
+            cursor_for_undo(&ResetGroupResponse {
                 again: redelivered_count,
                 skipped,
                 before: previous_cursor,

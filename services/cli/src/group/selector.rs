@@ -13,7 +13,7 @@ use meridian_terminal::{human, suggest};
 #[derive(Debug, Args)]
 pub struct ConnectionArgs {
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     pub timeout: Duration,
     #[command(flatten)]
     pub target: Target,
@@ -35,7 +35,7 @@ pub struct GroupSelector {
 pub enum GroupKind {
     /// A consumer group. Read-only commands also accept a work queue.
     Group,
-    /// Only a work queue.
+    /// The command applies only to work queues.
     Queue,
 }
 
@@ -62,10 +62,10 @@ impl GroupSelector {
     /// Fetches the group or queue without checking its kind.
     pub async fn fetch(&self, admin: &Admin) -> Result<v1::Group, Failure> {
         let Self { stream, group, .. } = self;
-        suggest::for_group(admin, stream, group, admin.get_group(stream, group).await).await
+        suggest::with_group_suggestions(admin, stream, group, admin.get_group(stream, group).await).await
     }
 
-    /// Turns deletion protection on or off and prints the new state. `None` leaves it unchanged.
+    /// Turns deletion protection on or off and prints the new state. Does nothing if `enabled` is `None`.
     pub async fn set_protection(
         &self,
         admin: &Admin,
@@ -75,7 +75,7 @@ impl GroupSelector {
         let Some(enabled) = enabled else { return Ok(()) };
         let Self { stream, group, .. } = self;
         let result = admin.set_group_deletion_protection(stream, group, enabled).await;
-        suggest::for_group(admin, stream, group, result).await?;
+        suggest::with_group_suggestions(admin, stream, group, result).await?;
         let protection_label = if enabled { "on" } else { "off" };
         eprintln!("deletion protection of {kind} {group} of stream {stream} is {protection_label}");
         Ok(())
@@ -116,7 +116,7 @@ impl GroupSelector {
         let message = format!(
             "{group} is a {description} of stream {stream}, not a {kind}; use `meridian {actual_kind} {subcommand}`"
         );
-        Err(Failure { exit: Exit::Rejected, message })
+        Err(Failure { exit_code: Exit::Rejected, message })
     }
 }
 
@@ -135,9 +135,9 @@ mod tests {
             (GroupKind::Queue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
         ] {
             assert!(selector.check_kind(kind, matching_group, "delete").is_ok(), "{kind}");
-            let Failure { exit, message } =
+            let Failure { exit_code, message } =
                 selector.check_kind(kind, mismatched_group, "delete").unwrap_err();
-            assert_eq!(exit, Exit::Rejected);
+            assert_eq!(exit_code, Exit::Rejected);
             assert!(message.contains(description) && message.contains(suggestion), "{message}");
         }
     }

@@ -28,7 +28,7 @@ pub async fn update(args: Update, kind: GroupKind) -> Outcome {
     args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, group, scope.into()).await;
-        if suggest::for_group(&admin, stream, group, result).await? {
+        if suggest::with_group_suggestions(&admin, stream, group, result).await? {
             eprintln!("{kind} {group} of stream {stream} is now global");
         } else {
             eprintln!("{kind} {group} of stream {stream} already has the requested scope");

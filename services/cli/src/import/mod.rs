@@ -76,7 +76,7 @@ pub struct Args {
     #[arg(long)]
     dry_run: bool,
     /// Fail if Kafka or the cluster is unreachable for this long.
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
     /// Print a line of JSON whenever the import's progress changes.
     #[arg(long)]
@@ -141,13 +141,13 @@ async fn run_import(
         include: args.include,
         exclude: args.exclude,
         renames: collect_renames(args.rename).map_err(to_failure)?,
-        groups: args.groups,
+        group_patterns: args.groups,
         no_groups: args.no_groups,
         global_groups: args.global_groups,
     };
     let skip_options = SkipOptions {
-        oversized_events: args.skip_too_large,
-        deleted_events: args.skip_dropped,
+        skip_oversized_events: args.skip_too_large,
+        skip_deleted_events: args.skip_dropped,
         assume_import_only: args.only_copies,
     };
     let plan =
@@ -158,7 +158,7 @@ async fn run_import(
     }
     let import = running_import.insert(Import::start(plan).await.map_err(to_failure)?);
     loop {
-        let next_progress = import.next().await;
+        let next_progress = import.next_progress().await;
         import.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
         match next_progress.map_err(to_failure)? {
             Ok(progress) if args.until_caught_up && progress.has_caught_up => {
@@ -172,7 +172,7 @@ async fn run_import(
 
 /// Chooses the exit code and the message for `error`.
 fn to_failure(error: ImportError) -> Failure {
-    let (exit, message) = match error {
+    let (exit_code, message) = match error {
         ImportError::Client(error) => return error.into(),
         ImportError::Consume(error) => return error.into(),
         ImportError::Publish(error) => return error.into(),
@@ -190,5 +190,5 @@ fn to_failure(error: ImportError) -> Failure {
         ImportError::Rejected(message) => (Exit::Rejected, message),
         ImportError::Unreachable(message) => (Exit::Unreachable, message),
     };
-    Failure { exit, message }
+    Failure { exit_code, message }
 }

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use meridian_import::{
-    DestinationState, GroupState, GroupStatus, ImportPlan, ImportProgress, Phase, TopicPlan, TopicProgress,
+    DestinationState, GroupState, GroupStatus, ImportPhase, ImportPlan, ImportProgress, TopicPlan,
+    TopicProgress,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
@@ -21,13 +22,13 @@ pub struct ImportReporter {
     until_caught_up: bool,
     last_progress: Option<ImportProgress>,
     last_error: Option<String>,
-    /// Time and copied event count of the last statistics line.
-    last_stats: Option<(Instant, u64)>,
+    /// When the last statistics line was printed, and how many events had been copied by then.
+    last_stats_sample: Option<(Instant, u64)>,
 }
 
 impl ImportReporter {
     pub fn new(as_json: bool, until_caught_up: bool) -> Self {
-        Self { as_json, until_caught_up, last_progress: None, last_error: None, last_stats: None }
+        Self { as_json, until_caught_up, last_progress: None, last_error: None, last_stats_sample: None }
     }
 
     pub fn on_error(&mut self, reason: String) {
@@ -43,14 +44,14 @@ impl ImportReporter {
         }
         if self.as_json {
             if self.last_progress.as_ref() != Some(&progress) {
-                output::json(&to_json(&progress))?;
+                output::print_json(&to_json(&progress))?;
             }
         } else {
             self.print_stats(&progress);
             if !self.until_caught_up {
                 status_changes(self.last_progress.as_ref(), &progress)
                     .into_iter()
-                    .try_for_each(output::line)?;
+                    .try_for_each(output::print_line)?;
             }
         }
         self.last_progress = Some(progress);
@@ -59,13 +60,13 @@ impl ImportReporter {
 
     pub fn finish(&self, final_progress: &ImportProgress) -> Outcome {
         if self.as_json {
-            output::json(&to_json(final_progress))?;
+            output::print_json(&to_json(final_progress))?;
         } else {
             status_changes(None, final_progress)
                 .into_iter()
                 .take(final_progress.groups.len())
-                .try_for_each(output::line)?;
-            output::line(format_args!(
+                .try_for_each(output::print_line)?;
+            output::print_line(format_args!(
                 "caught up: {}{}",
                 format_totals(final_progress),
                 format_skipped_topics(final_progress)
@@ -74,11 +75,11 @@ impl ImportReporter {
         Ok(exit_code(final_progress))
     }
 
-    /// Returns the message and exit code for an import stopped by a signal. Stopping after Kafka is drained is the
-    /// expected way to finish.
+    /// Returns the message and exit code for an import stopped by a signal. A signal after all events have been copied
+    /// from Kafka is the normal way to finish an import.
     pub fn on_signal(&self, signal: Exit) -> (String, Exit) {
         let is_done = |final_progress: &&ImportProgress| {
-            final_progress.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up
+            final_progress.phase == ImportPhase::Drained && self.last_error.is_none() && !self.until_caught_up
         };
         match self.last_progress.as_ref().filter(is_done) {
             Some(final_progress) => (
@@ -99,7 +100,7 @@ impl ImportReporter {
     /// Prints statistics periodically, unless there is nothing to copy.
     fn print_stats(&mut self, progress: &ImportProgress) {
         let copied_events = sum_over_topics(progress, |topic| topic.copied_events);
-        let copy_rate = match self.last_stats {
+        let copy_rate = match self.last_stats_sample {
             Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
             Some((_, previous_copied))
                 if previous_copied == copied_events
@@ -110,12 +111,12 @@ impl ImportReporter {
             Some((printed_at, previous_copied)) => {
                 let copy_rate =
                     copied_events.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
-                format!("; {}/s", human::count(copy_rate as u64))
+                format!("; {}/s", human::format_count(copy_rate as u64))
             }
             None => String::new(),
         };
         eprintln!("{}{copy_rate}", format_totals(progress));
-        self.last_stats = Some((Instant::now(), copied_events));
+        self.last_stats_sample = Some((Instant::now(), copied_events));
     }
 }
 
@@ -133,7 +134,7 @@ fn format_totals(progress: &ImportProgress) -> String {
         "{} of {} copied, lag {}",
         human::events(sum_over_topics(progress, |topic| topic.copied_events)),
         human::pluralise(progress.topics.len() as u64, "topic"),
-        human::count(sum_over_topics(progress, |topic| topic.uncopied_offsets))
+        human::format_count(sum_over_topics(progress, |topic| topic.uncopied_offsets))
     );
     let slowest_topic = progress.topics.iter().max_by_key(|topic| topic.uncopied_offsets);
     if let Some(slowest_topic) =
@@ -141,9 +142,9 @@ fn format_totals(progress: &ImportProgress) -> String {
     {
         text += &format!(", highest in {}", slowest_topic.topic);
     }
-    match sum_over_topics(progress, |topic| topic.uncommitted_offsets) {
+    match sum_over_topics(progress, |topic| topic.open_transaction_offset_count) {
         0 => text,
-        uncommitted => format!("{text} ({} waiting for open transactions)", human::count(uncommitted)),
+        uncommitted => format!("{text} ({} waiting for open transactions)", human::format_count(uncommitted)),
     }
 }
 
@@ -154,8 +155,12 @@ fn status_changes(previous: Option<&ImportProgress>, progress: &ImportProgress) 
     let mut lines: Vec<String> = changed_groups
         .map(|row| format!("group {} {}", row.kafka_group_id, group_state_text(row.state).1))
         .collect();
-    if previous.map_or(Phase::Copying, |previous| previous.phase) != progress.phase {
-        lines.push(format!("{}{}", phase_text(progress.phase).1, format_skipped_topics(progress)));
+    if previous.map_or(ImportPhase::Copying, |previous| previous.phase) != progress.phase {
+        lines.push(format!(
+            "{}{}",
+            phase_name_and_message(progress.phase).1,
+            format_skipped_topics(progress)
+        ));
     }
     lines
 }
@@ -169,21 +174,23 @@ fn format_skipped_topics(progress: &ImportProgress) -> String {
 }
 
 /// Returns the JSON name and the message for a phase.
-fn phase_text(phase: Phase) -> (&'static str, &'static str) {
+fn phase_name_and_message(phase: ImportPhase) -> (&'static str, &'static str) {
     match phase {
-        Phase::Copying => ("copying", "the import has fallen behind: do not switch clients to Meridian yet"),
-        Phase::ReadersCanSwitch => (
+        ImportPhase::Copying => {
+            ("copying", "the import has fallen behind: do not switch clients to Meridian yet")
+        }
+        ImportPhase::ReadersCanSwitch => (
             "readers_can_switch",
             "READERS CAN SWITCH: the import has caught up. Stop a group's members in Kafka, and start \
              them on Meridian once the group is reported as ready",
         ),
-        Phase::PublishersCanSwitch => (
+        ImportPhase::PublishersCanSwitch => (
             "publishers_can_switch",
             "READERS AND PUBLISHERS CAN SWITCH: the import has caught up, and no imported group has \
              members in Kafka. If Kafka has no other consumers, stop the publishers, and start them on \
              Meridian once Kafka is drained",
         ),
-        Phase::Drained => (
+        ImportPhase::Drained => (
             "drained",
             "KAFKA IS DRAINED: no new events for 10 s, and all events are copied. Start the publishers \
              on Meridian, then stop this import",
@@ -227,12 +234,18 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
 }
 
 fn to_json(progress: &ImportProgress) -> Value {
-    let topic = |TopicProgress { topic, stream, copied_events, uncopied_offsets, uncommitted_offsets }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offsets, "undecided": uncommitted_offsets });
+    let topic_to_json = |TopicProgress {
+                             topic,
+                             stream,
+                             copied_events,
+                             uncopied_offsets,
+                             open_transaction_offset_count,
+                         }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offsets, "undecided": open_transaction_offset_count });
     let group =
         |row: &GroupStatus| json!({ "group": row.kafka_group_id, "state": group_state_text(row.state).0 });
     json!({
-        "phase": phase_text(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offsets),
-        "topics": progress.topics.iter().map(topic).collect::<Vec<_>>(),
+        "phase": phase_name_and_message(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offsets),
+        "topics": progress.topics.iter().map(topic_to_json).collect::<Vec<_>>(),
         "groups": progress.groups.iter().map(group).collect::<Vec<_>>(), "left_out": progress.skipped_topics,
     })
 }
@@ -258,32 +271,35 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
         plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, DestinationState::Conflict(_)));
     if as_json {
         let topics = plan.topics.iter().map(|topic_plan| {
-            let (state, describe_action) = describe_action(topic_plan);
-            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": describe_action })
+            let (state, action) = describe_action(topic_plan);
+            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": action })
         });
-        output::json(
+        output::print_json(
             &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
         )?;
     } else {
-        let width =
+        let topic_column_width =
             plan.topics.iter().map(|topic_plan| topic_plan.topic.len()).fold("TOPIC".len(), usize::max);
-        output::line(format_args!("{:<width$}  PARTITIONS  {:>14}  ACTION", "TOPIC", "OFFSETS"))?;
+        output::print_line(format_args!(
+            "{:<topic_column_width$}  PARTITIONS  {:>14}  ACTION",
+            "TOPIC", "OFFSETS"
+        ))?;
         for topic_plan in &plan.topics {
-            let offsets = human::count(topic_plan.offset_count);
-            output::line(format_args!(
-                "{:<width$}  {:>10}  {offsets:>14}  {}",
+            let offset_count_text = human::format_count(topic_plan.offset_count);
+            output::print_line(format_args!(
+                "{:<topic_column_width$}  {:>10}  {offset_count_text:>14}  {}",
                 topic_plan.topic,
                 topic_plan.partitions,
                 describe_action(topic_plan).1
             ))?;
         }
-        let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
-        output::line(format_args!("groups: {groups}"))?;
+        let group_list_text = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
+        output::print_line(format_args!("groups: {group_list_text}"))?;
     }
     let message =
         "some topics cannot be copied, so nothing would be imported; skip those topics with --exclude"
             .to_owned();
-    if can_import { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::CheckFailed, message }) }
+    if can_import { Ok(Exit::Ok) } else { Err(Failure { exit_code: Exit::CheckFailed, message }) }
 }
 
 #[cfg(test)]
@@ -307,18 +323,18 @@ mod tests {
             let (message, exit) = report.on_signal(Exit::Interrupted);
             (exit, message.contains("again"))
         };
-        assert_eq!(outcome_on_signal(reporter_in_phase(Phase::Drained, &[])), (Exit::Ok, false));
+        assert_eq!(outcome_on_signal(reporter_in_phase(ImportPhase::Drained, &[])), (Exit::Ok, false));
         assert_eq!(
-            outcome_on_signal(reporter_in_phase(Phase::Drained, &["late"])),
+            outcome_on_signal(reporter_in_phase(ImportPhase::Drained, &["late"])),
             (Exit::CheckFailed, false)
         );
         let unreachable_reporter = ImportReporter {
             last_error: Some("Kafka is away".to_owned()),
-            ..reporter_in_phase(Phase::Drained, &[])
+            ..reporter_in_phase(ImportPhase::Drained, &[])
         };
         for report in [
             ImportReporter::new(false, false),
-            reporter_in_phase(Phase::PublishersCanSwitch, &[]),
+            reporter_in_phase(ImportPhase::PublishersCanSwitch, &[]),
             unreachable_reporter,
         ] {
             assert_eq!(outcome_on_signal(report), (Exit::Interrupted, true));

@@ -87,8 +87,8 @@ fn age_seconds(oldest_ms: u64, is_unknown: bool) -> Option<f64> {
     (!is_unknown).then_some(oldest_ms as f64 / 1000.0)
 }
 
-/// Builds the report from the cluster overview. Earlier reports of regions that are now unreachable are stale and
-/// omitted.
+/// Builds the lag report from the cluster overview. Data reported by regions that are now unreachable is omitted,
+/// because it is stale.
 pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
     let (reachable_regions, unreachable_regions): (Vec<_>, Vec<_>) =
         overview.regions.iter().partition(|region| region.unreachable.is_empty());
@@ -97,7 +97,7 @@ pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
     let mut links: Vec<LinkRow> = current_links.filter_map(reported_link_row).collect();
     links.sort_by(|a, b| (&a.origin, &a.region).cmp(&(&b.origin, &b.region)));
     let to_risk_row =
-        |region: &&WorldRegion| region.at_risk.map(|to_risk_row| risk_row(&region.name, &to_risk_row));
+        |region: &&WorldRegion| region.at_risk.map(|at_risk| data_at_risk_row(&region.name, &at_risk));
     let to_unreachable_row = |region: &WorldRegion| UnreachableRow {
         region: region.name.clone(),
         error: region.unreachable.clone(),
@@ -110,14 +110,14 @@ pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
 }
 
 fn reported_link_row(reported: &WorldLink) -> Option<LinkRow> {
-    let row = link_row(reported.link.as_ref()?, &reported.reported_by);
+    let row = build_link_row(reported.link.as_ref()?, &reported.reported_by);
     // Show a relayed link as unreachable if the relay region cannot reach the origin either, because then no events
     // arrive.
     let is_origin_unreachable = reported.state() == world_link::State::Unreachable && !row.relay.is_empty();
     Some(if is_origin_unreachable { LinkRow { state: "unreachable", ..row } } else { row })
 }
 
-fn risk_row(region: &str, risk: &AtRisk) -> RiskRow {
+fn data_at_risk_row(region: &str, risk: &AtRisk) -> RiskRow {
     RiskRow {
         region: region.to_owned(),
         state: (risk.unknown_shards == 0).into(),
@@ -128,12 +128,12 @@ fn risk_row(region: &str, risk: &AtRisk) -> RiskRow {
     }
 }
 
-fn link_row(link: &Link, reported_by: &str) -> LinkRow {
+fn build_link_row(link: &Link, reported_by: &str) -> LinkRow {
     let Backlog { events, bytes, oldest_ms, age_unknown } = link.backlog.unwrap_or_default();
-    let is_known = is_backlog_known(link);
-    // A backlog that the origin reports for an unreachable mirror is an upper bound, because the mirror may have
-    // fetched events from other regions.
-    let is_lower_bound = is_known || link.region == reported_by;
+    let has_known_backlog = is_backlog_known(link);
+    // The reported backlog is a lower bound unless the origin reports it for an unreachable mirror. Such a mirror may
+    // have fetched events from other regions, so its real backlog may be smaller.
+    let has_lag_lower_bound = has_known_backlog || link.region == reported_by;
     LinkRow {
         origin: link.origin.clone(),
         region: link.region.clone(),
@@ -144,11 +144,11 @@ fn link_row(link: &Link, reported_by: &str) -> LinkRow {
             link::State::Stalled => "stalled",
             link::State::Faulted => "faulted",
         },
-        backlog: is_known.into(),
-        events: is_known.then_some(events),
-        bytes: is_known.then_some(bytes),
-        seconds: age_seconds(oldest_ms, age_unknown || !is_known),
-        at_least: if is_lower_bound { events } else { 0 },
+        backlog: has_known_backlog.into(),
+        events: has_known_backlog.then_some(events),
+        bytes: has_known_backlog.then_some(bytes),
+        seconds: age_seconds(oldest_ms, age_unknown || !has_known_backlog),
+        at_least: if has_lag_lower_bound { events } else { 0 },
         round_trip_ms: link.round_trip_us.map(|us| us as f64 / 1000.0),
         relay: link.relay.clone(),
         reconnects: link.reconnects,
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn ignores_reports_of_unreachable_region() {
-        let region = |name: &str, unreachable: &str| WorldRegion {
+        let new_region = |name: &str, unreachable: &str| WorldRegion {
             name: name.into(),
             unreachable: unreachable.into(),
             at_risk: Some(AtRisk { events: 3, bytes: 30, oldest_ms: 20, ..AtRisk::default() }),
@@ -196,7 +196,7 @@ mod tests {
             ..WorldLink::default()
         };
         let report = build_report(&GetWorldResponse {
-            regions: vec![region("us", ""), region("eu", "no answer")],
+            regions: vec![new_region("us", ""), new_region("eu", "no answer")],
             links: vec![
                 reported_link("us", "eu", "us"),
                 reported_link("eu", "us", "us"),
@@ -220,19 +220,19 @@ mod tests {
     #[test]
     fn unknown_backlog_omits_event_byte_and_age_values() {
         let backlog_fields = |link: &Link| {
-            let row = link_row(link, "us");
+            let row = build_link_row(link, "us");
             (row.backlog, row.events, row.bytes, row.seconds, row.at_least)
         };
         let unknown_backlog = |at_least| (Known::Unknown, None, None, None, at_least);
-        let inbound = link("eu", "us", 7);
-        assert_eq!(backlog_fields(&inbound), (Known::Known, Some(7), Some(70), Some(1.5), 7));
-        assert_eq!(backlog_fields(&Link { known: Some(false), ..inbound.clone() }), unknown_backlog(7));
+        let inbound_link = link("eu", "us", 7);
+        assert_eq!(backlog_fields(&inbound_link), (Known::Known, Some(7), Some(70), Some(1.5), 7));
+        assert_eq!(backlog_fields(&Link { known: Some(false), ..inbound_link.clone() }), unknown_backlog(7));
         assert_eq!(
             backlog_fields(&Link { known: Some(false), ..link("us", "eu", 7) }),
             unknown_backlog(0),
             "eu may have it from others"
         );
-        let legacy_link = Link { known: None, ..inbound.clone() };
+        let legacy_link = Link { known: None, ..inbound_link.clone() };
         assert_eq!(backlog_fields(&legacy_link).1, Some(7), "version 0.1.0 does not report this");
         assert_eq!(backlog_fields(&Link { relay: "ap".into(), ..legacy_link.clone() }), unknown_backlog(7));
         assert_eq!(
@@ -240,14 +240,16 @@ mod tests {
             unknown_backlog(7)
         );
 
-        let backlog = Backlog { age_unknown: true, ..inbound.backlog.unwrap() };
+        let backlog = Backlog { age_unknown: true, ..inbound_link.backlog.unwrap() };
         assert_eq!(
-            backlog_fields(&Link { backlog: Some(backlog), ..inbound }).3,
+            backlog_fields(&Link { backlog: Some(backlog), ..inbound_link }).3,
             None,
             "a clock was corrected"
         );
-        let risk =
-            risk_row("us", &AtRisk { events: 3, age_unknown: true, unknown_shards: 2, ..AtRisk::default() });
+        let risk = data_at_risk_row(
+            "us",
+            &AtRisk { events: 3, age_unknown: true, unknown_shards: 2, ..AtRisk::default() },
+        );
         assert_eq!((risk.state, risk.events, risk.seconds), (Known::Unknown, 3, None));
     }
 }

@@ -26,7 +26,7 @@ pub struct Show {
     #[arg(long, conflicts_with = "json")]
     metrics: bool,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -60,14 +60,14 @@ pub async fn run(args: Show) -> Outcome {
     let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.resolve(node))?;
     let response = admin.at([id]).node().await?;
     if args.metrics {
-        output::text(&response.metrics)?;
+        output::print_text(&response.metrics)?;
         return Ok(Exit::Ok);
     }
     let details = NodeDetails::new(response, &names);
     if args.json {
-        output::json(&details)?;
+        output::print_json(&details)?;
     } else {
-        output::text(&details.render_text(SystemClock.now(), &names))?;
+        output::print_text(&details.render_text(SystemClock.now(), &names))?;
     }
     Ok(Exit::Ok)
 }
@@ -104,8 +104,8 @@ impl NodeDetails {
         text += &format!("endpoint  {}\n", self.endpoint);
         if let (Some(version), Some(started)) = (&self.version, &self.started) {
             let uptime =
-                timestamp::parse_absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
-            let uptime = human::approx_time(Duration::from_millis(uptime));
+                timestamp::parse_absolute_time(started).map_or(0, |started| now.0.saturating_sub(started.0));
+            let uptime = human::format_approx_duration(Duration::from_millis(uptime));
             text += &format!("version   {version}, up {uptime} (since {started})\n");
         }
         if let (Some(total_bytes), Some(free_bytes), Some(stored_bytes)) =
@@ -127,7 +127,7 @@ impl NodeDetails {
 }
 
 fn format_seconds(seconds: f64) -> String {
-    human::approx_time(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
+    human::format_approx_duration(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
 }
 
 #[cfg(test)]
@@ -161,9 +161,9 @@ mod tests {
         };
         let names = NodeNames::default();
         let now = Timestamp(1_709_553_600_000 + 5 * 3_600_000);
-        let text = |usage| NodeDetails::new(response(usage), &names).render_text(now, &names);
+        let render_with_usage = |usage| NodeDetails::new(response(usage), &names).render_text(now, &names);
         assert_eq!(
-            text(Some(usage.clone())),
+            render_with_usage(Some(usage.clone())),
             "node 2 of region us: live\n\
              endpoint  http://a:1\n\
              version   1.2.3, up 5 h (since 2024-03-04T12:00:00Z)\n\
@@ -171,7 +171,12 @@ mod tests {
              stored    3.0 GiB (events and index)\n\
              \n[node]\nid = 2\n"
         );
-        assert!(text(Some(NodeUsage { full_in_ms: None, ..usage })).contains("100.0 GiB free\n"));
-        assert_eq!(text(None), "node 2 of region us: live\nendpoint  http://a:1\n\n[node]\nid = 2\n");
+        assert!(
+            render_with_usage(Some(NodeUsage { full_in_ms: None, ..usage })).contains("100.0 GiB free\n")
+        );
+        assert_eq!(
+            render_with_usage(None),
+            "node 2 of region us: live\nendpoint  http://a:1\n\n[node]\nid = 2\n"
+        );
     }
 }

@@ -29,7 +29,7 @@ const NO_MAJORITY_ADVICE: &str = "a region accepts events only while a majority 
 const QUOTA_ADVICE: &str =
     "publishing is throttled by a quota (see `meridian quota list`). Raise the quota, or increase --timeout";
 /// Time to wait for in-flight events after a signal.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments for `meridian publish`.
 #[derive(Debug, clap::Args)]
@@ -71,7 +71,7 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip: u64,
     /// Fail if there is no progress (no acknowledgement and no response from any node) for this long.
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
     /// Maximum batch size.
     #[arg(long, value_name = "SIZE", default_value = "256KiB", value_parser = parse_batch_bytes, allow_negative_numbers = true)]
@@ -115,7 +115,7 @@ fn parse_region_count(text: &str) -> Result<u32, String> {
 }
 
 fn parse_regions_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = human::parse_time(text)?;
+    let timeout = human::parse_duration(text)?;
     if timeout > REGIONS_WITHIN {
         return Err(format!(
             "the maximum wait for other regions is {}; specify a shorter timeout. Mirroring continues \
@@ -147,8 +147,8 @@ fn parse_header(text: &str) -> Result<Header, String> {
 
 /// Reads the trace context from the environment, following OpenTelemetry's convention for child processes.
 fn trace_from_env(env_var: impl Fn(&str) -> Option<String>) -> Option<Trace> {
-    let parent = env_var("TRACEPARENT").filter(|parent| !parent.is_empty())?;
-    let trace = Trace::new(&parent, &env_var("TRACESTATE").unwrap_or_default());
+    let traceparent = env_var("TRACEPARENT").filter(|traceparent| !traceparent.is_empty())?;
+    let trace = Trace::new(&traceparent, &env_var("TRACESTATE").unwrap_or_default());
     trace.inspect_err(|error| eprintln!("meridian: ignoring TRACEPARENT: {error}")).ok()
 }
 
@@ -216,12 +216,12 @@ pub async fn run(args: Args) -> Outcome {
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
     let stats_task = tokio::spawn(record_deliveries(deliveries, Arc::clone(&stats)));
     let has_metadata = Arc::clone(&input.has_metadata);
-    let lines = input.spawn_reader(args.read_options(publisher.event_bytes()));
+    let event_chunk_rx = input.spawn_reader(args.read_options(publisher.event_bytes()));
     let keyless_count = AtomicU64::new(0);
     let send_outcome = {
         let send_future = send_all(
             &publisher,
-            lines,
+            event_chunk_rx,
             delivery_tx,
             stats.lock().failure_notify(),
             args.rate,
@@ -265,8 +265,8 @@ async fn open_publisher(
     let open_future = client.publisher(&args.stream, options);
     tokio::select! {
         publisher = open_future => {
-            let publisher = suggest::for_stream(&client.admin(), &args.stream, publisher).await;
-            publisher.map(Ok).map_err(with_advice)
+            let publisher = suggest::with_stream_suggestions(&client.admin(), &args.stream, publisher).await;
+            publisher.map(Ok).map_err(add_timeout_advice)
         }
         exit = signals.wait() => {
             eprintln!("meridian: interrupted before any event was sent");
@@ -275,18 +275,20 @@ async fn open_publisher(
     }
 }
 
-/// Adds advice to a timeout: try another region, or raise the quota if throttling caused it.
-fn with_advice(mut failure: Failure) -> Failure {
-    if failure.exit == Exit::Unreachable && failure.message.contains(Reason::QuotaExceeded.as_str()) {
-        failure.exit = Exit::Rejected;
+/// Adds advice to a timeout failure: to raise the quota if throttling caused the timeout, and otherwise to try another
+/// region.
+fn add_timeout_advice(mut failure: Failure) -> Failure {
+    if failure.exit_code == Exit::Unreachable && failure.message.contains(Reason::QuotaExceeded.as_str()) {
+        failure.exit_code = Exit::Rejected;
         failure.message += &format!("\n{QUOTA_ADVICE}");
-    } else if failure.exit == Exit::Unreachable {
+    } else if failure.exit_code == Exit::Unreachable {
         failure.message += &format!("\n{NO_MAJORITY_ADVICE}");
     }
     failure
 }
 
-/// Sends all events and waits for their acknowledgements. After a signal it waits only for `SHUTDOWN_GRACE`.
+/// Sends all events and waits for their acknowledgements. After a shutdown signal, the wait is limited to
+/// `SHUTDOWN_FLUSH_TIMEOUT`.
 async fn send_all(
     publisher: &Publisher,
     mut lines: mpsc::Receiver<Result<Vec<InputEvent>, InputError>>,
@@ -334,12 +336,12 @@ async fn send_all(
     let flush = publisher.flush();
     match send_outcome {
         SendOutcome::Interrupted(exit) => {
-            let _ = tokio::time::timeout(SHUTDOWN_GRACE, flush).await;
+            let _ = tokio::time::timeout(SHUTDOWN_FLUSH_TIMEOUT, flush).await;
             SendOutcome::Interrupted(exit)
         }
         send_outcome => tokio::select! {
             exit = signals.wait() => {
-                let _ = tokio::time::timeout(SHUTDOWN_GRACE, publisher.flush()).await;
+                let _ = tokio::time::timeout(SHUTDOWN_FLUSH_TIMEOUT, publisher.flush()).await;
                 SendOutcome::Interrupted(exit)
             }
             // Ignore the flush result, because failed deliveries are recorded in `PublishStats`.
@@ -350,13 +352,13 @@ async fn send_all(
 
 /// Spreads events evenly over time.
 struct RateLimiter {
-    interval: Duration,
+    send_interval: Duration,
     next_send_at: Instant,
 }
 
 impl RateLimiter {
     fn new(events_per_second: u32) -> Self {
-        Self { interval: Duration::from_secs(1) / events_per_second, next_send_at: Instant::now() }
+        Self { send_interval: Duration::from_secs(1) / events_per_second, next_send_at: Instant::now() }
     }
 
     async fn wait(&mut self) {
@@ -365,8 +367,8 @@ impl RateLimiter {
         if self.next_send_at > now + Duration::from_millis(1) {
             tokio::time::sleep_until(self.next_send_at.into()).await;
         }
-        self.next_send_at =
-            self.next_send_at.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.interval;
+        self.next_send_at = self.next_send_at.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now))
+            + self.send_interval;
     }
 }
 
@@ -379,7 +381,7 @@ fn print_summary(
 ) -> Outcome {
     let summary = stats.summary(&args.stream, elapsed);
     if args.json {
-        output::json(&summary)?;
+        output::print_json(&summary)?;
     } else {
         eprintln!("{summary}");
     }
@@ -406,7 +408,7 @@ fn build_outcome(
     file: &str,
     first_failure: Option<&(u64, PublishError)>,
     send_outcome: SendOutcome,
-    progress: &str,
+    progress_text: &str,
 ) -> Outcome {
     let invalid_line_message = match &send_outcome {
         SendOutcome::InvalidInput(InputError { line_number, reason, .. }) => {
@@ -421,30 +423,33 @@ fn build_outcome(
         let invalid_line_message = invalid_line_message
             .map(|invalid_line_message| format!("\n{invalid_line_message}"))
             .unwrap_or_default();
-        let message = format!("{file}, line {line}: {}{invalid_line_message}\n{progress}", failure.message);
-        return Err(with_advice(Failure { message, ..failure }));
+        let message =
+            format!("{file}, line {line}: {}{invalid_line_message}\n{progress_text}", failure.message);
+        return Err(add_timeout_advice(Failure { message, ..failure }));
     }
     match send_outcome {
         SendOutcome::Complete | SendOutcome::Failed => Ok(Exit::Ok),
         SendOutcome::InvalidInput(input_error) => {
             let message = format!(
-                "{}; {progress}{}",
+                "{}; {progress_text}{}",
                 invalid_line_message.unwrap_or_default(),
                 resume_advice(&input_error)
             );
-            Err(Failure::input(message))
+            Err(Failure::bad_input(message))
         }
         SendOutcome::Rejected(line, error) => {
             let failure = Failure::from(error);
-            let message = format!("{file}, line {line}: {}\n{progress}", failure.message);
-            Err(with_advice(Failure { message, ..failure }))
+            let message = format!("{file}, line {line}: {}\n{progress_text}", failure.message);
+            Err(add_timeout_advice(Failure { message, ..failure }))
         }
-        SendOutcome::Interrupted(exit) => Err(Failure { exit, message: format!("interrupted; {progress}") }),
+        SendOutcome::Interrupted(exit_code) => {
+            Err(Failure { exit_code, message: format!("interrupted; {progress_text}") })
+        }
     }
 }
 
-/// Suggests the `--skip` value for resuming after an invalid input line. A count is enough, because all events before
-/// the line are stored and none after it.
+/// Suggests the `--skip` value for resuming after an invalid input line. An event count identifies the resume point,
+/// because all events before that line are stored and no later event is.
 fn resume_advice(InputError { events_before, is_skippable, .. }: &InputError) -> String {
     let resume_hint = format!("fix the input and resume with --skip {events_before}");
     let skip = format!("skip this event with --skip {}", events_before + 1);
@@ -477,16 +482,16 @@ mod tests {
 
     #[test]
     fn reads_trace_context_from_environment() {
-        const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let trace_for = |parent: &'static str, state: &'static str| {
+        const TRACE_PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let parse_trace = |parent: &'static str, state: &'static str| {
             trace_from_env(move |name| {
                 let value = if name == "TRACEPARENT" { parent } else { state };
                 (!value.is_empty()).then(|| value.to_owned())
             })
         };
-        assert_eq!(trace_for(PARENT, "a=b"), Trace::new(PARENT, "a=b").ok());
-        assert_eq!(trace_for(PARENT, "").map(|trace| trace.state().to_owned()), Some(String::new()));
-        assert_eq!((trace_for("", "a=b"), trace_for("nonsense", "")), (None, None));
+        assert_eq!(parse_trace(TRACE_PARENT, "a=b"), Trace::new(TRACE_PARENT, "a=b").ok());
+        assert_eq!(parse_trace(TRACE_PARENT, "").map(|trace| trace.state().to_owned()), Some(String::new()));
+        assert_eq!((parse_trace("", "a=b"), parse_trace("nonsense", "")), (None, None));
     }
 
     #[test]
@@ -522,7 +527,10 @@ mod tests {
         };
         let failure =
             build_outcome("x", Some(&(1, stalled_error)), SendOutcome::Failed, "so far").unwrap_err();
-        assert!(failure.exit == Exit::Rejected && failure.message.ends_with(QUOTA_ADVICE), "{failure:?}");
+        assert!(
+            failure.exit_code == Exit::Rejected && failure.message.ends_with(QUOTA_ADVICE),
+            "{failure:?}"
+        );
     }
 
     #[test]
@@ -541,7 +549,7 @@ mod tests {
         else {
             panic!("it failed")
         };
-        assert_eq!(combined_failure.exit, Exit::Rejected);
+        assert_eq!(combined_failure.exit_code, Exit::Rejected);
         for part in ["x, line 3: ", "x, line 9: no JSON", "so far"] {
             assert!(combined_failure.message.contains(part), "{part}: {}", combined_failure.message);
         }
@@ -556,7 +564,7 @@ mod tests {
                 build_outcome("x", None, invalid_input_outcome(events_before, is_skippable), "so far");
             let Err(failure) = result else { panic!("invalid input must fail") };
             let message = format!("x, line 9: no JSON\nstopped at that line; so far{advice}");
-            assert_eq!((failure.exit, failure.message), (Exit::BadInput, message));
+            assert_eq!((failure.exit_code, failure.message), (Exit::BadInput, message));
         }
     }
 }

@@ -16,19 +16,20 @@ const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait before telling the user that publishing has not started, because no event has the `--key-field` or
 /// `--time-field` yet.
 const BUFFERING_NOTICE_DELAY: Duration = Duration::from_secs(2);
-/// Time without an acknowledgement after which advice is printed.
+/// If no event is acknowledged for this long, a notice with troubleshooting advice is printed.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(8);
 
 pub struct PublishProgress {
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
     bytes_read: Arc<AtomicU64>,
-    /// Whether input is being buffered until an event has the key or time field. `None` once the user has been told.
-    is_buffering: Option<Arc<AtomicBool>>,
+    /// Whether input is being buffered until an event with the requested key or time field arrives. Set to `None` after
+    /// the buffering has been reported to the user.
+    buffering_flag: Option<Arc<AtomicBool>>,
     started_at: Instant,
     last_printed_at: Instant,
     /// The acknowledged event count and the time at which it last changed.
-    last_ack_progress: (u64, Instant),
+    last_ack_count_change: (u64, Instant),
     stall_reported: bool,
 }
 
@@ -45,25 +46,25 @@ impl PublishProgress {
             bar
         });
         let now = Instant::now();
-        let is_buffering = Some(Arc::clone(&input.is_buffering));
+        let buffering_flag = Some(Arc::clone(&input.is_holding_back_events));
         let bytes_read = Arc::clone(&input.bytes_read);
-        let last_ack_progress = (0, now);
+        let last_ack_count_change = (0, now);
         Self {
             bar,
             input_size_bytes: input.size_bytes,
             bytes_read,
-            is_buffering,
+            buffering_flag,
             started_at: now,
             last_printed_at: now,
-            last_ack_progress,
+            last_ack_count_change,
             stall_reported: false,
         }
     }
 
     pub fn update(&mut self, stats: &PublishStats, last_error: Option<&str>) {
-        let is_buffering = self.is_buffering.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
+        let is_buffering = self.buffering_flag.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
         if is_buffering && self.started_at.elapsed() >= BUFFERING_NOTICE_DELAY {
-            self.is_buffering = None;
+            self.buffering_flag = None;
             self.print_notice(
                 "publishing has not started: no event so far has the field named by --key-field or \
                  --time-field. Check the field name, or use --allow-missing to publish events without \
@@ -71,11 +72,11 @@ impl PublishProgress {
             );
         }
         let events = stats.acked_events();
-        if events != self.last_ack_progress.0 {
-            self.last_ack_progress = (events, Instant::now());
+        if events != self.last_ack_count_change.0 {
+            self.last_ack_count_change = (events, Instant::now());
         }
         if let Some(last_error) = last_error
-            .filter(|_| !self.stall_reported && self.last_ack_progress.1.elapsed() >= STALL_NOTICE_DELAY)
+            .filter(|_| !self.stall_reported && self.last_ack_count_change.1.elapsed() >= STALL_NOTICE_DELAY)
         {
             self.stall_reported = true;
             self.print_notice(&format!(
@@ -83,7 +84,8 @@ impl PublishProgress {
             ));
         }
         let events_per_second = events as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
-        let mut message = format!("{}, {}/s", human::events(events), human::count(events_per_second as u64));
+        let mut message =
+            format!("{}, {}/s", human::events(events), human::format_count(events_per_second as u64));
         if let Some(last_error) = last_error {
             message += &format!(" (retrying: {last_error})");
         }

@@ -59,8 +59,8 @@ pub struct PublishStats {
     failure_notify: Arc<Notify>,
     ack_latency_micros: Histogram<u64>,
     lanes: BTreeMap<Lane, LaneStats>,
-    /// Number of regions that must store each event, or 0 if unknown. Comes from `--regions` or the stream's
-    /// `min_regions`, which is learnt only when an event reaches too few regions.
+    /// Number of regions that must store each event, or 0 if unknown. The value comes from `--regions`, or else from
+    /// the stream's `min_regions`. The publisher learns `min_regions` only after an event has reached too few regions.
     required_regions: u32,
     /// Events acknowledged before they reached the required number of regions.
     under_replicated_events: u64,
@@ -93,7 +93,7 @@ impl PublishStats {
         }
     }
 
-    /// Sets the required number of regions.
+    /// Sets the number of regions that each event must reach (`--regions`).
     pub fn with_required_regions(self, regions: Option<u32>) -> Self {
         Self { required_regions: regions.unwrap_or(0), ..self }
     }
@@ -131,8 +131,8 @@ impl PublishStats {
         lane.events += 1;
     }
 
-    /// Counts an event that was acknowledged while stored in `stored_regions` regions, `missing_regions` fewer than
-    /// required.
+    /// Counts an acknowledged event as under-replicated if it lacks any required region. `stored_regions` regions
+    /// stored the event, and `missing_regions` more were required.
     fn record_regions(&mut self, stored_regions: usize, missing_regions: u32) {
         if missing_regions > 0 {
             self.under_replicated_events += 1;
@@ -174,7 +174,8 @@ impl PublishStats {
         progress
     }
 
-    /// Explains how to publish the remaining events. Call it once every sent event has an outcome.
+    /// Returns advice on how to resume an interrupted publish with `--skip`. Call this only after every sent event has
+    /// been acknowledged or has failed.
     pub fn resume_advice(&self) -> String {
         let duplicates = match self.acked_after_failure + self.unconfirmed_events {
             0 => String::new(),
@@ -198,10 +199,10 @@ impl PublishStats {
             .sum()
     }
 
-    pub fn summary(&self, stream: &str, elapsed: Duration) -> Summary {
+    pub fn summary(&self, stream: &str, elapsed: Duration) -> PublishSummary {
         let latency_micros = |quantile| self.ack_latency_micros.value_at_quantile(quantile) as f64 / 1000.0;
         let seconds = elapsed.as_secs_f64();
-        Summary {
+        PublishSummary {
             stream: stream.to_owned(),
             events: self.acked_events,
             bytes: self.acked_bytes,
@@ -214,7 +215,7 @@ impl PublishStats {
             through_line: self.acked_through_line,
             seconds,
             events_per_second: self.acked_events as f64 / seconds.max(0.001),
-            ack_ms: (self.acked_events > 0).then(|| Latency {
+            ack_ms: (self.acked_events > 0).then(|| LatencyPercentiles {
                 p50: latency_micros(0.5),
                 p99: latency_micros(0.99),
                 max: self.ack_latency_micros.max() as f64 / 1000.0,
@@ -245,7 +246,7 @@ fn new_latency_histogram() -> Histogram<u64> {
 
 /// The final report of a publish command.
 #[derive(Debug, Serialize)]
-pub struct Summary {
+pub struct PublishSummary {
     stream: String,
     /// Number of acknowledged events.
     events: u64,
@@ -259,17 +260,17 @@ pub struct Summary {
     /// Number of regions that must store each event, or 0 if unknown. Comes from `--regions` or the stream's
     /// `min_regions`, which is learnt only when an event reaches too few regions.
     regions: u32,
-    /// Stored events that had not reached the required number of regions by the timeout.
+    /// Number of events that were stored, but had not reached the required number of regions when the timeout expired.
     not_in_regions: u64,
     through_line: u64,
     seconds: f64,
     events_per_second: f64,
-    ack_ms: Option<Latency>,
+    ack_ms: Option<LatencyPercentiles>,
     lanes: Vec<LaneSummary>,
 }
 
 #[derive(Debug, Serialize)]
-struct Latency {
+struct LatencyPercentiles {
     p50: f64,
     p99: f64,
     max: f64,
@@ -284,7 +285,7 @@ struct LaneSummary {
     events: u64,
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for PublishSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -293,7 +294,7 @@ impl fmt::Display for Summary {
             human::bytes(self.bytes),
             self.stream,
             human::format_duration(Duration::from_secs_f64(self.seconds)),
-            human::count(self.events_per_second as u64),
+            human::format_count(self.events_per_second as u64),
         )?;
         if let Some(ack) = &self.ack_ms {
             let format_ms = |ms: f64| human::format_duration(Duration::from_secs_f64(ms / 1000.0));
@@ -322,7 +323,7 @@ mod tests {
 
     use super::*;
 
-    fn ack(offset: u64, millis: u64) -> Result<Ack, PublishError> {
+    fn make_ack(offset: u64, millis: u64) -> Result<Ack, PublishError> {
         let origin = Origin::first(RegionId(1));
         Ok(Ack {
             lane: Lane { stream: StreamId(1), partition: Partition(0), origin },
@@ -339,12 +340,12 @@ mod tests {
         // With `requested` set to `None`, the required region count comes from the stream's settings.
         for (requested, expected) in [(Some(2), 2), (None, 3)] {
             let mut stats = PublishStats::new().with_required_regions(requested);
-            stats.record((1, 1), 10, ack(0, 1));
+            stats.record((1, 1), 10, make_ack(0, 1));
             stats.record_regions(2, 0);
             assert!(
                 !stats.summary("s", Duration::from_secs(1)).to_string().contains("stored in this region")
             );
-            stats.record((2, 2), 10, ack(1, 1));
+            stats.record((2, 2), 10, make_ack(1, 1));
             stats.record_regions(1, expected - 1);
             let summary = stats.summary("s", Duration::from_secs(1));
             assert_eq!((summary.events, summary.not_in_regions, summary.regions), (2, 1, expected));
@@ -358,23 +359,24 @@ mod tests {
     #[test]
     fn counts_events_lost_with_deleted_stream() {
         let mut stats = PublishStats::new();
-        let ack_for =
-            |stream| ack(0, 1).map(|ack| Ack { lane: Lane { stream: StreamId(stream), ..ack.lane }, ..ack });
-        stats.record((1, 1), 10, ack_for(4));
+        let build_stream_ack = |stream| {
+            make_ack(0, 1).map(|ack| Ack { lane: Lane { stream: StreamId(stream), ..ack.lane }, ..ack })
+        };
+        stats.record((1, 1), 10, build_stream_ack(4));
         assert_eq!(stats.count_deleted_events(), 0);
-        stats.record((2, 2), 10, ack_for(4));
-        stats.record((3, 3), 10, ack_for(7));
+        stats.record((2, 2), 10, build_stream_ack(4));
+        stats.record((3, 3), 10, build_stream_ack(7));
         assert_eq!(stats.count_deleted_events(), 2);
     }
 
     #[test]
     fn summary_separates_acked_unconfirmed_and_unstored_events() {
         let mut stats = PublishStats::new();
-        stats.record((1, 1), 10, ack(0, 1));
-        stats.record((3, 2), 10, ack(1, 2));
+        stats.record((1, 1), 10, make_ack(0, 1));
+        stats.record((3, 2), 10, make_ack(1, 2));
         assert_eq!(stats.resume_advice(), "\nresume with --skip 2");
         stats.record((4, 3), 10, Err(PublishError::Closed));
-        stats.record((5, 4), 10, ack(2, 50));
+        stats.record((5, 4), 10, make_ack(2, 50));
         let partition_error = PublishError::NoSuchPartition { partition: Partition(9), partitions: 4 };
         stats.record((6, 5), 10, Err(partition_error));
         assert_eq!(
@@ -387,7 +389,10 @@ mod tests {
         let summary = stats.summary("s", Duration::from_secs(1));
         assert_eq!((summary.events, summary.bytes, summary.duplicates), (3, 30, 1));
         assert_eq!((summary.lanes[0].first, summary.lanes[0].last, summary.lanes[0].events), (0, 2, 3));
-        let ack = summary.ack_ms.unwrap();
-        assert!((ack.p50 - 2.0).abs() < 0.01 && (ack.max - 50.0).abs() < 0.1, "{ack:?}");
+        let ack_latency_ms = summary.ack_ms.unwrap();
+        assert!(
+            (ack_latency_ms.p50 - 2.0).abs() < 0.01 && (ack_latency_ms.max - 50.0).abs() < 0.1,
+            "{ack_latency_ms:?}"
+        );
     }
 }

@@ -39,18 +39,18 @@ pub enum Command {
     /// Show the state of one event in a queue. For example, the event can be waiting for a worker, a delay, or an
     /// earlier event with the same key.
     #[command(visible_alias = "inspect")]
-    Why(why::WhyArgs),
+    Why(why::QueueWhyArgs),
     /// Retry the events in the dead-letter queue.
     Redrive(Redrive),
     /// Move a queue to another position in the stream. Fails if a worker holds a lease.
-    Reset(group::Reset),
+    Reset(group::ResetArgs),
     /// Delete a queue and its progress. Fails if a worker holds a lease. The dead-letter stream is not deleted.
     Delete(group::Delete),
     /// Run a command for each event, until Ctrl-C. The first worker creates the queue.
-    Work(work::Work),
+    Work(work::WorkArgs),
 }
 
-/// Replaces the group wording in the help of arguments shared with `meridian group`.
+/// Rewrites the help of the arguments shared with `meridian group`, so that it refers to queues instead of groups.
 fn reword_for_queues(command: clap::Command) -> clap::Command {
     let has_queue_arg = command.get_arguments().any(|arg| arg.get_id() == "group");
     command.mut_args(|arg| match arg.get_id().as_str() {
@@ -141,7 +141,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::Why(args) => why::run(args).await,
         Command::Redrive(args) => redrive(args).await,
         Command::Reset(args) => group::reset(args, GroupKind::Queue).await,
-        Command::Delete(args) => group::delete(args, GroupKind::Queue).await,
+        Command::Delete(args) => group::delete_group(args, GroupKind::Queue).await,
         Command::Work(args) => work::work(args).await,
     }
 }
@@ -149,9 +149,9 @@ pub async fn run(command: Command) -> Outcome {
 async fn create(args: Create) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let requested_settings = args.settings.apply(QueueSettings::default());
+    let requested_settings = args.settings.apply_command_line(QueueSettings::default());
     let result = admin.put_queue(stream, queue, requested_settings, args.from).await;
-    let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
+    let (settings, created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if result.is_err() && created {
@@ -159,15 +159,15 @@ async fn create(args: Create) -> Outcome {
             // error, because the scope error is the one to report.
             let _ = admin.delete_group(stream, queue).await;
         }
-        suggest::for_group(&admin, stream, queue, result).await?;
+        suggest::with_group_suggestions(&admin, stream, queue, result).await?;
     }
     if args.deletion_protection {
         args.selector.protect_or_delete(&admin, GroupKind::Queue, created).await?;
     }
-    let existing_message = "already exists and keeps its position. The queue now has these settings:";
+    let already_exists_message = "already exists and keeps its position. The queue now has these settings:";
     print_settings(
         &QueueRow { stream, queue, created, settings: settings.into() },
-        existing_message,
+        already_exists_message,
         args.json,
     )
 }
@@ -179,7 +179,7 @@ async fn update(args: Update) -> Outcome {
     args.selector.check_kind(GroupKind::Queue, &existing_queue, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
-        if suggest::for_group(&admin, stream, queue, result).await? {
+        if suggest::with_group_suggestions(&admin, stream, queue, result).await? {
             eprintln!("queue {queue} of stream {stream} is now global");
         }
     }
@@ -190,9 +190,10 @@ async fn update(args: Update) -> Outcome {
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();
     }
-    // If the queue was deleted concurrently, this recreates it at the start of the stream.
-    let result = admin.put_queue(stream, queue, args.settings.apply(settings), StartFrom::Start).await;
-    let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
+    // If the queue was deleted concurrently, `put_queue` recreates the queue, positioned at the start of the stream.
+    let result =
+        admin.put_queue(stream, queue, args.settings.apply_command_line(settings), StartFrom::Start).await;
+    let (settings, created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
     print_settings(
         &QueueRow { stream, queue, created, settings: settings.into() },
         "now has these settings:",
@@ -203,14 +204,14 @@ async fn update(args: Update) -> Outcome {
 /// Prints the queue's settings. `existing_message` is shown if the queue already existed.
 fn print_settings(row: &QueueRow<'_>, existing_message: &str, as_json: bool) -> Outcome {
     if as_json {
-        output::json(row)?;
+        output::print_json(row)?;
         return Ok(Exit::Ok);
     }
     let status = if row.created { "created" } else { existing_message };
     eprintln!("queue {} of stream {} {status}", row.queue, row.stream);
     let mut page = output::Page::default();
-    row.settings.write_to(&mut page);
-    output::text(page.text())?;
+    row.settings.append_to_page(&mut page);
+    output::print_text(page.print_text())?;
     Ok(Exit::Ok)
 }
 
@@ -218,9 +219,10 @@ async fn redrive(args: Redrive) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
-    let RedriveResponse { redriven, gone } = suggest::for_group(&admin, stream, queue, result).await?;
+    let RedriveResponse { redriven, gone } =
+        suggest::with_group_suggestions(&admin, stream, queue, result).await?;
     if args.json {
-        output::json(&RedriveSummary { redriven, gone })?;
+        output::print_json(&RedriveSummary { redriven, gone })?;
     } else {
         eprintln!("{}", describe_redrive(redriven, gone));
     }
@@ -269,9 +271,9 @@ mod tests {
             let parsed_command = Cli::try_parse_from(command_line.split(' ')).unwrap().command;
             assert!(matches!(parsed_command, CliCommand::Queue(_)), "{command_line}");
         }
-        let mut root = Cli::command();
-        root.build();
-        let queue = root.find_subcommand("queue").unwrap();
+        let mut root_command = Cli::command();
+        root_command.build();
+        let queue = root_command.find_subcommand("queue").unwrap();
         for command in queue.get_subcommands().filter(|command| command.get_name() != "help") {
             for arg in command.get_arguments() {
                 let help = arg.get_help().map(ToString::to_string).unwrap_or_default();

@@ -9,8 +9,8 @@ use meridian_terminal::suggest;
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use serde::Deserialize;
 
-/// Description of the accepted forms, for error messages.
-const ACCEPTED_FORMS: &str =
+/// Describes the accepted formats of an event position, for error messages.
+const ACCEPTED_FORMS_HINT: &str =
     "expected PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output";
 
 /// An event's position, with the origin region given by name.
@@ -28,7 +28,7 @@ pub struct EventPosition {
 struct EventJson {
     partition: u32,
     origin: String,
-    #[serde(default = "first")]
+    #[serde(default = "first_incarnation")]
     incarnation: u16,
     offset: u64,
     #[serde(default)]
@@ -56,7 +56,7 @@ impl EventJson {
     }
 }
 
-fn first() -> u16 {
+fn first_incarnation() -> u16 {
     1
 }
 
@@ -66,7 +66,7 @@ impl FromStr for EventPosition {
     fn from_str(text: &str) -> Result<Self, String> {
         if text.trim_start().starts_with('{') {
             let event_json: EventJson = serde_json::from_str(text)
-                .map_err(|error| format!("invalid event JSON: {error}; {ACCEPTED_FORMS}"))?;
+                .map_err(|error| format!("invalid event JSON: {error}; {ACCEPTED_FORMS_HINT}"))?;
             if let Some(original_position) = event_json.original_position() {
                 return Ok(original_position);
             }
@@ -84,7 +84,7 @@ impl FromStr for EventPosition {
             let region = Some(region).filter(|region| !region.is_empty())?.to_owned();
             Some(Self { partition, region, incarnation, offset })
         };
-        parse_slash_form().ok_or_else(|| format!("invalid event position {text:?}: {ACCEPTED_FORMS}"))
+        parse_slash_form().ok_or_else(|| format!("invalid event position {text:?}: {ACCEPTED_FORMS_HINT}"))
     }
 }
 
@@ -111,11 +111,12 @@ impl EventPosition {
     /// it.
     pub fn resolve(&self, stream: StreamId, regions: &RegionNames) -> Result<(Lane, Offset), Failure> {
         let region_by_name = regions.iter().find(|(_, name)| **name == self.region).map(|(id, _)| *id);
-        let region_by_id = || self.region.parse().ok().map(RegionId).filter(|id| regions.contains_key(id));
-        let Some(region) = region_by_name.or_else(region_by_id) else {
-            let mut names: Vec<&str> = regions.values().map(String::as_str).collect();
-            names.sort_unstable();
-            return Err(suggest::unknown_region_error(&self.region, &names));
+        let find_region_by_id =
+            || self.region.parse().ok().map(RegionId).filter(|id| regions.contains_key(id));
+        let Some(region) = region_by_name.or_else(find_region_by_id) else {
+            let mut region_names: Vec<&str> = regions.values().map(String::as_str).collect();
+            region_names.sort_unstable();
+            return Err(suggest::unknown_region_error(&self.region, &region_names));
         };
         let origin = Origin { region, incarnation: Incarnation(self.incarnation) };
         Ok((Lane { stream, partition: Partition(self.partition), origin }, Offset(self.offset)))
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_consume_and_publish_output() {
+    fn parses_position_from_consume_and_publish_output() {
         let row =
             r#"{"partition":3,"origin":"us","offset":17,"hlc":"5.6","timestamp":7,"key":null,"value":"x"}"#;
         assert_eq!(row.parse::<EventPosition>().unwrap().to_string(), "3/us/17");
@@ -168,8 +169,8 @@ mod tests {
             let message = invalid_position.parse::<EventPosition>().unwrap_err();
             assert!(message.contains("PARTITION/REGION/OFFSET"), "{invalid_position:?}: {message}");
         }
-        let position: EventPosition = "3/su/17".parse().unwrap();
-        let message = position.resolve(StreamId(7), &regions()).unwrap_err().message;
+        let unknown_region_position: EventPosition = "3/su/17".parse().unwrap();
+        let message = unknown_region_position.resolve(StreamId(7), &regions()).unwrap_err().message;
         assert!(message.contains("available regions: eu, us"), "{message}");
     }
 }

@@ -10,7 +10,7 @@ use meridian_terminal::human;
 pub struct QueueSettingsArgs {
     /// Lease duration (visibility timeout), 1s to 12h. A worker must complete the event or renew the lease within this
     /// time. Default for a new queue: 30s.
-    #[arg(long, value_name = "TIME", value_parser = parse_nonzero_time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     lease: Option<Duration>,
     /// Number of attempts after which an event moves to the dead-letter queue, at most 1,000. Default for a new queue:
     /// 5.
@@ -25,16 +25,16 @@ pub struct QueueSettingsArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ordered_by_key: Option<bool>,
     /// Delay before the first retry. The delay doubles with each further retry, up to 15m. Default for a new queue: 1s.
-    #[arg(long, visible_alias = "retry-backoff", value_name = "TIME", value_parser = parse_nonzero_time)]
+    #[arg(long, visible_alias = "retry-backoff", value_name = "TIME", value_parser = parse_nonzero_duration)]
     retry_after: Option<Duration>,
     /// Delay between storing an event and its first delivery, at most 15m. Default for a new queue: 0s.
-    #[arg(long, value_name = "TIME", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = human::parse_duration)]
     delay: Option<Duration>,
 }
 
 /// Parses a duration and rejects zero, which the API would treat as the default.
-fn parse_nonzero_time(text: &str) -> Result<Duration, String> {
-    match human::parse_time(text)? {
+fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
+    match human::parse_duration(text)? {
         time if time.as_millis() == 0 => {
             Err(format!("duration {text} is too short: expected at least 1ms, such as 1s, 30s or 2m"))
         }
@@ -44,7 +44,7 @@ fn parse_nonzero_time(text: &str) -> Result<Duration, String> {
 
 impl QueueSettingsArgs {
     /// Overrides `settings` with the options that were given.
-    pub fn apply(self, settings: QueueSettings) -> QueueSettings {
+    pub fn apply_command_line(self, settings: QueueSettings) -> QueueSettings {
         QueueSettings {
             lease_ms: self.lease.map_or(settings.lease_ms, to_millis),
             max_tries: self.max_tries.unwrap_or(settings.max_tries),
@@ -72,9 +72,9 @@ mod tests {
         settings: QueueSettingsArgs,
     }
 
-    fn apply(command_line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
+    fn apply_command_line(command_line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
         let words = std::iter::once("x").chain(command_line.split_whitespace());
-        TestCli::try_parse_from(words).map(|command_line| command_line.settings.apply(settings))
+        TestCli::try_parse_from(words).map(|command_line| command_line.settings.apply_command_line(settings))
     }
 
     fn sample_settings() -> QueueSettings {
@@ -90,15 +90,15 @@ mod tests {
 
     #[test]
     fn preserves_omitted_settings() {
-        assert_eq!(apply("", sample_settings()).unwrap(), sample_settings());
-        assert_eq!(apply("", QueueSettings::default()).unwrap(), QueueSettings::default());
+        assert_eq!(apply_command_line("", sample_settings()).unwrap(), sample_settings());
+        assert_eq!(apply_command_line("", QueueSettings::default()).unwrap(), QueueSettings::default());
         let changed_settings =
-            apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
+            apply_command_line("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
         let expected =
             QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
         assert_eq!(changed_settings, expected);
         let command_line = "--ordered-by-key --max-tries 3 --dead-letters lost --retry-after 500ms";
-        let new_settings = apply(command_line, QueueSettings::default()).unwrap();
+        let new_settings = apply_command_line(command_line, QueueSettings::default()).unwrap();
         assert!(new_settings.ordered_by_key);
         assert_eq!(
             (new_settings.max_tries, new_settings.dead_letters.as_str(), new_settings.retry_after_ms),
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn rejects_zero_and_unitless_values() {
         for command_line in ["--lease 0s", "--retry-after 0ms", "--max-tries 0", "--lease 5"] {
-            assert!(apply(command_line, sample_settings()).is_err(), "{command_line}");
+            assert!(apply_command_line(command_line, sample_settings()).is_err(), "{command_line}");
         }
     }
 }

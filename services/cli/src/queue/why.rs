@@ -21,7 +21,7 @@ const UNKNOWN_STATE_MESSAGE: &str = "the node returned an event state that this 
 
 /// Arguments for `queue why`.
 #[derive(Debug, Args)]
-pub struct WhyArgs {
+pub struct QueueWhyArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Position of the event: PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output.
@@ -66,18 +66,20 @@ struct EventStatus {
     behind: Option<String>,
 }
 
-pub async fn run(args: WhyArgs) -> Outcome {
+pub async fn run(args: QueueWhyArgs) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let stream_info = suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+    let stream_info =
+        suggest::with_stream_suggestions(&admin, stream, admin.get_stream(stream).await).await?;
     let regions = region_names(&admin).await?;
     let (lane, offset) = args.event.resolve(StreamId(stream_info.id), &regions)?;
     let result = admin.queued_event(stream, queue, lane, offset).await;
-    let status = EventStatus::new(suggest::for_group(&admin, stream, queue, result).await?, &regions)?;
+    let status =
+        EventStatus::new(suggest::with_group_suggestions(&admin, stream, queue, result).await?, &regions)?;
     if args.json {
-        output::json(&status)?;
+        output::print_json(&status)?;
     } else {
-        output::line(status.describe(jiff::Timestamp::now().as_millisecond()))?;
+        output::print_line(status.describe(jiff::Timestamp::now().as_millisecond()))?;
     }
     Ok(Exit::Ok)
 }
@@ -98,7 +100,7 @@ impl EventStatus {
             State::NoEvent => EventState::NoEvent,
             State::BehindTransaction => EventState::BehindTransaction,
             State::Unspecified => {
-                return Err(Failure { exit: Exit::Rejected, message: UNKNOWN_STATE_MESSAGE.to_owned() });
+                return Err(Failure { exit_code: Exit::Rejected, message: UNKNOWN_STATE_MESSAGE.to_owned() });
             }
         };
         let lane = response.behind_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
@@ -125,7 +127,7 @@ impl EventStatus {
                 let worker = if self.worker.is_empty() { "a worker" } else { &self.worker };
                 format!(
                     "leased by {worker} until {deadline_text}: attempt {}",
-                    human::count(u64::from(self.tries))
+                    human::format_count(u64::from(self.tries))
                 )
             }
             EventState::Delayed if self.tries == 0 => format!("delayed: first delivery at {deadline_text}"),
@@ -157,10 +159,10 @@ impl EventStatus {
             (1, true) => "1 attempt failed, no reason given".to_owned(),
             (1, false) => format!("1 attempt failed, reason: {reason}"),
             (tries, true) => {
-                format!("{} attempts failed, no reason given", human::count(u64::from(tries)))
+                format!("{} attempts failed, no reason given", human::format_count(u64::from(tries)))
             }
             (tries, false) => {
-                format!("{} attempts failed, last reason: {reason}", human::count(u64::from(tries)))
+                format!("{} attempts failed, last reason: {reason}", human::format_count(u64::from(tries)))
             }
         }
     }
@@ -169,7 +171,11 @@ impl EventStatus {
 /// Formats a future time, such as `2026-01-02T03:04:05Z (in 12 s)`.
 fn format_deadline(ms: u64, now_ms: i64) -> String {
     let remaining_ms = ms.saturating_sub(u64::try_from(now_ms).unwrap_or_default());
-    format!("{} (in {})", timestamp::format_utc(ms), human::approx_time(Duration::from_millis(remaining_ms)))
+    format!(
+        "{} (in {})",
+        timestamp::format_utc(ms),
+        human::format_approx_duration(Duration::from_millis(remaining_ms))
+    )
 }
 
 #[cfg(test)]

@@ -35,14 +35,14 @@ const ATTEMPT_ENV_VAR: &str = "MERIDIAN_TRY";
 
 /// Arguments for `queue work`.
 #[derive(Debug, Args)]
-pub struct Work {
+pub struct WorkArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Number of events to process concurrently.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     concurrency: u16,
     /// Time limit for the command, per event. After this time, the command is killed and the event is retried.
-    #[arg(long, visible_alias = "processing-timeout", value_name = "TIME", default_value = "5m", value_parser = human::parse_time)]
+    #[arg(long, visible_alias = "processing-timeout", value_name = "TIME", default_value = "5m", value_parser = human::parse_duration)]
     max_handling: Duration,
     /// Exit after this many events, whether they succeeded or failed.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -64,8 +64,8 @@ struct CommandRunner {
     regions: RegionNames,
     /// Stops all workers when cancelled.
     shutdown_token: CancellationToken,
-    /// Events left under `--limit`, not counting the one that each worker has already reserved. `None` without
-    /// `--limit`.
+    /// How many more events workers may reserve under `--limit`. Each worker's current event has already been
+    /// subtracted. `None` without `--limit`.
     remaining_events: Option<Mutex<u64>>,
     /// Set if the command cannot be started at all.
     fatal_error: OnceLock<String>,
@@ -90,18 +90,18 @@ fn check_program(name: &OsStr) -> Result<(), Failure> {
         Some(file) => format!("{} is not executable (chmod +x)", file.display()),
         None => format!("command not found: {}", name.display()),
     };
-    Err(Failure::input(format!("{reason}; no event was leased")))
+    Err(Failure::bad_input(format!("{reason}; no event was leased")))
 }
 
-pub async fn work(args: Work) -> Outcome {
+pub async fn work(args: WorkArgs) -> Outcome {
     check_program(&args.command[0])?;
     let client = args.selector.client()?;
     let admin = client.admin();
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let shutdown_token = CancellationToken::new();
     let signals = Signals::cancel_on_signal(shutdown_token.clone())?;
-    // With `--limit`, start several workers that each lease one event at a time. Leasing a batch could exceed the
-    // limit and use up delivery attempts of events that are never run.
+    // With `--limit`, start several workers that each lease one event at a time. A worker that leased a batch could
+    // exceed the limit, and waste delivery attempts on events that the command never processes.
     let (worker_count, concurrency) = match args.limit {
         Some(limit) => (limit.min(u64::from(args.concurrency)), 1),
         None => (1, usize::from(args.concurrency)),
@@ -117,10 +117,10 @@ pub async fn work(args: Work) -> Outcome {
     });
     let new_worker = || client.queue_worker(stream, queue, options.clone());
     for result in join_all((0..worker_count).map(|_| run_worker(new_worker(), Arc::clone(&runner)))).await {
-        suggest::for_stream(&admin, stream, result).await?;
+        suggest::with_stream_suggestions(&admin, stream, result).await?;
     }
     match runner.fatal_error.get() {
-        Some(reason) => Err(Failure::input(reason.clone())),
+        Some(reason) => Err(Failure::bad_input(reason.clone())),
         None => Ok(signals.received_exit_code().unwrap_or(Exit::Ok)),
     }
 }
@@ -171,18 +171,18 @@ impl Drop for JobGuard {
 
 impl CommandRunner {
     fn try_reserve_event(&self) -> bool {
-        let Some(remaining) = &self.remaining_events else { return true };
-        let mut remaining = remaining.lock();
-        let is_available = *remaining > 0;
-        *remaining -= u64::from(is_available);
-        is_available
+        let Some(remaining_events) = &self.remaining_events else { return true };
+        let mut remaining_events = remaining_events.lock();
+        let has_remaining = *remaining_events > 0;
+        *remaining_events -= u64::from(has_remaining);
+        has_remaining
     }
 
     async fn handle(&self, job: Job) -> Result<(), JobError> {
         let input = if self.with_metadata {
-            let mut row = serde_json::to_vec(&EventRow::new(&job, &self.regions))?;
-            row.push(b'\n');
-            Bytes::from(row)
+            let mut json_line = serde_json::to_vec(&EventRow::new(&job, &self.regions))?;
+            json_line.push(b'\n');
+            Bytes::from(json_line)
         } else {
             job.value.clone().unwrap_or_default()
         };
@@ -310,12 +310,12 @@ mod tests {
     }
 
     async fn wait_until(condition: impl Fn() -> bool) {
-        let poll = async {
+        let poll_loop = async {
             while !condition() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), poll).await.expect("in time");
+        tokio::time::timeout(Duration::from_secs(60), poll_loop).await.expect("in time");
     }
 
     #[tokio::test]

@@ -19,19 +19,19 @@ struct LeafCommand<'a> {
 
 pub fn render_page(mut root: Command) -> String {
     root.build();
-    let mut leaves = Vec::new();
-    collect_leaves("meridian", &root, &mut leaves);
+    let mut leaf_commands = Vec::new();
+    collect_leaves("meridian", &root, &mut leaf_commands);
 
     let mut page = page_header("Commands", "`services/cli/src`") + INTRO + "\n";
     page += &markdown_table(
         ["command", "description"],
-        leaves.iter().map(|leaf| {
+        leaf_commands.iter().map(|leaf| {
             [format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")), description(leaf.command, false)]
         }),
     );
     page += &format!("\n```\n{}\n```\n", exit::EXIT_CODES_HELP);
-    page += &format!("\n## {CONNECTION_HEADING}\n\n{}", options_table(connection_options(&leaves)));
-    for leaf in &leaves {
+    page += &format!("\n## {CONNECTION_HEADING}\n\n{}", options_table(connection_options(&leaf_commands)));
+    for leaf in &leaf_commands {
         page += &render_section(leaf);
     }
     page
@@ -68,9 +68,10 @@ fn render_section(leaf: &LeafCommand<'_>) -> String {
         section += &format!("\n{}", options_table(own_args));
     }
     if !connection_args.is_empty() {
-        let names: Vec<String> = connection_args.iter().map(|arg| format!("`{}`", arg_name(arg))).collect();
+        let option_names: Vec<String> =
+            connection_args.iter().map(|arg| format!("`{}`", arg_name(arg))).collect();
         let heading_anchor = CONNECTION_HEADING.to_lowercase().replace(' ', "-");
-        section += &format!("\n[{CONNECTION_HEADING}](#{heading_anchor}): {}\n", names.join(", "));
+        section += &format!("\n[{CONNECTION_HEADING}](#{heading_anchor}): {}\n", option_names.join(", "));
     }
     section + &after_help
 }
@@ -118,12 +119,13 @@ fn option_syntax(arg: &Arg) -> String {
     if arg.is_positional() {
         return format!("`{value_placeholder}`");
     }
-    let mut forms: Vec<String> = arg.get_short().map(|short| format!("`-{short}`")).into_iter().collect();
+    let mut option_spellings: Vec<String> =
+        arg.get_short().map(|short| format!("`-{short}`")).into_iter().collect();
     let long_names = arg.get_long_and_visible_aliases().unwrap_or_default();
-    forms.extend(
+    option_spellings.extend(
         long_names.iter().map(|long| format!("`{}`", format!("--{long} {value_placeholder}").trim_end())),
     );
-    forms.join(", ")
+    option_spellings.join(", ")
 }
 
 fn arg_name(arg: &Arg) -> String {
@@ -152,9 +154,9 @@ mod tests {
     fn every_command_and_option_has_help() {
         let mut root = Cli::command();
         root.build();
-        let mut leaves = Vec::new();
-        collect_leaves("meridian", &root, &mut leaves);
-        for LeafCommand { path, command } in leaves {
+        let mut leaf_commands = Vec::new();
+        collect_leaves("meridian", &root, &mut leaf_commands);
+        for LeafCommand { path, command } in leaf_commands {
             assert!(!description(command, false).is_empty(), "{path}");
             for arg in visible_args(command) {
                 assert!(arg.get_help().is_some(), "{path} {}", arg.get_id());

@@ -1,7 +1,7 @@
 //! Generates the reference page for the keys of `node.toml`.
 
 use super::{markdown_table, page_header};
-use crate::config::keys::{ConfigKey, KeyDefault, sections};
+use crate::config::keys::{ConfigKey, KeyDefault, config_sections};
 
 const INTRO: &str = "\
 A node reads its configuration from node.toml at startup. To get started, run `meridian config example`, which prints a
@@ -16,7 +16,7 @@ A node reads its configuration from node.toml at startup. To get started, run `m
 
 pub fn render_page() -> String {
     let mut page = page_header("node.toml", "`services/node/src/config`") + INTRO;
-    for section in sections() {
+    for section in config_sections() {
         page += &format!("\n## `{}`\n\n{}\n", section.header, section.description);
         if let Some(kind) = &section.map_value_type {
             page += &format!("\nEach value is a {kind}.\n");

@@ -5,7 +5,7 @@ use meridian_sdk::Reason;
 
 use super::{markdown_table, page_header};
 
-const INTRO: &str = "\
+const PAGE_INTRODUCTION: &str = "\
 Every error from a node has a stable reason code and a human-readable message. Applications should match on the reason, not the
 message. The reason is in `google.rpc.ErrorInfo` (domain `meridian`), or in the `reason` field of an error within a response stream.
 
@@ -33,16 +33,16 @@ pub fn render_page() -> String {
             reason.remedy().to_owned(),
         ]
     });
-    let faults = FaultReason::ALL.iter().map(|fault| {
+    let fault_rows = FaultReason::ALL.iter().map(|fault| {
         [format!("`{}`", fault.name()), fault.description().to_owned(), fault.remedy().to_owned()]
     });
     page_header(
         "Errors",
         "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`",
-    ) + INTRO
+    ) + PAGE_INTRODUCTION
         + &markdown_table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
         + LINK_FAULTS_INTRO
-        + &markdown_table(["reason", "meaning", "remedy"], faults)
+        + &markdown_table(["reason", "meaning", "remedy"], fault_rows)
 }
 
 /// Converts `NotFound` to `NOT_FOUND`, the spelling of gRPC status codes.

@@ -4,13 +4,13 @@ use meridian_node::{MetricDescription, list_metrics};
 
 use super::{markdown_table, page_header};
 
-const INTRO: &str = "\
+const METRICS_PAGE_INTRO: &str = "\
 Each node serves Prometheus metrics at `/metrics` on its admin listener. A metric with labels has no series until its first value is
 recorded. Counters reset to 0 when the process restarts. See [Monitoring](../operate/monitoring.md) for dashboards and alert rules.
 
 ";
 
-const OLD_NAMES_INTRO: &str = "
+const OLD_METRIC_NAMES_INTRO: &str = "
 ## Old names
 
 These metrics are still exported under their old names, with unchanged values. Names that end in `_ms` are in milliseconds.
@@ -29,8 +29,8 @@ pub fn render_page() -> String {
             [format!("`{name}`"), kind, format!("`{}`", replacement_name.unwrap_or_default())]
         });
     page_header("Metrics", "`services/api/transport/src/metrics/table.rs`")
-        + INTRO
+        + METRICS_PAGE_INTRO
         + &markdown_table(["metric", "type", "labels", "meaning"], current_metrics)
-        + OLD_NAMES_INTRO
+        + OLD_METRIC_NAMES_INTRO
         + &markdown_table(["old name", "type", "current name"], legacy_metrics)
 }

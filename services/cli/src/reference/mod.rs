@@ -22,12 +22,12 @@ pub struct Args {
 
 /// Writes the reference pages to the output directory.
 pub fn run(args: &Args, command: Command) -> Outcome {
-    let write_error = |error: std::io::Error| {
-        Failure::input(format!("cannot write the pages to {}: {error}", args.out.display()))
+    let to_write_failure = |error: std::io::Error| {
+        Failure::bad_input(format!("cannot write the pages to {}: {error}", args.out.display()))
     };
-    std::fs::create_dir_all(&args.out).map_err(write_error)?;
+    std::fs::create_dir_all(&args.out).map_err(to_write_failure)?;
     for (name, text) in render_pages(command) {
-        std::fs::write(args.out.join(name), text).map_err(write_error)?;
+        std::fs::write(args.out.join(name), text).map_err(to_write_failure)?;
     }
     Ok(Exit::Ok)
 }

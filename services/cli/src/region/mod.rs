@@ -29,7 +29,7 @@ pub struct SetReplication {
     #[arg(value_parser = clap::value_parser!(u32).range(1..=255))]
     replicas: u32,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,

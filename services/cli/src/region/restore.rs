@@ -16,7 +16,7 @@ use meridian_types::NodeId;
 use serde::Serialize;
 
 /// A node that does not respond within this time is treated as unreachable.
-const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments for `region restore`.
 #[derive(Debug, Args)]
@@ -34,7 +34,7 @@ pub struct Restore {
     #[arg(long)]
     json: bool,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: ClusterTarget,
@@ -87,22 +87,22 @@ pub async fn run(args: Restore) -> Outcome {
     let client = args.target.client(Vec::new(), args.timeout)?;
     let topology = client.admin().topology().await?;
     // Unreachable nodes are expected and listed in the plan, so use a client that prints no retry notices.
-    let quiet_options = ClientOptions { retry_for: args.timeout, ..ClientOptions::default() };
-    let quiet_client = client.with_options(quiet_options)?;
-    let reports = query_nodes(&quiet_client, &topology, NODE_TIMEOUT.min(args.timeout / 3)).await;
-    let names = args.target.node_names(&topology)?;
+    let no_retry_notice_options = ClientOptions { retry_for: args.timeout, ..ClientOptions::default() };
+    let quiet_client = client.with_options(no_retry_notice_options)?;
+    let reports = query_nodes(&quiet_client, &topology, NODE_RESPONSE_TIMEOUT.min(args.timeout / 3)).await;
+    let node_names = args.target.node_names(&topology)?;
     let lost_nodes: Vec<u32> =
-        args.lost.iter().map(|node| Ok(names.resolve(node)?.0)).collect::<Result<_, Failure>>()?;
+        args.lost.iter().map(|node| Ok(node_names.resolve(node)?.0)).collect::<Result<_, Failure>>()?;
     let plan = build_plan(&topology, &args.region, &lost_nodes, &reports)?;
     if args.json {
-        output::json(&plan)?;
+        output::print_json(&plan)?;
     } else {
-        print_plan(&plan, &names)?;
+        print_plan(&plan, &node_names)?;
     }
     if args.dry_run {
         if reports.is_empty() {
             return Err(Failure {
-                exit: Exit::Unreachable,
+                exit_code: Exit::Unreachable,
                 message: format!(
                     "cannot determine the recoverable data of region {}: no node reported its shards; \
                      try again when some nodes are running",
@@ -133,13 +133,14 @@ pub async fn run(args: Restore) -> Outcome {
         "restored region {} as incarnation {incarnation}. Publishing resumes when the remaining nodes \
          ({}) have recovered the data listed above. The lost nodes ({}) can never rejoin the cluster",
         plan.region,
-        names.labels(&plan.founders),
-        names.labels(&plan.lost)
+        node_names.format_node_list(&plan.founders),
+        node_names.format_node_list(&plan.lost)
     );
     Ok(Exit::Ok)
 }
 
-/// Queries every node through the connected node, because their advertised addresses may not be reachable from here.
+/// Queries every node through the connected node, because the nodes' advertised addresses may not be reachable from
+/// this machine.
 async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: Duration) -> Vec<NodeReport> {
     let requests = topology.nodes.iter().map(|node| async {
         let admin = client.admin().at([NodeId(node.id)]);
@@ -150,8 +151,8 @@ async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: D
         };
         let (shards, topology) = tokio::time::timeout(timeout, request).await.ok()??;
         // A node reports its shards and voters before it is ready, but not its link lag.
-        let lag = tokio::time::timeout(timeout, admin.lag()).await.ok().and_then(Result::ok);
-        Some(NodeReport { shards, topology, lag })
+        let link_lag = tokio::time::timeout(timeout, admin.lag()).await.ok().and_then(Result::ok);
+        Some(NodeReport { shards, topology, lag: link_lag })
     });
     join_all(requests).await.into_iter().flatten().collect()
 }
@@ -163,8 +164,8 @@ fn build_plan(
     reports: &[NodeReport],
 ) -> Result<RestorePlan, Failure> {
     let Some(row) = topology.regions.iter().find(|row| row.name == region) else {
-        let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
-        return Err(suggest::unknown_region_error(region, &names));
+        let region_names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
+        return Err(suggest::unknown_region_error(region, &region_names));
     };
     let nodes: Vec<u32> =
         topology.nodes.iter().filter(|node| node.region == region).map(|node| node.id).collect();
@@ -172,15 +173,15 @@ fn build_plan(
     lost_nodes.sort_unstable();
     lost_nodes.dedup();
     if let Some(other) = lost_nodes.iter().find(|node| !nodes.contains(node)) {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "node {other} is not in region {region}; the region's nodes are: {}",
-            NodeNames::default().labels(&nodes)
+            NodeNames::default().format_node_list(&nodes)
         )));
     }
     let has_responded = |node: &u32| reports.iter().any(|reports| reports.shards.node == *node);
     if let Some(node) = lost_nodes.iter().find(|node| has_responded(node)) {
         return Err(Failure {
-            exit: Exit::Rejected,
+            exit_code: Exit::Rejected,
             message: format!(
                 "node {node} is reachable, so it cannot be declared lost; to abandon the node, stop it first"
             ),
@@ -220,8 +221,8 @@ fn select_voters(
 ) -> Vec<u32> {
     let has_lost_majority =
         |set: &[u32]| 2 * set.iter().filter(|node| !lost_nodes.contains(node)).count() <= set.len();
-    let survivors = || reports.iter().filter(|reports| reports.shards.region == region_info.name);
-    let voter_sets: Vec<Vec<&[u32]>> = survivors()
+    let survivor_reports = || reports.iter().filter(|reports| reports.shards.region == region_info.name);
+    let voter_sets: Vec<Vec<&[u32]>> = survivor_reports()
         .map(|reports| reports.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
         .filter(|sets: &Vec<_>| !sets.is_empty())
         .collect();
@@ -229,11 +230,11 @@ fn select_voters(
     // that was down during the change reports outdated sets.
     let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| has_lost_majority(set));
     if let Some(sets) = voter_sets.iter().find(has_majority) {
-        return find_lost_replica_set(region_info.id, &survivors, has_lost_majority)
+        return find_lost_replica_set(region_info.id, &survivor_reports, has_lost_majority)
             .unwrap_or_else(|| sets[0].to_vec());
     }
-    let lost_set = voter_sets.iter().flatten().find(|set| has_lost_majority(set));
-    lost_set.map_or_else(|| nodes.to_vec(), |set| set.to_vec())
+    let voters_without_majority = voter_sets.iter().flatten().find(|set| has_lost_majority(set));
+    voters_without_majority.map_or_else(|| nodes.to_vec(), |set| set.to_vec())
 }
 
 /// Returns a replica set that has lost its majority, using the newest known version of each set.
@@ -290,15 +291,15 @@ fn find_longest_replica(
     }
 }
 
-/// Returns each shard's highest applied seq and how far each surviving node is behind it. Covers every past region
-/// incarnation, including the one that restoring `region` ends.
+/// Returns each shard's highest applied seq and how far each surviving node is behind that seq. Covers every past
+/// region incarnation, and the current incarnation of `region`, which the restore will end.
 fn collect_past_shards(
     topology: &GetTopologyResponse,
     region: &v1::Region,
     founders: &[u32],
     reports: &[NodeReport],
 ) -> Vec<v1::PastShards> {
-    let applied = |reports: &NodeReport, origin: v1::Origin, number: u32| {
+    let applied_seq_of = |reports: &NodeReport, origin: v1::Origin, number: u32| {
         let mut shards = reports.shards.shards.iter();
         let shard = shards.find(|shard| (shard.origin, shard.number) == (Some(origin), number));
         shard.map_or(0, |shard| shard.applied)
@@ -309,88 +310,98 @@ fn collect_past_shards(
     });
     ended_origins
         .map(|(origin, shards)| {
-            let applied_by_shard = |reports: &NodeReport| {
-                (0..shards).map(|number| applied(reports, origin, number)).collect::<Vec<u64>>()
+            let applied_seqs_of_node = |reports: &NodeReport| {
+                (0..shards).map(|number| applied_seq_of(reports, origin, number)).collect::<Vec<u64>>()
             };
             let reports: Vec<(u32, Vec<u64>)> =
-                reports.iter().map(|reports| (reports.shards.node, applied_by_shard(reports))).collect();
-            let max_applied = |index: usize, is_founder: Option<bool>| {
-                let candidates = reports.iter().filter(|(node, _)| {
+                reports.iter().map(|reports| (reports.shards.node, applied_seqs_of_node(reports))).collect();
+            let find_max_applied_seq = |index: usize, is_founder: Option<bool>| {
+                let matching_reports = reports.iter().filter(|(node, _)| {
                     is_founder.is_none_or(|is_founder| founders.contains(node) == is_founder)
                 });
-                candidates.map(|(_, applied)| applied[index]).max().unwrap_or(0)
+                matching_reports.map(|(_, applied)| applied[index]).max().unwrap_or(0)
             };
-            let highest_seq: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, None)).collect();
-            let lag = |applied: &[u64]| {
-                highest_seq
+            let highest_seq_by_shard: Vec<u64> =
+                (0..shards as usize).map(|index| find_max_applied_seq(index, None)).collect();
+            let compute_lag = |applied: &[u64]| {
+                highest_seq_by_shard
                     .iter()
                     .zip(applied)
-                    .map(|(highest_seq, seq)| highest_seq - seq)
+                    .map(|(highest_seq_by_shard, seq)| highest_seq_by_shard - seq)
                     .collect::<Vec<u64>>()
             };
-            let non_founder_applied: Vec<u64> =
-                (0..shards as usize).map(|index| max_applied(index, Some(false))).collect();
+            let non_founder_applied_seqs: Vec<u64> =
+                (0..shards as usize).map(|index| find_max_applied_seq(index, Some(false))).collect();
             let is_founder_with_data = |(node, applied): &&(u32, Vec<u64>)| {
                 founders.contains(node) && applied.iter().any(|seq| *seq > 0)
             };
-            let to_past_holder =
-                |(node, applied): &(u32, Vec<u64>)| v1::PastHolder { node: *node, lacks: lag(applied) };
-            let holders = reports.iter().filter(is_founder_with_data).map(to_past_holder).collect();
-            let elsewhere_lacks = lag(&non_founder_applied);
-            v1::PastShards { origin: Some(origin), holders, elsewhere_lacks, through: highest_seq }
+            let to_past_holder = |(node, applied): &(u32, Vec<u64>)| v1::PastHolder {
+                node: *node,
+                lacks: compute_lag(applied),
+            };
+            let past_holders = reports.iter().filter(is_founder_with_data).map(to_past_holder).collect();
+            let non_founder_lag = compute_lag(&non_founder_applied_seqs);
+            v1::PastShards {
+                origin: Some(origin),
+                holders: past_holders,
+                elsewhere_lacks: non_founder_lag,
+                through: highest_seq_by_shard,
+            }
         })
         .collect()
 }
 
-/// Estimates how many of the region's events and bytes no other region stores. The estimate is the smallest last known
-/// mirroring backlog among the other regions.
+/// Estimates how many of the region's events and bytes no other region stores. Takes the last known mirroring backlog
+/// of each other region, and uses the smallest.
 fn estimate_missing_data(region: &str, reports: &[NodeReport]) -> Option<(u64, u64)> {
-    let mut backlogs: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+    let mut backlog_by_region: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for reports in reports.iter().filter(|reports| reports.shards.region != region) {
         let Some(lag) = &reports.lag else { continue };
         for link in lag.inbound.iter().filter(|link| link.origin == region) {
             let backlog = link.backlog.unwrap_or_default();
-            let (events, bytes) = backlogs.entry(&reports.shards.region).or_default();
+            let (events, bytes) = backlog_by_region.entry(&reports.shards.region).or_default();
             *events += backlog.events;
             *bytes += backlog.bytes;
         }
     }
     // If a node of the lost region survives, assume that it has all of the region's data.
     let has_survivor = reports.iter().any(|reports| reports.shards.region == region);
-    if has_survivor { Some((0, 0)) } else { backlogs.into_values().min() }
+    if has_survivor { Some((0, 0)) } else { backlog_by_region.into_values().min() }
 }
 
 fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
-    output::line(format_args!(
+    output::print_line(format_args!(
         "region {}: incarnation {} will be replaced by {}. Current voting nodes: {}; lost nodes: {}; \
          nodes that will form the restored region: {}",
         plan.region,
         plan.incarnation,
         plan.incarnation + 1,
-        names.labels(&plan.voters),
-        names.labels(&plan.lost),
-        names.labels(&plan.founders)
+        names.format_node_list(&plan.voters),
+        names.format_node_list(&plan.lost),
+        names.format_node_list(&plan.founders)
     ))?;
-    output::line(format_row("SHARD", "RECOVERED", "FROM"))?;
+    output::print_line(format_row("SHARD", "RECOVERED", "FROM"))?;
     for shard in &plan.shards {
-        output::line(shard.to_table_row(&plan.region, names))?;
+        output::print_line(shard.to_table_row(&plan.region, names))?;
     }
     match (plan.missing_events, plan.missing_bytes) {
-        (Some(0), _) => output::line(format_args!(
+        (Some(0), _) => output::print_line(format_args!(
             "no events are known to be missing, but events stored only on the lost nodes cannot be recovered"
         )),
-        (Some(events), Some(bytes)) => output::line(format_args!(
+        (Some(events), Some(bytes)) => output::print_line(format_args!(
             "missing: at least {} ({}). These events were published in the region, but no reachable node \
              stores them",
             human::events(events),
             human::bytes(bytes)
         )),
-        _ => output::line(format_args!("cannot count the missing events: no other region is reachable")),
+        _ => {
+            output::print_line(format_args!("cannot count the missing events: no other region is reachable"))
+        }
     }?;
     if !plan.silent.is_empty() {
-        output::line(format_args!(
+        output::print_line(format_args!(
             "these nodes are unreachable and may store more recoverable data: {}",
-            names.labels(&plan.silent)
+            names.format_node_list(&plan.silent)
         ))?;
     }
     Ok(())
@@ -405,7 +416,7 @@ impl ShardRecovery {
     fn to_table_row(&self, region: &str, names: &NodeNames) -> String {
         let (recovered, from) = match (&self.node, &self.region) {
             (Some(node), Some(region)) => (
-                format!("to frame {}", human::count(self.through)),
+                format!("to frame {}", human::format_count(self.through)),
                 format!("node {} of {region}", names.label(*node)),
             ),
             _ => ("nothing".to_owned(), "no reachable node has this shard".to_owned()),
@@ -420,7 +431,7 @@ mod tests {
 
     fn topology(deciders: &[u32]) -> GetTopologyResponse {
         let node = |id: u32, region: &str| v1::Node { id, region: region.into(), ..v1::Node::default() };
-        let set = v1::Deciders { nodes: deciders.to_vec() };
+        let decider_set = v1::Deciders { nodes: deciders.to_vec() };
         GetTopologyResponse {
             regions: vec![v1::Region { id: 1, name: "us".into(), incarnation: 1, shards: 2 }],
             nodes: vec![
@@ -431,7 +442,7 @@ mod tests {
                 node(7, "eu"),
                 node(8, "ap"),
             ],
-            deciders: if deciders.is_empty() { vec![] } else { vec![set] },
+            deciders: if deciders.is_empty() { vec![] } else { vec![decider_set] },
             ..GetTopologyResponse::default()
         }
     }
@@ -460,8 +471,9 @@ mod tests {
             node_report(8, "ap", [7, 6], 1),
         ];
         let plan = build_plan(&topology(&[]), "us", &[2, 1], &reports).unwrap();
-        let rows: Vec<_> = plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
-        assert_eq!(rows, [(9, Some(7)), (6, Some(8))]);
+        let shard_ends_and_nodes: Vec<_> =
+            plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
+        assert_eq!(shard_ends_and_nodes, [(9, Some(7)), (6, Some(8))]);
         assert_eq!((plan.voters, plan.lost, plan.founders), (vec![1, 2, 3], vec![1, 2], vec![3, 4]));
         assert_eq!((plan.missing_events, plan.silent), (Some(0), vec![4]));
         assert!(
@@ -490,7 +502,7 @@ mod tests {
         add_shard(0, 2, 2, 99);
         let past_incarnations = build_plan(&topology, "us", &[2, 1], &reports).unwrap().past;
         let to_past_holder = |node: u32, lag: &[u64]| v1::PastHolder { node, lacks: lag.to_vec() };
-        let past_entry =
+        let make_past_shards =
             |region: u32, incarnation: u32, through: &[u64], holders, elsewhere_lacks: &[u64]| {
                 v1::PastShards {
                     origin: Some(v1::Origin { region, incarnation }),
@@ -500,9 +512,9 @@ mod tests {
                 }
             };
         let expected = [
-            past_entry(1, 1, &[9, 4], vec![to_past_holder(3, &[4, 4])], &[0, 0]),
-            past_entry(1, 2, &[30, 0], vec![to_past_holder(3, &[10, 0])], &[0, 0]),
-            past_entry(2, 1, &[8], vec![to_past_holder(3, &[0])], &[8]),
+            make_past_shards(1, 1, &[9, 4], vec![to_past_holder(3, &[4, 4])], &[0, 0]),
+            make_past_shards(1, 2, &[30, 0], vec![to_past_holder(3, &[10, 0])], &[0, 0]),
+            make_past_shards(2, 1, &[8], vec![to_past_holder(3, &[0])], &[8]),
         ];
         assert_eq!(
             past_incarnations, expected,
@@ -522,7 +534,7 @@ mod tests {
 
     #[test]
     fn prefers_voter_set_with_surviving_majority() {
-        let with_voters = |node: u32, deciders: &[&[u32]]| {
+        let report_with_voter_sets = |node: u32, deciders: &[&[u32]]| {
             let mut report = node_report(node, "us", [5, 5], 0);
             report.topology.deciders =
                 deciders.iter().map(|set| v1::Deciders { nodes: set.to_vec() }).collect();
@@ -531,22 +543,26 @@ mod tests {
         let voters = |lost_nodes: &[u32], report: &[NodeReport]| {
             build_plan(&topology(&[]), "us", lost_nodes, report).unwrap().voters
         };
-        let outdated_report = || with_voters(3, &[&[1, 2, 3]]);
-        assert_eq!(voters(&[1, 2], &[outdated_report()]), [1, 2, 3]);
-        assert_eq!(voters(&[1], &[outdated_report()]), [1, 2, 3], "the catalog rejects it");
+        let build_outdated_report = || report_with_voter_sets(3, &[&[1, 2, 3]]);
+        assert_eq!(voters(&[1, 2], &[build_outdated_report()]), [1, 2, 3]);
+        assert_eq!(voters(&[1], &[build_outdated_report()]), [1, 2, 3], "the catalog rejects it");
         // Node 4 has joined, but does not vote yet or has never been contacted.
-        assert_eq!(voters(&[1, 2], &[outdated_report(), with_voters(4, &[&[1, 2, 3]])]), [1, 2, 3]);
-        assert_eq!(voters(&[1, 2], &[with_voters(4, &[]), outdated_report()]), [1, 2, 3]);
-        assert_eq!(voters(&[1, 2], &[with_voters(4, &[])]), [1, 2, 3, 4], "nobody knows");
-        // Node 3 was down while node 4 became the only voter, so the catalog rejects the restore.
-        assert_eq!(voters(&[1, 2], &[outdated_report(), with_voters(4, &[&[4]])]), [4]);
-        let joint_consensus_report = with_voters(3, &[&[2, 3, 4], &[1, 2, 3]]);
+        assert_eq!(
+            voters(&[1, 2], &[build_outdated_report(), report_with_voter_sets(4, &[&[1, 2, 3]])]),
+            [1, 2, 3]
+        );
+        assert_eq!(voters(&[1, 2], &[report_with_voter_sets(4, &[]), build_outdated_report()]), [1, 2, 3]);
+        assert_eq!(voters(&[1, 2], &[report_with_voter_sets(4, &[])]), [1, 2, 3, 4], "nobody knows");
+        // Node 3's report is outdated: node 4 became the only voter while node 3 was down. The plan uses node 4's
+        // report, and the catalog would reject that plan.
+        assert_eq!(voters(&[1, 2], &[build_outdated_report(), report_with_voter_sets(4, &[&[4]])]), [4]);
+        let joint_consensus_report = report_with_voter_sets(3, &[&[2, 3, 4], &[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[joint_consensus_report]), [1, 2, 3], "both would have to agree");
     }
 
     #[test]
     fn selects_lost_replica_set_if_placement_has_quorum() {
-        let with_replica_sets = |node: u32, sets: &[(u32, &[u32])]| {
+        let report_with_replica_sets = |node: u32, sets: &[(u32, &[u32])]| {
             let mut report = node_report(node, "us", [5, 5], 0);
             report.topology.deciders = vec![v1::Deciders { nodes: vec![1, 2, 3, 4, 5] }];
             for (shard, (version, members)) in report.shards.shards.iter_mut().zip(sets) {
@@ -557,15 +573,18 @@ mod tests {
         let voters =
             |report: &[NodeReport]| build_plan(&topology(&[]), "us", &[1, 2], report).unwrap().voters;
         let (minority_set, majority_set): (&[u32], &[u32]) = (&[1, 2, 4], &[2, 3, 4]);
-        assert_eq!(voters(&[with_replica_sets(3, &[(1, majority_set), (1, minority_set)])]), minority_set);
         assert_eq!(
-            voters(&[with_replica_sets(3, &[(1, majority_set), (2, majority_set)])]),
+            voters(&[report_with_replica_sets(3, &[(1, majority_set), (1, minority_set)])]),
+            minority_set
+        );
+        assert_eq!(
+            voters(&[report_with_replica_sets(3, &[(1, majority_set), (2, majority_set)])]),
             [1, 2, 3, 4, 5],
             "the catalog rejects it"
         );
         let repaired_reports = [
-            with_replica_sets(3, &[(1, majority_set), (1, minority_set)]),
-            with_replica_sets(4, &[(1, majority_set), (2, majority_set)]),
+            report_with_replica_sets(3, &[(1, majority_set), (1, minority_set)]),
+            report_with_replica_sets(4, &[(1, majority_set), (2, majority_set)]),
         ];
         assert_eq!(voters(&repaired_reports), [1, 2, 3, 4, 5], "it was repaired meanwhile");
     }
@@ -577,15 +596,22 @@ mod tests {
         let plan =
             build_plan(&topology(&[]), "us", &[1, 2], &[survivor, node_report(7, "eu", [4, 4], 3)]).unwrap();
         assert_eq!((plan.silent, plan.missing_events), (vec![4, 8], Some(0)));
-        let rows: Vec<_> = plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
-        assert_eq!(rows, [(5, Some(3)), (4, Some(7))]);
+        let shard_ends_and_nodes: Vec<_> =
+            plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
+        assert_eq!(shard_ends_and_nodes, [(5, Some(3)), (4, Some(7))]);
     }
 
     #[test]
     fn rejects_reachable_or_foreign_lost_node() {
         let reports = [node_report(1, "us", [5, 5], 0), node_report(7, "eu", [9, 4], 3)];
-        assert_eq!(build_plan(&topology(&[]), "us", &[1, 2], &reports).unwrap_err().exit, Exit::Rejected);
-        assert_eq!(build_plan(&topology(&[]), "us", &[2, 7], &reports).unwrap_err().exit, Exit::BadInput);
-        assert_eq!(build_plan(&topology(&[]), "sa", &[2], &reports).unwrap_err().exit, Exit::BadInput);
+        assert_eq!(
+            build_plan(&topology(&[]), "us", &[1, 2], &reports).unwrap_err().exit_code,
+            Exit::Rejected
+        );
+        assert_eq!(
+            build_plan(&topology(&[]), "us", &[2, 7], &reports).unwrap_err().exit_code,
+            Exit::BadInput
+        );
+        assert_eq!(build_plan(&topology(&[]), "sa", &[2], &reports).unwrap_err().exit_code, Exit::BadInput);
     }
 }

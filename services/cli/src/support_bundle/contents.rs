@@ -35,7 +35,7 @@ impl BundleFile {
     }
 
     fn json_and_text(name: &str, (value, page): (Value, Page)) -> [Self; 2] {
-        [Self::json(name, &value), Self::new(format!("{name}.txt"), page.text())]
+        [Self::json(name, &value), Self::new(format!("{name}.txt"), page.print_text())]
     }
 }
 
@@ -50,10 +50,10 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
         BundleFile::json("check", &json!(report)),
         BundleFile::new("check.txt", report.render_text(names, true)),
         BundleFile::json("world", &overview_json(&facts.overview)),
-        BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH_COLUMNS).text()),
+        BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH_COLUMNS).print_text()),
     ];
     files.extend(BundleFile::json_and_text("lag", lag::render(&facts.overview)));
-    files.extend(BundleFile::json_and_text("nodes", node::render(&topologies, names)));
+    files.extend(BundleFile::json_and_text("nodes", node::render_node_list(&topologies, names)));
     let shard_lists = facts.regions.iter().map(|region| (&region.topology, &region.shards));
     files.extend(BundleFile::json_and_text("shards", shard::render(shard_lists, names)));
     for NodeFacts { topology_entry, report: node_report } in facts.nodes {
@@ -76,7 +76,7 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
 fn render_readme(facts: &ClusterFacts, now: Timestamp, hide_names: bool) -> String {
     let unreported_nodes =
         facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.topology_entry.id);
-    let unreported_nodes = facts.node_names.labels(&unreported_nodes.collect::<Vec<_>>());
+    let unreported_nodes = facts.node_names.format_node_list(&unreported_nodes.collect::<Vec<_>>());
     let stream_names_note = if hide_names {
         "Stream names are replaced by IDs, such as stream-17. Logs may still contain the names of \
          deleted streams."

@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long, visible_alias = "redact-names")]
     hide_names: bool,
     /// How long to wait for a node before reporting it as unreachable.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -48,23 +48,23 @@ pub async fn run(args: Args) -> Outcome {
     if file.exists() {
         return Err(already_exists_error(&file));
     }
-    let mut facts = gather(&args.target, args.timeout, LOG_LINES_PER_NODE).await?;
+    let mut facts = gather_cluster_facts(&args.target, args.timeout, LOG_LINES_PER_NODE).await?;
     if args.hide_names {
         NameRedactor::fetch(&args.target, args.timeout).await?.redact(&mut facts);
     }
     let files = contents::build_files(facts, now, args.hide_names);
-    let bytes = write_bundle(&file, &name, &files, now)?;
-    output::line(file.display())?;
+    let bundle_bytes = write_bundle(&file, &name, &files, now)?;
+    output::print_line(file.display())?;
     eprintln!(
         "meridian: wrote {} in {}; review the bundle before you share it (README.txt lists its contents)",
-        human::bytes(bytes),
+        human::bytes(bundle_bytes),
         human::pluralise(files.len() as u64, "file")
     );
     Ok(Exit::Ok)
 }
 
 fn already_exists_error(file: &Path) -> Failure {
-    Failure::input(format!("{} already exists; remove it or choose another --file", file.display()))
+    Failure::bad_input(format!("{} already exists; remove it or choose another --file", file.display()))
 }
 
 /// Writes the bundle to a private temporary file, then renames it unless the destination exists. Returns its size.
@@ -74,18 +74,18 @@ fn write_bundle(
     files: &[contents::BundleFile],
     now: Timestamp,
 ) -> Result<u64, Failure> {
-    let write_error =
-        |error: std::io::Error| Failure::input(format!("cannot write {}: {error}", file.display()));
+    let to_write_failure =
+        |error: std::io::Error| Failure::bad_input(format!("cannot write {}: {error}", file.display()));
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let bundle = archive::pack(name, files, now).map_err(write_error)?;
-    let mut temp_file = NamedTempFile::new_in(dir).map_err(write_error)?;
-    temp_file.write_all(&bundle).and_then(|()| temp_file.as_file().sync_all()).map_err(write_error)?;
+    let bundle = archive::pack(name, files, now).map_err(to_write_failure)?;
+    let mut temp_file = NamedTempFile::new_in(dir).map_err(to_write_failure)?;
+    temp_file.write_all(&bundle).and_then(|()| temp_file.as_file().sync_all()).map_err(to_write_failure)?;
     match temp_file.persist_noclobber(file) {
         Ok(_) => Ok(bundle.len() as u64),
         Err(failure) if failure.error.kind() == std::io::ErrorKind::AlreadyExists => {
             Err(already_exists_error(file))
         }
-        Err(failure) => Err(write_error(failure.error)),
+        Err(failure) => Err(to_write_failure(failure.error)),
     }
 }
 

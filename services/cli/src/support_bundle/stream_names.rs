@@ -14,7 +14,7 @@ use meridian_types::TenantName;
 /// The text that precedes a stream's name in a metric's labels.
 const STREAM_LABEL_PREFIX: &str = "stream=\"";
 /// The `stream` label value of the metric series that aggregates all streams without a series of their own.
-const OVERFLOW_LABEL: &str = "(others)";
+const OTHER_STREAMS_LABEL: &str = "(others)";
 
 /// Maps stream names, with and without the tenant prefix, to stream IDs.
 #[derive(Default)]
@@ -44,11 +44,11 @@ impl NameRedactor {
     }
 
     fn from_streams<'a>(streams: impl IntoIterator<Item = &'a Stream>) -> Self {
-        let names = streams.into_iter().filter_map(|stream| {
+        let name_id_pairs = streams.into_iter().filter_map(|stream| {
             let name = stream.name.as_ref()?;
             Some([(format!("{}/{}", name.tenant, name.stream), stream.id), (name.stream.clone(), stream.id)])
         });
-        Self(names.flatten().collect())
+        Self(name_id_pairs.flatten().collect())
     }
 
     /// Replaces stream names with IDs in link faults, metrics and logs.
@@ -78,7 +78,7 @@ impl NameRedactor {
         for part in parts {
             let (name, remaining_text) = part.split_once('"').unwrap_or((part, ""));
             let replacement = match self.0.get(name) {
-                _ if name == OVERFLOW_LABEL => OVERFLOW_LABEL.to_owned(),
+                _ if name == OTHER_STREAMS_LABEL => OTHER_STREAMS_LABEL.to_owned(),
                 Some(id) => format!("stream-{id}"),
                 None => "stream-unknown".to_owned(),
             };
@@ -116,12 +116,15 @@ mod tests {
     use super::*;
 
     fn redactor() -> NameRedactor {
-        let stream = |id, tenant: &str, stream: &str| Stream {
+        let new_stream = |id, tenant: &str, stream: &str| Stream {
             id,
             name: Some(StreamRef { tenant: tenant.into(), stream: stream.into() }),
             ..Stream::default()
         };
-        NameRedactor::from_streams(&[stream(17, "default", "orders"), stream(18, "shop", "orders.eu")])
+        NameRedactor::from_streams(&[
+            new_stream(17, "default", "orders"),
+            new_stream(18, "shop", "orders.eu"),
+        ])
     }
 
     #[test]

@@ -25,8 +25,8 @@ impl StyledLine {
     /// Appends `other` at `column`, or one space after the existing text if that is longer.
     pub fn append_at(mut self, column: usize, other: Self) -> Self {
         let (width, is_first) = (self.width(), self.0.is_empty());
-        let padding = column.saturating_sub(width).max(usize::from(!is_first));
-        self.0.push((Tone::Normal, " ".repeat(padding)));
+        let padding_width = column.saturating_sub(width).max(usize::from(!is_first));
+        self.0.push((Tone::Normal, " ".repeat(padding_width)));
         self.0.extend(other.0);
         self
     }

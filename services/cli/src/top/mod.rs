@@ -19,13 +19,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 use self::line::StyledLine;
-use self::page::page;
+use self::page::render_page;
 use self::screen::{Screen, stdout_width};
 use crate::overview::OverviewClient;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a response after which the screen shows a staleness warning.
-const STALE_AFTER: Duration = Duration::from_secs(3);
+const STALE_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// Page width if stdout is not a terminal.
 const DEFAULT_WIDTH_COLUMNS: usize = 80;
 
@@ -36,7 +36,7 @@ pub struct Args {
     #[arg(long)]
     once: bool,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -45,12 +45,14 @@ pub struct Args {
 /// Renders the overview as text of the given width.
 pub fn render(cluster_overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Page {
     let mut output = Page::default();
-    page(cluster_overview, names, width).iter().for_each(|line| output.line(line.render(usize::MAX)));
+    render_page(cluster_overview, names, width)
+        .iter()
+        .for_each(|line| output.print_line(line.render(usize::MAX)));
     output
 }
 
 /// The most recently fetched overview.
-struct Snapshot {
+struct OverviewSnapshot {
     overview: GetWorldResponse,
     fetched_at: Instant,
     /// The error of the last failed refresh, or empty.
@@ -63,14 +65,14 @@ pub async fn run(args: Args) -> Outcome {
     let cluster_overview = client.fetch().await?;
     if args.once || !std::io::stdout().is_terminal() {
         let names = node_names(&args.target, &cluster_overview)?;
-        output::text(
-            render(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS)).text(),
+        output::print_text(
+            render(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS)).print_text(),
         )?;
         return Ok(Exit::Ok);
     }
     let signals = Signals::listen()?;
     let mut screen = Screen::open()?;
-    let (snapshot, mut updates) = watch::channel(Snapshot {
+    let (snapshot, mut updates) = watch::channel(OverviewSnapshot {
         overview: cluster_overview,
         fetched_at: Instant::now(),
         last_error: String::new(),
@@ -79,11 +81,18 @@ pub async fn run(args: Args) -> Outcome {
     loop {
         let lines = {
             let snapshot = updates.borrow_and_update();
-            let mut lines =
-                page(&snapshot.overview, &node_names(&args.target, &snapshot.overview)?, screen.width());
-            let age = snapshot.fetched_at.elapsed();
-            if age > STALE_AFTER {
-                let text = format!("no response for {}: {}", human::approx_time(age), snapshot.last_error);
+            let mut lines = render_page(
+                &snapshot.overview,
+                &node_names(&args.target, &snapshot.overview)?,
+                screen.width(),
+            );
+            let snapshot_age = snapshot.fetched_at.elapsed();
+            if snapshot_age > STALE_WARNING_DELAY {
+                let text = format!(
+                    "no response for {}: {}",
+                    human::format_approx_duration(snapshot_age),
+                    snapshot.last_error
+                );
                 lines.insert(0, StyledLine::styled(Tone::Error, text));
             }
             lines
@@ -99,7 +108,7 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// Fetches the cluster overview every second and sends it to the `snapshot` channel. Never returns.
-async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snapshot>) {
+async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<OverviewSnapshot>) {
     let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -107,7 +116,7 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snaps
         let result = client.fetch().await;
         snapshot.send_modify(|snapshot| match result {
             Ok(cluster_overview) => {
-                *snapshot = Snapshot {
+                *snapshot = OverviewSnapshot {
                     overview: cluster_overview,
                     fetched_at: Instant::now(),
                     last_error: String::new(),

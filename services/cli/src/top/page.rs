@@ -15,30 +15,30 @@ use crate::node::state_name;
 /// Age beyond which a link's status is marked as stale.
 const LINK_STALE_AFTER_MS: u64 = 3_000;
 /// Column at which the first cell of the link matrix starts.
-const MATRIX_START_COLUMN: usize = 12;
+const LINK_MATRIX_START_COLUMN: usize = 12;
 const MIN_CELL_WIDTH: usize = 22;
 
 /// Lays out the `meridian top` page for a terminal of `width` columns, at least 80. Only long names or messages exceed
 /// the width.
-pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<StyledLine> {
+pub fn render_page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<StyledLine> {
     let mut lines = vec![title_line(overview, names)];
-    lines.extend([StyledLine::default(), regions_header()]);
+    lines.extend([StyledLine::default(), render_regions_header()]);
     lines.extend(overview.regions.iter().flat_map(region_lines));
     let nodes =
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
     let nodes: Vec<StyledLine> =
-        nodes.map(|(region, entry)| node_line(region, entry, overview.at_ms, names)).collect();
+        nodes.map(|(region, entry)| format_node_line(region, entry, overview.at_ms, names)).collect();
     if !nodes.is_empty() {
         lines.extend([StyledLine::default(), nodes_header()]);
         lines.extend(nodes);
     }
     if !overview.links.is_empty() {
         lines.push(StyledLine::default());
-        let cell_width = width.saturating_sub(MATRIX_START_COLUMN) / overview.regions.len().max(1);
+        let cell_width = width.saturating_sub(LINK_MATRIX_START_COLUMN) / overview.regions.len().max(1);
         lines.extend(if cell_width >= MIN_CELL_WIDTH {
             link_matrix(overview, cell_width)
         } else {
-            link_list(overview)
+            render_link_list(overview)
         });
     }
     lines
@@ -56,7 +56,7 @@ fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> StyledLine {
 }
 
 fn format_millis(ms: u64) -> String {
-    human::approx_time(Duration::from_millis(ms))
+    human::format_approx_duration(Duration::from_millis(ms))
 }
 
 fn format_rate(rate: Option<Rate>) -> String {
@@ -71,20 +71,20 @@ fn format_rate(rate: Option<Rate>) -> String {
     }
 }
 
-fn regions_header() -> StyledLine {
+fn render_regions_header() -> StyledLine {
     StyledLine::plain("REGION")
-        .append_at(MATRIX_START_COLUMN, StyledLine::plain("PUBLISHED"))
+        .append_at(LINK_MATRIX_START_COLUMN, StyledLine::plain("PUBLISHED"))
         .append_at(36, StyledLine::plain("DATA AT RISK (RPO)"))
 }
 
 fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
     let row = StyledLine::plain(&region.name)
-        .append_at(MATRIX_START_COLUMN, StyledLine::plain(format_rate(region.published)))
-        .append_at(36, region_risk(region));
+        .append_at(LINK_MATRIX_START_COLUMN, StyledLine::plain(format_rate(region.published)))
+        .append_at(36, format_region_risk(region));
     let at_risk = region.at_risk.filter(|_| region.unreachable.is_empty());
-    let unknown_shards_line = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
-    let unknown_shards_line = (unknown_shards_line > 0).then(|| {
-        let text = format!("unknown for {}", human::pluralise(unknown_shards_line.into(), "shard"));
+    let unknown_shard_count = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
+    let unknown_shard_count = (unknown_shard_count > 0).then(|| {
+        let text = format!("unknown for {}", human::pluralise(unknown_shard_count.into(), "shard"));
         StyledLine::default().append_at(36, StyledLine::styled(Tone::Warning, text))
     });
     let unreachable_notice = match (region.unreachable.as_str(), region.age_ms) {
@@ -94,12 +94,12 @@ fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
     };
     let unreachable_notice =
         unreachable_notice.map(|unreachable_notice| StyledLine::styled(Tone::Error, unreachable_notice));
-    [Some(row), unknown_shards_line, unreachable_notice].into_iter().flatten().collect()
+    [Some(row), unknown_shard_count, unreachable_notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of
 /// date.
-fn region_risk(region: &WorldRegion) -> StyledLine {
+fn format_region_risk(region: &WorldRegion) -> StyledLine {
     match region.at_risk {
         _ if !region.unreachable.is_empty() => StyledLine::styled(Tone::Warning, "unknown"),
         Some(at_risk) => format_at_risk(&at_risk),
@@ -134,7 +134,7 @@ fn nodes_header() -> StyledLine {
     })
 }
 
-fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> StyledLine {
+fn format_node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> StyledLine {
     let node = entry.node.clone().unwrap_or_default();
     let state = match state_name(&node) {
         "live" => StyledLine::plain("live"),
@@ -174,7 +174,7 @@ fn state_label(link: &WorldLink) -> StyledLine {
 }
 
 /// Formats the number of missing events and the age of the oldest.
-fn backlog_text(link: &WorldLink) -> (String, String) {
+fn format_backlog_and_age(link: &WorldLink) -> (String, String) {
     let Some(status) = &link.link else { return ("?".to_owned(), "?".to_owned()) };
     let backlog = status.backlog.unwrap_or_default();
     let is_backlog_lower_bound = status.region == link.reported_by;
@@ -191,7 +191,7 @@ fn backlog_text(link: &WorldLink) -> (String, String) {
 
 /// Lays out the links with one row per origin and one column per destination.
 fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine> {
-    let cell_start_column = |position: usize| MATRIX_START_COLUMN + position * cell_width;
+    let cell_start_column = |position: usize| LINK_MATRIX_START_COLUMN + position * cell_width;
     let header =
         overview.regions.iter().enumerate().fold(StyledLine::plain("FROM"), |line, (position, region)| {
             line.append_at(cell_start_column(position), StyledLine::plain(format!("TO {}", region.name)))
@@ -217,7 +217,7 @@ fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine
 
 fn link_cell(link: &WorldLink) -> Vec<StyledLine> {
     let mut lines = vec![state_label(link)];
-    let (events, oldest) = backlog_text(link);
+    let (events, oldest) = format_backlog_and_age(link);
     lines.push(StyledLine::plain(match events.as_str() {
         "0" => "0 behind".to_owned(),
         "?" => "? behind".to_owned(),
@@ -235,15 +235,15 @@ fn link_cell(link: &WorldLink) -> Vec<StyledLine> {
 }
 
 /// Lays out one line per link, for when the matrix would be too wide.
-fn link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
+fn render_link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
     let header = columns.into_iter().fold(StyledLine::plain("LINK"), |line, (position, title)| {
         line.append_at(position, StyledLine::plain(title))
     });
-    let row = |link: &WorldLink| {
-        let (events, oldest) = backlog_text(link);
-        let eta = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
-        let rate = match link.age_ms {
+    let format_link_row = |link: &WorldLink| {
+        let (events, oldest) = format_backlog_and_age(link);
+        let catch_up_eta_text = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
+        let rate_cell = match link.age_ms {
             age if age > LINK_STALE_AFTER_MS => {
                 StyledLine::styled(Tone::Error, format!("{} ago", format_millis(age)))
             }
@@ -253,10 +253,10 @@ fn link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
             .append_at(22, state_label(link))
             .append_at(35, StyledLine::plain(events))
             .append_at(43, StyledLine::plain(oldest))
-            .append_at(51, rate)
-            .append_at(71, StyledLine::plain(eta))
+            .append_at(51, rate_cell)
+            .append_at(71, StyledLine::plain(catch_up_eta_text))
     };
-    std::iter::once(header).chain(overview.links.iter().map(row)).collect()
+    std::iter::once(header).chain(overview.links.iter().map(format_link_row)).collect()
 }
 
 #[cfg(test)]
@@ -292,7 +292,7 @@ mod tests {
     }
 
     fn sample_overview(names: &[&str]) -> GetWorldResponse {
-        let link = |origin: &str, region: &str| WorldLink {
+        let build_link = |origin: &str, region: &str| WorldLink {
             origin: origin.into(),
             region: region.into(),
             state: State::CatchingUp.into(),
@@ -307,20 +307,26 @@ mod tests {
             caught_up_in_ms: Some(7_100_000),
             ..WorldLink::default()
         };
-        let pairs = names.iter().flat_map(|origin| names.iter().map(move |region| (origin, region)));
+        let region_pairs = names.iter().flat_map(|origin| names.iter().map(move |region| (origin, region)));
         GetWorldResponse {
             environment: Some(Environment { name: "production".into(), colour: "#c0392b".into() }),
             node: 1,
             region: names[0].into(),
             at_ms: 1_709_553_600_000 + 5 * 3_600_000,
             regions: names.iter().zip(1..).map(|(name, id)| sample_region(id, name)).collect(),
-            links: pairs.filter(|(one, other)| one != other).map(|(one, other)| link(one, other)).collect(),
+            links: region_pairs
+                .filter(|(one, other)| one != other)
+                .map(|(one, other)| build_link(one, other))
+                .collect(),
             ..GetWorldResponse::default()
         }
     }
 
     fn render_lines(overview: &GetWorldResponse, width: usize) -> Vec<String> {
-        page(overview, &NodeNames::default(), width).iter().map(|line| line.render(usize::MAX)).collect()
+        render_page(overview, &NodeNames::default(), width)
+            .iter()
+            .map(|line| line.render(usize::MAX))
+            .collect()
     }
 
     #[test]
@@ -348,13 +354,13 @@ mod tests {
                 "                                                        caught up in 118 min",
             ]
         );
-        let five_regions = sample_overview(&["us", "eu", "ap", "sa", "af"]);
+        let five_region_overview = sample_overview(&["us", "eu", "ap", "sa", "af"]);
         assert!(
-            render_lines(&five_regions, 80)
+            render_lines(&five_region_overview, 80)
                 .iter()
                 .any(|line| line.starts_with("eu -> us              catching up  99.9M"))
         );
-        assert!(render_lines(&five_regions, 160).iter().any(|line| line.starts_with("FROM")));
+        assert!(render_lines(&five_region_overview, 160).iter().any(|line| line.starts_with("FROM")));
     }
 
     #[test]
@@ -375,7 +381,7 @@ mod tests {
         }
         overview.regions[1] =
             WorldRegion { name: "eu".into(), unreachable: "refused".into(), ..WorldRegion::default() };
-        let text = page(&overview, &NodeNames::default(), 80);
+        let text = render_page(&overview, &NodeNames::default(), 80);
         assert!(text.iter().any(|line| line.render(80) == "  no status received: refused"));
     }
 }

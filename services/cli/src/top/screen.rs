@@ -49,10 +49,10 @@ impl Screen {
             // terminal in this mode. Ctrl-C still works.
             termios.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             termios.special_codes[SpecialCodeIndex::VSUSP] = 0;
-            let terminal_error =
-                |error: io::Error| Failure::input(format!("cannot configure the terminal: {error}"));
+            let to_terminal_failure =
+                |error: io::Error| Failure::bad_input(format!("cannot configure the terminal: {error}"));
             tcsetattr(io::stdin(), OptionalActions::Now, &termios)
-                .map_err(|error| terminal_error(error.into()))?;
+                .map_err(|error| to_terminal_failure(error.into()))?;
             // The thread is never joined, because a read from stdin cannot be interrupted.
             std::thread::spawn(move || {
                 let mut keys = io::stdin().lock().bytes().map_while(Result::ok);
@@ -61,7 +61,7 @@ impl Screen {
                 }
             });
         }
-        output::text(ENTER_ALT_SCREEN)?;
+        output::print_text(ENTER_ALT_SCREEN)?;
         Ok(screen)
     }
 
@@ -88,7 +88,7 @@ impl Screen {
                 &format!("\r\n… {hidden_lines} more lines; enlarge the window to see them{CLEAR_LINE}");
         }
         frame_text += CLEAR_BELOW;
-        output::text(&frame_text)?;
+        output::print_text(&frame_text)?;
         io::stdout().flush().map_err(output::write_failure)
     }
 
@@ -104,7 +104,7 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         // Ignore errors, since the terminal may be gone.
-        let _ = output::text(LEAVE_ALT_SCREEN);
+        let _ = output::print_text(LEAVE_ALT_SCREEN);
         if let Some(termios) = &self.saved_termios {
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, termios);
         }

@@ -143,9 +143,9 @@ fn published_events_are_consumed_unchanged() {
     let server = FakeServer::start(1, 3);
     let dir = TempDir::new().unwrap();
     let lines = sample_lines(5000);
-    let mut gz = GzEncoder::new(Vec::new(), Compression::fast());
-    gz.write_all(lines.join("\n").as_bytes()).unwrap();
-    let path = write_file(&dir, "events.ndjson.gz", gz.finish().unwrap());
+    let mut gzip_encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip_encoder.write_all(lines.join("\n").as_bytes()).unwrap();
+    let path = write_file(&dir, "events.ndjson.gz", gzip_encoder.finish().unwrap());
 
     let publish_output =
         run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "plane", "--json"]);
@@ -165,9 +165,9 @@ fn published_events_are_consumed_unchanged() {
 
     let latest_output = run_against(&server, &["consume", "s", "--until-latest"]);
     assert_eq!(exit_code(&latest_output), 0, "{}", stderr(&latest_output));
-    let mut up_to_latest: Vec<String> = stdout(&latest_output).lines().map(str::to_owned).collect();
-    up_to_latest.sort();
-    assert_eq!(up_to_latest, received_lines, "all that was acknowledged");
+    let mut lines_up_to_latest: Vec<String> = stdout(&latest_output).lines().map(str::to_owned).collect();
+    lines_up_to_latest.sort();
+    assert_eq!(lines_up_to_latest, received_lines, "all that was acknowledged");
     let from_end_output = run_against(&server, &["consume", "s", "--until-latest", "--from", "end"]);
     assert_eq!(
         (exit_code(&from_end_output), stdout(&from_end_output)),
@@ -246,7 +246,7 @@ fn publish_skip_flag_resumes_without_duplicates() {
 }
 
 /// Parses event rows and removes their position fields.
-fn without_positions(rows: &str) -> Vec<Value> {
+fn parse_without_positions(rows: &str) -> Vec<Value> {
     let strip_position = |row: &str| {
         let mut row: Value = serde_json::from_str(row).unwrap();
         for field in ["partition", "origin", "offset", "hlc"] {
@@ -270,7 +270,7 @@ fn metadata_output_round_trips_through_publish() {
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--with-metadata"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     let consume_output = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    assert_eq!(without_positions(&stdout(&consume_output))[0]["value"], Value::Null);
+    assert_eq!(parse_without_positions(&stdout(&consume_output))[0]["value"], Value::Null);
     let path = write_file(&dir, "printed.ndjson", &consume_output.stdout);
     let output = run_against(&second_server, &["publish", "s", "--file", path_str(&path)]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
@@ -279,10 +279,13 @@ fn metadata_output_round_trips_through_publish() {
         "{}",
         stderr(&output)
     );
-    let repeat_output =
+    let second_consume_output =
         run_against(&second_server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    assert_eq!(without_positions(&stdout(&repeat_output)).len(), 4);
-    assert_eq!(without_positions(&stdout(&repeat_output)), without_positions(&stdout(&consume_output)));
+    assert_eq!(parse_without_positions(&stdout(&second_consume_output)).len(), 4);
+    assert_eq!(
+        parse_without_positions(&stdout(&second_consume_output)),
+        parse_without_positions(&stdout(&consume_output))
+    );
 }
 
 #[test]
@@ -292,8 +295,8 @@ fn publishes_timestamps_and_consumes_from_time() {
     let rows: Vec<String> =
         (0..24).map(|hour| format!("{{\"at\":\"2026-03-02T{hour:02}:00:00Z\"}}")).collect();
     // Publish the events out of time order, in a single batch.
-    let shuffled: Vec<&str> = (0..24).map(|n| rows[n * 7 % 24].as_str()).collect();
-    let path = write_file(&dir, "hours.json", format!("[{}]", shuffled.join(",")));
+    let shuffled_rows: Vec<&str> = (0..24).map(|n| rows[n * 7 % 24].as_str()).collect();
+    let path = write_file(&dir, "hours.json", format!("[{}]", shuffled_rows.join(",")));
     let args = ["publish", "s", "--file", path_str(&path), "--time-field", "at", "--header", "by=hand"];
     let output = run_against(&server, &args);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
@@ -310,12 +313,12 @@ fn publishes_timestamps_and_consumes_from_time() {
     );
     assert_eq!(stdout_json(&row)["timestamp"], 1_772_492_400_000_u64);
     assert_eq!(stdout_json(&row)["headers"][0]["name"], "by");
-    let future_output = run_against(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
+    let future_start_output = run_against(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
     assert_eq!(
-        (exit_code(&future_output), stdout(&future_output)),
+        (exit_code(&future_start_output), stdout(&future_start_output)),
         (0, String::new()),
         "{}",
-        stderr(&future_output)
+        stderr(&future_start_output)
     );
 }
 
@@ -323,9 +326,9 @@ fn publishes_timestamps_and_consumes_from_time() {
 fn ctrl_c_reports_acknowledged_events() {
     let server = FakeServer::start(3, 1);
     let endpoint = server.endpoint();
-    let mut publish = meridian_command(&["publish", "s", "--file", "-", "--endpoint", &endpoint]);
-    publish.stdin(Stdio::piped());
-    let mut publisher = RunningCommand::start(publish);
+    let mut publish_command = meridian_command(&["publish", "s", "--file", "-", "--endpoint", &endpoint]);
+    publish_command.stdin(Stdio::piped());
+    let mut publisher = RunningCommand::start(publish_command);
     let mut stdin = publisher.child().stdin.take().unwrap();
     stdin.write_all(b"1\n2\n3\n").unwrap();
     wait_until("three lines are stored while stdin is open", || stored_events(&server, 1) == 3);
@@ -367,7 +370,7 @@ fn timeout_exits_with_code_4() {
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "1\n2\n");
     server.set_faults(Faults { drop_requests: true, ..Faults::default() });
-    // The timeout leaves a slow machine enough time to connect and send.
+    // Use a timeout of 5 s, so that even a slow machine connects and sends the events before the timeout expires.
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--timeout", "5s"]);
     assert_eq!(exit_code(&output), 4, "{}", stderr(&output));
     assert!(stderr(&output).contains("no acknowledgement for "), "{}", stderr(&output));
@@ -395,7 +398,7 @@ fn reports_unreachable_node_and_retries() {
     for part in [endpoint.as_str(), "Connection refused", "60.0 s"] {
         assert!(retry_notice.contains(part), "no {part:?} in {retry_notice}");
     }
-    // The node comes back, as after a restart.
+    // Restart the node while the command is still retrying.
     server.restart();
     let output = list_command.wait();
     assert_eq!(
@@ -414,9 +417,9 @@ fn reports_missing_key_field() {
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "a"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     assert!(stderr(&output).contains("2 events had no field \"a\""), "{}", stderr(&output));
-    let stored_before = stored_events(&server, 1);
+    let events_stored_before = stored_events(&server, 1);
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "A"]);
-    assert_eq!((exit_code(&output), stored_events(&server, 1)), (2, stored_before));
+    assert_eq!((exit_code(&output), stored_events(&server, 1)), (2, events_stored_before));
     assert!(
         stderr(&output).contains("a field \"A\": the first event has the fields a; nothing was published"),
         "{}",
@@ -456,8 +459,11 @@ fn server_rejection_exits_3_and_usage_error_exits_2() {
         let output = run_against(&server, &[command, &["flihgts"]].concat());
         assert!(stderr(&output).ends_with("(did you mean flights?)\n"), "{command:?}: {}", stderr(&output));
     }
-    let expected = run_against(&server, &["stream", "delete", "nope", "--ignore-not-found"]);
-    assert_eq!((exit_code(&expected), stderr(&expected).as_str()), (0, "stream nope does not exist\n"));
+    let ignore_not_found_output = run_against(&server, &["stream", "delete", "nope", "--ignore-not-found"]);
+    assert_eq!(
+        (exit_code(&ignore_not_found_output), stderr(&ignore_not_found_output).as_str()),
+        (0, "stream nope does not exist\n")
+    );
     let missing_path = dir.path().join("missing");
     for args in [
         &["publish", "s", "--file", path_str(&missing_path)][..],
@@ -513,9 +519,9 @@ fn cursor_resumes_after_last_event() {
             &["consume", "s", "--limit", "77", "--until-caught-up", "--print-cursor", "--from", &from],
         );
         assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
-        let read_lines: Vec<String> = stdout(&output).lines().map(str::to_owned).collect();
-        let is_last_page = read_lines.len() < 77;
-        received_lines.extend(read_lines);
+        let page_lines: Vec<String> = stdout(&output).lines().map(str::to_owned).collect();
+        let is_last_page = page_lines.len() < 77;
+        received_lines.extend(page_lines);
         from = stderr(&output).trim().to_owned();
         if is_last_page {
             break;
@@ -535,11 +541,11 @@ fn tail_prints_new_events_until_ctrl_c() {
     let endpoint = server.endpoint();
     let mut consumer =
         RunningCommand::start(meridian_command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
-    let mut tail = BufReader::new(consumer.child().stdout.take().unwrap());
+    let mut consumer_stdout = BufReader::new(consumer.child().stdout.take().unwrap());
     wait_until("the tail reads", || server.control.lock().subscriptions_started == 1);
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let mut line = String::new();
-    tail.read_line(&mut line).unwrap();
+    consumer_stdout.read_line(&mut line).unwrap();
     assert_eq!(line, "{\"late\":true}\n");
     consumer.interrupt();
     assert_eq!(exit_code(&consumer.wait()), 130);
@@ -554,19 +560,19 @@ fn prints_cursor_on_sigterm() {
     let endpoint = server.endpoint();
     let mut consumer =
         RunningCommand::start(meridian_command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
-    let mut tail = BufReader::new(consumer.child().stdout.take().unwrap());
+    let mut consumer_stdout = BufReader::new(consumer.child().stdout.take().unwrap());
     for _ in 0..3 {
-        tail.read_line(&mut String::new()).unwrap();
+        consumer_stdout.read_line(&mut String::new()).unwrap();
     }
     consumer.signal("TERM");
     let output = consumer.wait();
     // The process dies from SIGTERM as if it had not caught the signal.
     assert_eq!(output.status.signal(), Some(15), "{}", stderr(&output));
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
-    let resumed_consume =
+    let resumed_output =
         ["consume", "s", "--until-caught-up", "--from", stderr(&output).trim()].map(str::to_owned);
-    let resumed_consume = run_against(&server, &resumed_consume.each_ref().map(String::as_str));
-    assert_eq!(stdout(&resumed_consume), "1\n2\n3\n", "{}", stderr(&resumed_consume));
+    let resumed_output = run_against(&server, &resumed_output.each_ref().map(String::as_str));
+    assert_eq!(stdout(&resumed_output), "1\n2\n3\n", "{}", stderr(&resumed_output));
 }
 
 #[test]
@@ -588,10 +594,10 @@ fn consume_prints_no_cursor_if_stdout_write_fails() {
     let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
-    let mut consume =
+    let mut consume_command =
         meridian_command(&["consume", "s", "--until-caught-up", "--print-cursor", "--endpoint", &endpoint]);
     let dev_full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let output = consume.stdout(dev_full).output().unwrap();
+    let output = consume_command.stdout(dev_full).output().unwrap();
     assert_eq!(exit_code(&output), 2, "{}", stderr(&output));
     assert!(stderr(&output).contains("cannot write to stdout"), "{}", stderr(&output));
     assert_eq!(stderr(&output).trim().lines().count(), 1, "no cursor: {}", stderr(&output));
@@ -642,7 +648,7 @@ fn creates_shows_updates_and_deletes_streams() {
     assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "s", "--yes"])), 0);
 }
 
-/// The fake region reports its events as one hour old.
+/// The fake region reports its events as one hour old, so a retention of one hour or less would delete them.
 #[test]
 fn previews_retention_and_trim_deletions() {
     let server = FakeServer::start(23, 1);
@@ -661,28 +667,28 @@ fn previews_retention_and_trim_deletions() {
             .contains("stream s will delete 3 events in us")
     );
     assert_eq!(exit_code(&run_against(&server, &["stream", "update", "s", "--retention", "59s"])), 2);
-    let has_warning = |output_of: String| output_of.contains("a disk in region us will be full on 2");
-    assert!(has_warning(output_of(&["stream", "update", "s", "--retention", "31d"])));
-    assert!(has_warning(output_of(&["stream", "explain", "s"])));
-    assert!(!has_warning(output_of(&["stream", "update", "s", "--retention", "1d"])));
-    assert!(!has_warning(output_of(&["stream", "explain", "s"])));
+    let has_disk_full_warning = |printed: String| printed.contains("a disk in region us will be full on 2");
+    assert!(has_disk_full_warning(output_of(&["stream", "update", "s", "--retention", "31d"])));
+    assert!(has_disk_full_warning(output_of(&["stream", "explain", "s"])));
+    assert!(!has_disk_full_warning(output_of(&["stream", "update", "s", "--retention", "1d"])));
+    assert!(!has_disk_full_warning(output_of(&["stream", "explain", "s"])));
 
     assert!(
         output_of(&["stream", "trim", "s", "--before", "-2h"])
             .contains("no complete batch received before 2")
     );
-    let trim = ["stream", "trim", "s", "--before", "-1m"];
-    let preview = output_of(&[&trim[..], &["--dry-run"]].concat());
+    let trim_args = ["stream", "trim", "s", "--before", "-1m"];
+    let preview = output_of(&[&trim_args[..], &["--dry-run"]].concat());
     assert!(
         preview.starts_with("would delete 3 events in us (received before 2") && preview.ends_with("Z)\n")
     );
-    let trimmed_offset = || {
-        let trim = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
-        Cursor::from_bytes(&trim.before).unwrap().lanes().next().map(|(_, next)| next.0)
+    let last_trim_offset = || {
+        let trim_args = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
+        Cursor::from_bytes(&trim_args.before).unwrap().lanes().next().map(|(_, next)| next.0)
     };
-    assert_eq!(trimmed_offset(), None);
-    assert!(output_of(&trim).contains("trimmed stream s"));
-    assert_eq!(trimmed_offset(), Some(3));
+    assert_eq!(last_trim_offset(), None);
+    assert!(output_of(&trim_args).contains("trimmed stream s"));
+    assert_eq!(last_trim_offset(), Some(3));
     let explain_json = stdout_json(&run_against(&server, &["stream", "explain", "s", "--json"]));
     let lane = &explain_json[0]["lanes"][0];
     assert_eq!((&lane["first"], &lane["last"], &lane["going"]), (&3.into(), &Value::Null, &0.into()));
@@ -708,18 +714,18 @@ fn verify_reports_mismatch_with_exit_code() {
     let verify_with_timeout = |timeout: &str, options: &[&str]| {
         run(&[&["verify", "s", "--timeout", timeout, "--cluster", path_str(&cluster)][..], options].concat())
     };
-    let verify = |options: &[&str]| verify_with_timeout("30s", options);
+    let run_verify = |options: &[&str]| verify_with_timeout("30s", options);
     let publish = |region: &str| {
         run(&["publish", "s", "--file", path_str(&path), "--cluster", path_str(&cluster), "--region", region])
     };
     assert_eq!(exit_code(&publish("us")), 0);
 
-    let output = verify(&["--json"]);
+    let output = run_verify(&["--json"]);
     assert_eq!(exit_code(&output), 1);
     let report = stdout_json(&output);
     assert_eq!(report["agree"], false);
     assert_eq!(report["lanes"][0]["copies"][1]["status"], "behind");
-    let output = verify(&[]);
+    let output = run_verify(&[]);
     assert_eq!(exit_code(&output), 1);
     assert!(stdout(&output).contains("region eu is behind by"), "{}", stdout(&output));
 
@@ -729,7 +735,7 @@ fn verify_reports_mismatch_with_exit_code() {
             eu.mirror(origin.region.0, partition.0, batch.batch);
         }
     }
-    let output = verify(&["--json"]);
+    let output = run_verify(&["--json"]);
     assert_eq!(exit_code(&output), 0, "{}", stdout(&output));
     let report = stdout_json(&output);
     assert_eq!((&report["agree"], &report["events"]), (&true.into(), &100.into()));
@@ -743,18 +749,18 @@ fn verify_reports_mismatch_with_exit_code() {
     assert!(copy["end"].as_u64().unwrap() > 0);
 
     eu.bus.corrupt(|lane, base| (lane.partition.0, base.0) == (0, 0));
-    let output = verify(&[]);
+    let output = run_verify(&[]);
     assert_eq!(exit_code(&output), 1);
     assert!(stdout(&output).contains("region eu differs from us at offset 0"), "{}", stdout(&output));
 
     // Use a short timeout, because `verify` waits the full timeout for a region that is down.
-    let verify_quickly = |options: &[&str]| verify_with_timeout("5s", options);
+    let verify_with_short_timeout = |options: &[&str]| verify_with_timeout("5s", options);
     eu.kill();
-    let output = verify_quickly(&["--json"]);
+    let output = verify_with_short_timeout(&["--json"]);
     assert_eq!(exit_code(&output), 1);
     assert_eq!(stdout_json(&output)["regions"][1]["status"], "unreachable");
     drop(us);
-    let output = verify_quickly(&[]);
+    let output = verify_with_short_timeout(&[]);
     assert_eq!(exit_code(&output), 4, "{}", stderr(&output));
 }
 
@@ -766,9 +772,9 @@ fn multi_region_cluster_requires_region() {
     let no_region_output = run(&["consume", "s", "--cluster", path_str(&cluster)]);
     assert_eq!(exit_code(&no_region_output), 2);
     assert!(stderr(&no_region_output).contains("one of: us, eu"), "{}", stderr(&no_region_output));
-    let unknown_region = run(&["consume", "s", "--cluster", path_str(&cluster), "--region", "mars"]);
-    assert_eq!(exit_code(&unknown_region), 2);
-    assert!(stderr(&unknown_region).contains("us, eu"), "{}", stderr(&unknown_region));
+    let unknown_region_output = run(&["consume", "s", "--cluster", path_str(&cluster), "--region", "mars"]);
+    assert_eq!(exit_code(&unknown_region_output), 2);
+    assert!(stderr(&unknown_region_output).contains("us, eu"), "{}", stderr(&unknown_region_output));
     // Catalog commands need no region, because the catalog is the same everywhere.
     assert_eq!(exit_code(&run(&["stream", "list", "--cluster", path_str(&cluster)])), 0);
     let lag_output = run(&["lag", "--json", "--cluster", path_str(&cluster)]);
@@ -843,8 +849,8 @@ fn accepts_node_names_and_repeated_moves() {
         placement.members.insert(3, [1, 2].into());
     }
     let dir = TempDir::new().unwrap();
-    let node_entry = |(id, node): (u32, &FakeServer)| serde_json::json!({"id": id, "name": format!("us-{id}"), "endpoint": node.endpoint()});
-    let rows: Vec<Value> = (1..).zip(&nodes).map(node_entry).collect();
+    let to_node_entry = |(id, node): (u32, &FakeServer)| serde_json::json!({"id": id, "name": format!("us-{id}"), "endpoint": node.endpoint()});
+    let rows: Vec<Value> = (1..).zip(&nodes).map(to_node_entry).collect();
     let cluster = serde_json::json!({"regions": [{"name": "us", "nodes": rows}]}).to_string();
     let cluster = write_file(&dir, "cluster.json", cluster);
     let run = |args: &[&str]| run(&[args, &["--cluster", path_str(&cluster)]].concat());
@@ -910,9 +916,12 @@ fn reads_target_from_environment() {
         stdout_json(&run_with_env(&[file], &[&list_args[..], &["--region", "us"]].concat()))[0]["name"],
         "s"
     );
-    let no_target = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
+    let unreachable_endpoint_var = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
     assert_eq!(
-        exit_code(&run_with_env(&[no_target], &[&list_args[..], &["--endpoint", &endpoint]].concat())),
+        exit_code(&run_with_env(
+            &[unreachable_endpoint_var],
+            &[&list_args[..], &["--endpoint", &endpoint]].concat()
+        )),
         0
     );
     let conflict_output = run_with_env(&[nodes, file], &list_args);

@@ -30,16 +30,16 @@ fn run_json(args: &[&str], code: i32) -> Value {
 /// Starts a single-node cluster in one process.
 fn start_cluster(dir: &str) -> Child {
     let args = ["dev", "--regions", "us", "--data", dir, "--until-stdin-ends"];
-    let mut dev = Command::new(MERIDIAN_BINARY)
+    let mut dev_process = Command::new(MERIDIAN_BINARY)
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
+    let mut lines = BufReader::new(dev_process.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().starts_with("cluster: ")), "dev ended");
-    dev
+    dev_process
 }
 
 /// Records what an inspection must not change: the names, contents and modification times of files and directories.
@@ -59,7 +59,7 @@ fn inspects_disk_without_modifying_it() {
     let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (cluster_dir, node, cluster, events) =
         (path_of("w"), path_of("w/us-1"), path_of("w/cluster.json"), path_of("events"));
-    let mut dev = start_cluster(&cluster_dir);
+    let mut dev_process = start_cluster(&cluster_dir);
     run_expecting(0, &["stream", "create", "orders", "--partitions", "1", "--cluster", &cluster]);
     std::fs::write(&events, "{\"key\":\"a\",\"value\":\"some bytes that are long enough\"}\n".repeat(100))
         .unwrap();
@@ -84,8 +84,8 @@ fn inspects_disk_without_modifying_it() {
             && stdout.contains("all completed writes are intact"),
         "{stdout}"
     );
-    drop(dev.stdin.take());
-    assert!(dev.wait().unwrap().success());
+    drop(dev_process.stdin.take());
+    assert!(dev_process.wait().unwrap().success());
 
     let take_snapshot = || {
         let mut entries = BTreeMap::new();
@@ -96,10 +96,12 @@ fn inspects_disk_without_modifying_it() {
     let (stdout, stderr) = run_expecting(0, &["disk", "check", "--config", &path_of("w/us-1/node.toml")]);
     assert!(stdout.ends_with("all data is intact; the node can start with this disk\n"), "{stdout}");
     assert_eq!(stderr, "");
-    let page = run_expecting(0, &["disk", "inspect", "--data", &node]).0;
+    let inspect_output = run_expecting(0, &["disk", "inspect", "--data", &node]).0;
     assert!(
-        page.contains("orders (") && page.contains("0..100") && page.contains("node 1 of region us"),
-        "{page}"
+        inspect_output.contains("orders (")
+            && inspect_output.contains("0..100")
+            && inspect_output.contains("node 1 of region us"),
+        "{inspect_output}"
     );
     let output = run_json(&["disk", "inspect", "--data", &node, "--json"], 0);
     assert_eq!((&output["node"], &output["running"], &output["boots"]), (&1.into(), &Value::Null, &1.into()));
@@ -117,8 +119,8 @@ fn inspects_disk_without_modifying_it() {
     let (file, frame) =
         frames.find(|(_, entry)| entry["stream"] == lane["stream"] && entry["events"] != 0).unwrap();
     let (frame_byte_offset, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
-    let page = run_expecting(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
-    assert!(page.contains(&format!("{shard} frame {seq}, ")), "{page}");
+    let inspect_output = run_expecting(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
+    assert!(inspect_output.contains(&format!("{shard} frame {seq}, ")), "{inspect_output}");
     assert!(initial_snapshot == take_snapshot(), "inspection changes nothing");
 
     for (args, expected) in [
@@ -154,22 +156,25 @@ fn inspects_disk_without_modifying_it() {
     run_expecting(0, &["disk", "check", "--data", &node]);
 
     // Flip a bit in the payload of an applied frame.
-    let modify_byte = |file: &str, path_of: u64, modify_byte: &dyn Fn(u8) -> u8| {
+    let modify_byte = |file: &str, byte_offset: u64, transform: &dyn Fn(u8) -> u8| {
         let file = std::fs::File::options().read(true).write(true).open(Path::new(&node).join(file)).unwrap();
         let mut byte = [0];
-        file.read_exact_at(&mut byte, path_of).unwrap();
-        file.write_all_at(&[modify_byte(byte[0])], path_of).unwrap();
+        file.read_exact_at(&mut byte, byte_offset).unwrap();
+        file.write_all_at(&[transform(byte[0])], byte_offset).unwrap();
     };
     modify_byte(&format!("volume/volume-{file:016x}.rounds"), frame_byte_offset + 100, &|byte| byte ^ 1);
     let report = run_json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!((&report["starts"], &report["verdict"]), (&true.into(), &"problem".into()), "{report}");
-    let page = run_expecting(1, &["disk", "check", "--data", &node]).0;
+    let inspect_output = run_expecting(1, &["disk", "check", "--data", &node]).0;
     assert!(
-        page.contains("docs/operate/failures.md#data-is-damaged")
-            && page.contains("damaged: 1 frame of round"),
-        "{page}"
+        inspect_output.contains("docs/operate/failures.md#data-is-damaged")
+            && inspect_output.contains("damaged: 1 frame of round"),
+        "{inspect_output}"
     );
-    assert!(page.contains(&format!("shard {shard} has missing or damaged frames: {seq}\n")), "{page}");
+    assert!(
+        inspect_output.contains(&format!("shard {shard} has missing or damaged frames: {seq}\n")),
+        "{inspect_output}"
+    );
 
     // Corrupt the `catalog/anchor` file, without which the node cannot start, and then both copies of the header in
     // `volume.meta`.

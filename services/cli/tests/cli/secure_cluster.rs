@@ -32,7 +32,7 @@ impl TestUser {
             command.env_remove(variable);
         }
         command.env_remove("XDG_CONFIG_HOME").env("HOME", self.0.path()).current_dir(self.0.path());
-        clock::apply(self, &mut command);
+        clock::apply_fake_clock(self, &mut command);
         command.args(line.split(' ')).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
@@ -56,7 +56,7 @@ impl TestUser {
         stderr
     }
 
-    fn publish(&self, event: &str, line: &str) {
+    fn publish_via_stdin(&self, event: &str, line: &str) {
         let mut publisher = self.command(line).stdin(Stdio::piped()).spawn().unwrap();
         writeln!(publisher.stdin.take().unwrap(), "{event}").unwrap();
         let output = publisher.wait_with_output().unwrap();
@@ -69,20 +69,21 @@ struct DevCluster(Child);
 
 impl DevCluster {
     fn start(user: &TestUser, dir: &Path, extra_args: &str) -> Self {
-        let log = dir.with_extension("log");
-        let log_file = std::fs::File::create(&log).unwrap();
-        let line = format!("dev --regions us,eu --data {}{extra_args} --until-stdin-ends", dir.display());
-        let mut command = user.command(&line);
+        let log_path = dir.with_extension("log");
+        let log_file = std::fs::File::create(&log_path).unwrap();
+        let command_line =
+            format!("dev --regions us,eu --data {}{extra_args} --until-stdin-ends", dir.display());
+        let mut command = user.command(&command_line);
         command.stdin(Stdio::piped()).stdout(log_file.try_clone().unwrap()).stderr(log_file);
-        let mut dev = Self(command.spawn().unwrap());
-        let start = Instant::now();
-        let read_log = || std::fs::read_to_string(&log).unwrap();
+        let mut dev_cluster = Self(command.spawn().unwrap());
+        let started_at = Instant::now();
+        let read_log = || std::fs::read_to_string(&log_path).unwrap();
         while !read_log().contains("cluster: ") {
-            assert_eq!(dev.0.try_wait().unwrap(), None, "{}", read_log());
-            assert!(start.elapsed() < READY_TIMEOUT, "{}", read_log());
+            assert_eq!(dev_cluster.0.try_wait().unwrap(), None, "{}", read_log());
+            assert!(started_at.elapsed() < READY_TIMEOUT, "{}", read_log());
             std::thread::sleep(Duration::from_millis(50));
         }
-        dev
+        dev_cluster
     }
 
     fn stop(mut self) {
@@ -98,9 +99,9 @@ impl Drop for DevCluster {
     }
 }
 
-fn endpoint(cluster: &Path) -> String {
-    let json: serde_json::Value = serde_json::from_slice(&std::fs::read(cluster).unwrap()).unwrap();
-    json["regions"][0]["nodes"][0]["endpoint"].as_str().unwrap().to_owned()
+fn first_node_endpoint(cluster: &Path) -> String {
+    let cluster_json: serde_json::Value = serde_json::from_slice(&std::fs::read(cluster).unwrap()).unwrap();
+    cluster_json["regions"][0]["nodes"][0]["endpoint"].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -108,28 +109,31 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     let user = TestUser(TempDir::new().unwrap());
     let dir: PathBuf = user.0.path().join("data");
     let cluster = dir.join("cluster.json");
-    let with_cluster = |line: &str| format!("{line} --cluster {}", cluster.display());
+    let with_cluster_option = |line: &str| format!("{line} --cluster {}", cluster.display());
     // Start without TLS or authentication first.
-    let dev = DevCluster::start(&user, &dir, "");
-    user.run_ok(&with_cluster("stream create orders --partitions 2"));
-    dev.stop();
+    let dev_cluster = DevCluster::start(&user, &dir, "");
+    user.run_ok(&with_cluster_option("stream create orders --partitions 2"));
+    dev_cluster.stop();
 
-    let dev = DevCluster::start(&user, &dir, " --secure");
-    assert!(user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\nAPI key "));
-    let nodes = user.run_ok(&with_cluster("node list"));
+    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
+    assert!(user.run_ok(&with_cluster_option("auth whoami")).starts_with("user:owner\nAPI key "));
+    let nodes = user.run_ok(&with_cluster_option("node list"));
     assert!(nodes.contains("https://127.0.0.1:") && !nodes.contains("http://"), "{nodes}");
-    user.publish(r#"{"order":1}"#, &with_cluster("publish orders --file - --region us"));
+    user.publish_via_stdin(r#"{"order":1}"#, &with_cluster_option("publish orders --file - --region us"));
     assert!(
-        user.run_ok(&with_cluster("verify orders --wait 30s"))
+        user.run_ok(&with_cluster_option("verify orders --wait 30s"))
             .contains("1 event in 1 lane, byte-identical in 2 regions")
     );
-    assert_eq!(user.run_ok(&with_cluster("consume orders --until-caught-up --region eu")), "{\"order\":1}\n");
+    assert_eq!(
+        user.run_ok(&with_cluster_option("consume orders --until-caught-up --region eu")),
+        "{\"order\":1}\n"
+    );
     for line in ["lag --json", "shard list", "stream list"] {
-        assert!(!user.run_ok(&with_cluster(line)).is_empty(), "{line}");
+        assert!(!user.run_ok(&with_cluster_option(line)).is_empty(), "{line}");
     }
 
     // Missing TLS settings or credentials are reported immediately.
-    let endpoint = endpoint(&cluster);
+    let endpoint = first_node_endpoint(&cluster);
     let plaintext_endpoint = endpoint.replace("https", "http");
     let ca_args = format!("--tls-ca {}", dir.join("pki/ca.crt").display());
     for (line, expected) in [
@@ -137,26 +141,26 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
         (format!("stream list --endpoint {endpoint}"), "--tls-ca"),
         (format!("stream list --endpoint {endpoint} {ca_args}"), "UNAUTHENTICATED"),
     ] {
-        let start = Instant::now();
+        let started_at = Instant::now();
         let output = user.run_err(&line);
-        let lines = output.lines().filter(|line| !line.starts_with("request id: ")).count();
-        assert!(output.contains(expected) && lines == 1, "{line}: {output}");
-        assert!(start.elapsed() < FAIL_FAST_TIMEOUT, "{line}: after {:?}", start.elapsed());
+        let line_count = output.lines().filter(|line| !line.starts_with("request id: ")).count();
+        assert!(output.contains(expected) && line_count == 1, "{line}: {output}");
+        assert!(started_at.elapsed() < FAIL_FAST_TIMEOUT, "{line}: after {:?}", started_at.elapsed());
     }
 
     // An application with a client certificate, and a context for it.
-    user.run_ok(&with_cluster("service-account create billing"));
-    user.run_ok(&with_cluster("grant create service:billing publisher orders"));
-    let typo_error = user.run_err(&with_cluster("grant create service:biling publisher orders"));
+    user.run_ok(&with_cluster_option("service-account create billing"));
+    user.run_ok(&with_cluster_option("grant create service:billing publisher orders"));
+    let typo_error = user.run_err(&with_cluster_option("grant create service:biling publisher orders"));
     assert!(typo_error.contains("(did you mean service:billing?)"), "{typo_error}");
     user.run_ok("pki issue service billing --dir data/pki");
     let identity_args = "--tls-cert data/pki/service-billing.crt --tls-key data/pki/service-billing.key";
     user.run_ok(&format!("context add billing --endpoint {endpoint} {ca_args} {identity_args}"));
     assert!(user.run_ok("auth whoami").starts_with("service:billing\n"));
-    user.publish(r#"{"order":2}"#, "publish orders --file -");
+    user.publish_via_stdin(r#"{"order":2}"#, "publish orders --file -");
     assert!(user.run_err("consume orders --until-caught-up").contains("PERMISSION_DENIED"));
     assert!(
-        user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\n"),
+        user.run_ok(&with_cluster_option("auth whoami")).starts_with("user:owner\n"),
         "an option goes before the context"
     );
     let unauthenticated_error = user.run_err(&format!("stream list --endpoint {endpoint} {ca_args}"));
@@ -167,26 +171,26 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     );
 
     // A principal with grants in only one tenant need not pass `--tenant`.
-    user.run_ok(&with_cluster("tenant create shop"));
-    user.run_ok(&with_cluster("service-account create keeper"));
-    user.run_ok(&with_cluster("grant create service:keeper developer shop/*"));
-    user.run_ok(&with_cluster("api-key create service:keeper --file keeper.key"));
-    let create_output = user.run_ok(&with_cluster("stream create carts --api-key-file keeper.key"));
+    user.run_ok(&with_cluster_option("tenant create shop"));
+    user.run_ok(&with_cluster_option("service-account create keeper"));
+    user.run_ok(&with_cluster_option("grant create service:keeper developer shop/*"));
+    user.run_ok(&with_cluster_option("api-key create service:keeper --file keeper.key"));
+    let create_output = user.run_ok(&with_cluster_option("stream create carts --api-key-file keeper.key"));
     assert!(create_output.contains("tenant shop"), "{create_output}");
     assert!(
-        user.run_ok(&with_cluster("stream list")).contains("orders"),
+        user.run_ok(&with_cluster_option("stream list")).contains("orders"),
         "whoever has several means `default`"
     );
 
     // After a restart in another directory, the cluster is still secure without `--secure`.
-    dev.stop();
+    dev_cluster.stop();
     let moved_dir = user.0.path().join("moved");
     std::fs::rename(&dir, &moved_dir).unwrap();
-    let dev = DevCluster::start(&user, &moved_dir, "");
+    let dev_cluster = DevCluster::start(&user, &moved_dir, "");
     let cluster = moved_dir.join("cluster.json");
     let verify_output = user.run_ok(&format!("verify orders --wait 30s --cluster {}", cluster.display()));
     assert!(verify_output.contains("2 events"), "{verify_output}");
-    dev.stop();
+    dev_cluster.stop();
 }
 
 /// Returns the name and contents of each file in a support bundle.
@@ -242,16 +246,16 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     let user = TestUser(TempDir::new().unwrap());
     let dir: PathBuf = user.0.path().join("data");
     let cluster = dir.join("cluster.json");
-    let with_cluster = |line: &str| format!("{line} --cluster {}", cluster.display());
-    let dev = DevCluster::start(&user, &dir, " --secure --processes");
-    user.run_ok(&with_cluster("stream create paint-orders"));
-    user.publish(
+    let with_cluster_option = |line: &str| format!("{line} --cluster {}", cluster.display());
+    let dev_cluster = DevCluster::start(&user, &dir, " --secure --processes");
+    user.run_ok(&with_cluster_option("stream create paint-orders"));
+    user.publish_via_stdin(
         r#"{"who":"ada-7f3a","colour":"blue-91bc"}"#,
-        &with_cluster("publish paint-orders --key-field who --region us"),
+        &with_cluster_option("publish paint-orders --key-field who --region us"),
     );
-    let start = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let result = user.run(&with_cluster("check"));
+        let result = user.run(&with_cluster_option("check"));
         let output = String::from_utf8(result.stdout).unwrap();
         assert_eq!(result.status.code(), Some(1), "{output}{}", String::from_utf8_lossy(&result.stderr));
         assert!(output.starts_with("PROBLEM  this is a development cluster"), "{output}");
@@ -259,35 +263,36 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
         if output.ends_with("\nfine     nodes, shards, links, data\n1 problem\n") {
             break;
         }
-        assert!(start.elapsed() < READY_TIMEOUT, "{output}");
+        assert!(started_at.elapsed() < READY_TIMEOUT, "{output}");
     }
 
-    let text = std::fs::read(&cluster).unwrap();
-    let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
+    let cluster_file_bytes = std::fs::read(&cluster).unwrap();
+    let json: serde_json::Value = serde_json::from_slice(&cluster_file_bytes).unwrap();
     let pid = json["regions"][1]["nodes"][0]["pid"].as_u64().unwrap().to_string();
     assert!(Command::new("sh").args(["-c", "kill -KILL \"$0\"", &pid]).status().unwrap().success());
     let result: serde_json::Value =
-        serde_json::from_slice(&user.run(&with_cluster("check --json --skip development")).stdout).unwrap();
+        serde_json::from_slice(&user.run(&with_cluster_option("check --json --skip development")).stdout)
+            .unwrap();
     let first_finding = &result["findings"][0];
     assert_eq!(
         (&first_finding["check"], &first_finding["region"], &first_finding["verdict"]),
         (&"nodes".into(), &"eu".into(), &"problem".into())
     );
 
-    let create_output = user.run_ok(&with_cluster("support-bundle --file b.tar.gz"));
-    assert_eq!(create_output, "b.tar.gz\n");
-    assert!(user.run_err(&with_cluster("support-bundle --file b.tar.gz")).contains("already exists"));
-    user.run_ok(&with_cluster("support-bundle --file hidden.tar.gz --hide-names"));
+    let bundle_output = user.run_ok(&with_cluster_option("support-bundle --file b.tar.gz"));
+    assert_eq!(bundle_output, "b.tar.gz\n");
+    assert!(user.run_err(&with_cluster_option("support-bundle --file b.tar.gz")).contains("already exists"));
+    user.run_ok(&with_cluster_option("support-bundle --file hidden.tar.gz --hide-names"));
     let (files, redacted_files) = (unpack_bundle(&user, "b.tar.gz"), unpack_bundle(&user, "hidden.tar.gz"));
     let secrets = collect_secrets(&dir);
     assert!(secrets.len() > 6, "{secrets:?}");
-    for (name, text) in files.iter().chain(&redacted_files) {
-        let leaked_secret = secrets.iter().find(|secret| text.contains(secret.as_str()));
+    for (name, cluster_file_bytes) in files.iter().chain(&redacted_files) {
+        let leaked_secret = secrets.iter().find(|secret| cluster_file_bytes.contains(secret.as_str()));
         assert_eq!(leaked_secret, None, "{name}");
     }
     let file_text = |files: &[(String, String)], name: &str| {
         let entry = files.iter().find(|(file, _)| file.ends_with(name));
-        entry.map(|(_, text)| text.clone()).unwrap_or_else(|| panic!("no {name}"))
+        entry.map(|(_, cluster_file_bytes)| cluster_file_bytes.clone()).unwrap_or_else(|| panic!("no {name}"))
     };
     assert!(file_text(&files, "README.txt").contains("Nodes that did not report: eu-1 (2)"));
     assert!(!file_text(&files, "node-2/silent.txt").is_empty());
@@ -299,10 +304,15 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     );
     assert!(file_text(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
     assert!(file_text(&redacted_files, "node-1/metrics.txt").contains("stream=\"stream-"));
-    assert!(redacted_files.iter().all(|(_, text)| !text.contains("paint-orders")));
+    assert!(
+        redacted_files.iter().all(|(_, cluster_file_bytes)| !cluster_file_bytes.contains("paint-orders"))
+    );
     for json in ["check", "world", "lag", "nodes", "shards", "node-1/node"] {
-        let text = file_text(&files, &format!("{json}.json"));
-        assert!(serde_json::from_str::<serde_json::Value>(&text).is_ok(), "{text}");
+        let cluster_file_bytes = file_text(&files, &format!("{json}.json"));
+        assert!(
+            serde_json::from_str::<serde_json::Value>(&cluster_file_bytes).is_ok(),
+            "{cluster_file_bytes}"
+        );
     }
-    dev.stop();
+    dev_cluster.stop();
 }

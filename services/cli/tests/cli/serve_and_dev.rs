@@ -13,7 +13,7 @@ fn run_meridian(args: &[&str]) -> Output {
 }
 
 /// Runs a command that must be rejected and returns its stderr.
-fn run_rejected(args: &[&str]) -> String {
+fn run_expecting_rejection(args: &[&str]) -> String {
     let output = run_meridian(args);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(BAD_INPUT_EXIT_CODE), "{args:?}: {stderr}");
@@ -37,25 +37,25 @@ struct DevCluster {
 impl DevCluster {
     fn start(dir: &Path, extra_args: &[&str]) -> Self {
         let log = std::fs::File::create(dir.with_extension("out")).unwrap();
-        let data = dir.to_str().unwrap();
-        let args = ["dev", "--regions", "us", "--data", data, "--processes"];
+        let data_dir = dir.to_str().unwrap();
+        let args = ["dev", "--regions", "us", "--data", data_dir, "--processes"];
         let process = Command::new(MERIDIAN_BINARY)
             .args(args)
             .args(extra_args)
-            // Stdin closes when the test process exits for any reason.
+            // Stop the cluster when the test process exits for any reason, which closes the cluster's stdin.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut dev = Self { process, dir: dir.to_owned() };
+        let mut dev_cluster = Self { process, dir: dir.to_owned() };
         // Check the output too, because `cluster.json` could be left from an earlier run.
         wait_until("the world is ready", || {
-            assert_eq!(dev.process.try_wait().unwrap(), None, "dev ended: {}", dev.output());
-            dev.output().contains("cluster: ") && dir.join("cluster.json").exists()
+            assert_eq!(dev_cluster.process.try_wait().unwrap(), None, "dev ended: {}", dev_cluster.output());
+            dev_cluster.output().contains("cluster: ") && dir.join("cluster.json").exists()
         });
-        dev
+        dev_cluster
     }
 
     fn node_pid(&self) -> u32 {
@@ -99,25 +99,25 @@ fn is_running(pid: u32) -> bool {
 fn startup_errors_name_their_cause() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("world");
-    let mut dev = DevCluster::start(&data_dir, &[]);
+    let mut dev_cluster = DevCluster::start(&data_dir, &[]);
     let config = data_dir.join("us-1/node.toml");
     let file = config.to_str().unwrap().to_owned();
 
-    let in_use_error = run_rejected(&["serve", "--config", &file]);
+    let in_use_error = run_expecting_rejection(&["serve", "--config", &file]);
     assert!(in_use_error.contains("in use by process"), "{in_use_error}");
-    let in_use_error = run_rejected(&["dev", "--data", data_dir.to_str().unwrap()]);
+    let in_use_error = run_expecting_rejection(&["dev", "--data", data_dir.to_str().unwrap()]);
     assert!(in_use_error.contains("in use by process"), "{in_use_error}");
-    dev.stop();
+    dev_cluster.stop();
 
     let text = std::fs::read_to_string(&config).unwrap();
-    let error = run_rejected(&["format", "--config", &file]);
+    let error = run_expecting_rejection(&["format", "--config", &file]);
     assert!(error.contains("not empty"), "{error}");
 
     let port = text.split("client = \"127.0.0.1:").nth(1).unwrap().split('"').next().unwrap().to_owned();
     let port_holder = TcpListener::bind(format!("127.0.0.1:{port}")).unwrap();
-    let error = run_rejected(&["serve", "--config", &file]);
+    let error = run_expecting_rejection(&["serve", "--config", &file]);
     assert!(error.contains(&format!("cannot bind the client listener to 127.0.0.1:{port}")), "{error}");
-    let error = run_rejected(&["dev", "--data", data_dir.to_str().unwrap()]);
+    let error = run_expecting_rejection(&["dev", "--data", data_dir.to_str().unwrap()]);
     assert!(error.contains(&format!("port {port} (client listener of us-1) is in use")), "{error}");
     drop(port_holder);
 
@@ -127,18 +127,18 @@ fn startup_errors_name_their_cause() {
         ("[log]\nlevel = \"a=b=c\"", "log.level"),
     ] {
         std::fs::write(&config, format!("{text}\n{extra_args}\n")).unwrap();
-        let error = run_rejected(&["serve", "--config", &file]);
+        let error = run_expecting_rejection(&["serve", "--config", &file]);
         assert!(error.contains(&file) && error.contains(key), "{error}");
     }
     std::fs::write(&config, &text).unwrap();
 
     std::fs::remove_dir_all(data_dir.join("us-1/volume")).unwrap();
-    let error = run_rejected(&["serve", "--config", &file]);
+    let error = run_expecting_rejection(&["serve", "--config", &file]);
     assert!(
         error.contains("the `volume` directory is missing") && error.contains("give it a new id"),
         "{error}"
     );
-    let error = run_rejected(&["serve", "--config", "nowhere/node.toml"]);
+    let error = run_expecting_rejection(&["serve", "--config", "nowhere/node.toml"]);
     assert!(error.contains("nowhere/node.toml: cannot read"), "{error}");
 }
 
@@ -146,14 +146,14 @@ fn startup_errors_name_their_cause() {
 fn killed_node_restarts_manually_or_with_respawn() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("world");
-    let mut dev = DevCluster::start(&data_dir, &[]);
-    let first_pid = dev.node_pid();
+    let mut dev_cluster = DevCluster::start(&data_dir, &[]);
+    let first_pid = dev_cluster.node_pid();
     send_signal("KILL", first_pid);
-    wait_until("dev says so", || dev.output().contains("us-1: died: signal: 9"));
-    assert_eq!(dev.process.try_wait().unwrap(), None, "dev outlives its nodes");
+    wait_until("dev says so", || dev_cluster.output().contains("us-1: died: signal: 9"));
+    assert_eq!(dev_cluster.process.try_wait().unwrap(), None, "dev outlives its nodes");
     let config = data_dir.join("us-1/node.toml");
-    let mut manual_node = Command::new(MERIDIAN_BINARY)
-        // Stdin closes when this test ends, even by a failure.
+    let mut manually_started_node = Command::new(MERIDIAN_BINARY)
+        // Make the node exit when its stdin closes, which happens when this test ends, even if the test fails.
         .args(["serve", "--config", config.to_str().unwrap(), "--until-stdin-ends"])
         .stdin(Stdio::piped())
         .stderr(Stdio::null())
@@ -163,18 +163,18 @@ fn killed_node_restarts_manually_or_with_respawn() {
     let list_args = ["stream", "list", "--timeout", "30s", "--cluster", cluster.to_str().unwrap()];
     assert!(run_meridian(&list_args).status.success(), "same ports, same data");
     // `meridian dev` stops only the nodes that it started.
-    dev.stop();
-    assert_eq!(manual_node.try_wait().unwrap(), None);
-    send_signal("TERM", manual_node.id());
-    assert!(manual_node.wait().unwrap().success(), "SIGTERM drains and ends in order");
+    dev_cluster.stop();
+    assert_eq!(manually_started_node.try_wait().unwrap(), None);
+    send_signal("TERM", manually_started_node.id());
+    assert!(manually_started_node.wait().unwrap().success(), "SIGTERM drains and ends in order");
 
-    let mut dev = DevCluster::start(&data_dir, &["--respawn"]);
-    let second_pid = dev.node_pid();
+    let mut dev_cluster = DevCluster::start(&data_dir, &["--respawn"]);
+    let second_pid = dev_cluster.node_pid();
     send_signal("KILL", second_pid);
-    wait_until("cluster.json names the new process", || dev.node_pid() != second_pid);
-    let respawned_pid = dev.node_pid();
+    wait_until("cluster.json names the new process", || dev_cluster.node_pid() != second_pid);
+    let respawned_pid = dev_cluster.node_pid();
     assert!(is_running(respawned_pid));
-    dev.stop();
+    dev_cluster.stop();
     assert!(!is_running(respawned_pid), "the nodes stop with dev");
 }
 

@@ -24,8 +24,8 @@ const ELLIPSIS: &str = "…";
 struct TutorialStep<'a> {
     command: &'a str,
     sample_output: Vec<&'a str>,
-    any_order: bool,
-    retry: bool,
+    allows_any_output_order: bool,
+    allows_retry: bool,
     exit_code: i32,
 }
 
@@ -43,8 +43,8 @@ fn parse_steps(page: &str) -> Vec<TutorialStep<'_>> {
                 Some(command) => steps.push(TutorialStep {
                     command,
                     sample_output: Vec::new(),
-                    any_order: options.contains(&"any-order"),
-                    retry: options.contains(&"retry"),
+                    allows_any_output_order: options.contains(&"any-order"),
+                    allows_retry: options.contains(&"retry"),
                     exit_code: i32::from(options.contains(&"exit-1")),
                 }),
                 None => steps.last_mut().expect("a block starts with a command").sample_output.push(line),
@@ -96,16 +96,16 @@ fn lines_match(sample: &[String], actual: &[String]) -> bool {
 }
 
 fn output_matches(step: &TutorialStep<'_>, stdout: &str, stderr: &str) -> bool {
-    // A busy machine adds progress notices to stderr, so its lines are optional.
+    // Leave stderr out of the comparison, because a busy machine adds progress notices to it.
     let stderr: Vec<String> = stderr.lines().map(normalise).collect();
     let mut sample: Vec<String> =
         step.sample_output.iter().copied().map(normalise).filter(|line| !stderr.contains(line)).collect();
-    let mut actual: Vec<String> = stdout.lines().map(normalise).collect();
-    if step.any_order {
+    let mut actual_lines: Vec<String> = stdout.lines().map(normalise).collect();
+    if step.allows_any_output_order {
         sample.sort();
-        actual.sort();
+        actual_lines.sort();
     }
-    lines_match(&sample, &actual)
+    lines_match(&sample, &actual_lines)
 }
 
 /// The PID column of the table that `meridian dev` prints.
@@ -128,7 +128,12 @@ impl Process {
     }
 
     /// Waits until the process exits or `is_ready` accepts its stdout. Returns the exit code, if there is one.
-    fn wait(&mut self, command: &str, deadline: Instant, is_ready: impl Fn(&str) -> bool) -> Option<i32> {
+    fn wait_exited_or_ready(
+        &mut self,
+        command: &str,
+        deadline: Instant,
+        is_ready: impl Fn(&str) -> bool,
+    ) -> Option<i32> {
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code();
@@ -154,9 +159,9 @@ impl Drop for Process {
 /// Simulates the shell of someone following the tutorial: a working directory, exported variables and running servers.
 struct Shell {
     servers: Vec<Process>,
-    exports: Vec<String>,
+    export_commands: Vec<String>,
     /// Maps each example PID in the tutorial to the PID of the real node.
-    pids: HashMap<String, String>,
+    real_pid_by_example: HashMap<String, String>,
     spawn_count: usize,
     directory: TempDir,
 }
@@ -164,7 +169,13 @@ struct Shell {
 impl Shell {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        Self { servers: Vec::new(), exports: Vec::new(), pids: HashMap::new(), spawn_count: 0, directory }
+        Self {
+            servers: Vec::new(),
+            export_commands: Vec::new(),
+            real_pid_by_example: HashMap::new(),
+            spawn_count: 0,
+            directory,
+        }
     }
 
     fn spawn(&mut self, command: &str) -> Process {
@@ -173,7 +184,7 @@ impl Shell {
         let stderr = stdout.with_extension("stderr");
         let bin_dir = Path::new(env!("CARGO_BIN_EXE_meridian")).parent().unwrap();
         let child = Command::new("bash")
-            .args(["-e", "-o", "pipefail", "-c", &format!("{}\n{command}", self.exports.join("\n"))])
+            .args(["-e", "-o", "pipefail", "-c", &format!("{}\n{command}", self.export_commands.join("\n"))])
             .current_dir(self.directory.path())
             // Keeps the developer's own contexts and MERIDIAN_* variables out of the test.
             .env_clear()
@@ -189,11 +200,14 @@ impl Shell {
 
     fn run(&mut self, step: &TutorialStep<'_>) {
         if step.command.starts_with("export ") {
-            self.exports.push(step.command.to_owned());
+            self.export_commands.push(step.command.to_owned());
         } else if step.command.starts_with("meridian dev") || step.command.starts_with("meridian serve") {
             self.start_server(step);
         } else if let Some(pid) = step.command.strip_prefix("kill -9 ") {
-            let pid = self.pids.get(pid).expect("the page kills a PID from its `meridian dev` table");
+            let pid = self
+                .real_pid_by_example
+                .get(pid)
+                .expect("the page kills a PID from its `meridian dev` table");
             let command = format!("kill -9 {pid}");
             self.run_to_completion(step, &command);
         } else {
@@ -202,16 +216,17 @@ impl Shell {
     }
 
     fn start_server(&mut self, step: &TutorialStep<'_>) {
-        // Without --base-port, `meridian dev` reserves free ports for as long as it runs.
+        // Remove the tutorial's fixed --base-port, so that `meridian dev` picks free ports and reserves them while it
+        // runs.
         let command = step.command.trim_end_matches(" &").replace(" --base-port 7401", "");
         // Stdin closes when the test exits for any reason, so no server outlives it.
         let mut server = self.spawn(&format!("exec {command} --until-stdin-ends"));
         if command.starts_with("meridian dev") {
             let is_ready = |stdout: &str| stdout.ends_with("cluster.json\n");
-            server.wait(&command, Instant::now() + STEP_TIMEOUT, is_ready);
+            server.wait_exited_or_ready(&command, Instant::now() + STEP_TIMEOUT, is_ready);
             let (stdout, stderr) = server.output();
             assert!(output_matches(step, &stdout, &stderr), "{}", describe_mismatch(step, &stdout, &stderr));
-            self.pids.extend(
+            self.real_pid_by_example.extend(
                 node_pids(step.sample_output.iter().copied()).into_iter().zip(node_pids(stdout.lines())),
             );
         }
@@ -222,16 +237,16 @@ impl Shell {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let mut process = self.spawn(command);
-            let code = process.wait(command, deadline, |_| false);
+            let exit_code = process.wait_exited_or_ready(command, deadline, |_| false);
             let (stdout, stderr) = process.output();
-            if code == Some(step.exit_code) && output_matches(step, &stdout, &stderr) {
+            if exit_code == Some(step.exit_code) && output_matches(step, &stdout, &stderr) {
                 return;
             }
             std::thread::sleep(POLL_INTERVAL);
             // Retry only while there is time for one more attempt, so that outdated sample output is reported as a
             // mismatch, not as a timeout.
-            let may_retry = step.retry && Instant::now() + STEP_TIMEOUT / 2 < deadline;
-            assert!(may_retry, "exit code {code:?}\n{}", describe_mismatch(step, &stdout, &stderr));
+            let may_retry = step.allows_retry && Instant::now() + STEP_TIMEOUT / 2 < deadline;
+            assert!(may_retry, "exit code {exit_code:?}\n{}", describe_mismatch(step, &stdout, &stderr));
         }
     }
 }
@@ -244,7 +259,7 @@ fn describe_mismatch(step: &TutorialStep<'_>, stdout: &str, stderr: &str) -> Str
     )
 }
 
-fn run_page(path: &str) {
+fn run_page_commands(path: &str) {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).unwrap();
     let steps = parse_steps(&page);
     assert!(!steps.is_empty(), "{path} has no console block");
@@ -256,16 +271,16 @@ fn run_page(path: &str) {
 
 #[test]
 fn the_tutorial_works_as_written() {
-    run_page("docs/get-started/tutorial.md");
+    run_page_commands("docs/get-started/tutorial.md");
 }
 
 #[test]
 fn the_readme_example_works_as_written() {
-    run_page("README.md");
+    run_page_commands("README.md");
 }
 
 #[test]
-fn samples_ignore_only_values_that_vary() {
+fn expected_output_ignores_only_values_that_vary() {
     let steps =
         parse_steps("```console\n$ publish\npublished 1 event in 41.6 ms, 24 per second\n…\ndone\n```\n");
     let matches_sample = |stdout: &str| output_matches(&steps[0], stdout, "");

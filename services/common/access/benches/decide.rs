@@ -9,7 +9,7 @@ const ACCOUNT_COUNT: usize = 10_000;
 const GRANT_COUNT: usize = 100_000;
 const DECISION_COUNT: usize = 1_000_000;
 
-fn account(number: usize) -> PrincipalName {
+fn account_name(number: usize) -> PrincipalName {
     format!("service:account-{number:05}").parse().expect("a name")
 }
 
@@ -17,7 +17,7 @@ fn stream(number: usize, suffix: &str) -> Resource {
     format!("default/team-{}.orders-{number}{suffix}", number % 100).parse().expect("a resource")
 }
 
-fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources: &[Resource]) {
+fn measure_decisions(label: &str, grants: &Grants, principals: &[PrincipalName], resources: &[Resource]) {
     let start = Instant::now();
     let mut allowed_count = 0;
     for iteration in 0..DECISION_COUNT {
@@ -26,7 +26,7 @@ fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources
         let (principal, resource) =
             (&principals[index % principals.len()], &resources[index % resources.len()]);
         allowed_count +=
-            usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
+            usize::from(black_box(grants.authorize(principal, Permission::Publish, resource)).is_ok());
     }
     let time_per_decision =
         start.elapsed() / u32::try_from(DECISION_COUNT).expect("DECISION_COUNT fits in u32");
@@ -34,7 +34,7 @@ fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources
 }
 
 fn main() {
-    let principals: Vec<PrincipalName> = (0..ACCOUNT_COUNT).map(account).collect();
+    let principals: Vec<PrincipalName> = (0..ACCOUNT_COUNT).map(account_name).collect();
     let resources: Vec<Resource> = (0..GRANT_COUNT).map(|number| stream(number, "")).collect();
     let mut grants = Grants::default();
     for number in 0..GRANT_COUNT {
@@ -42,10 +42,10 @@ fn main() {
         let principal = principals[number % ACCOUNT_COUNT].clone();
         grants.insert(&Grant { principal, resource, role: Role::Publisher });
     }
-    measure("10 grants an account", &grants, &principals, &resources);
+    measure_decisions("10 grants an account", &grants, &principals, &resources);
     let mut single_account_grants = Grants::default();
     for grant in grants.iter_after(None) {
         single_account_grants.insert(&Grant { principal: principals[0].clone(), ..grant });
     }
-    measure("all grants on one account", &single_account_grants, &principals[..1], &resources);
+    measure_decisions("all grants on one account", &single_account_grants, &principals[..1], &resources);
 }

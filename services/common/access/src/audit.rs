@@ -17,13 +17,14 @@ pub enum AuditStage {
     /// A change has been authorized and is about to be applied.
     #[default]
     Requested,
-    /// A change has finished, successfully or not.
+    /// An audited call that makes a change has finished, successfully or not.
     Completed,
     /// A call was denied access.
     Refused,
 }
 
-/// An audit event, stored as JSON. Fields may be added but never change. Unknown or inapplicable fields are omitted.
+/// An audit event, stored as JSON. Later releases may add fields, but never change existing ones. A field is omitted if
+/// its value is unknown or does not apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuditEvent {
@@ -104,7 +105,7 @@ mod tests {
     /// Applications parse these events, so removing or changing a field breaks them.
     #[test]
     fn json_format_is_stable() {
-        let some_string = |some_string: &str| Some(some_string.to_owned());
+        let some_string = |text: &str| Some(text.to_owned());
         let event = AuditEvent {
             id: "7f".into(),
             stage: AuditStage::Completed,

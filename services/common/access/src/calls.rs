@@ -1,4 +1,5 @@
-//! The permission that each call of the client listener requires, from the `access` and `audit` options of the proto methods.
+//! The permission that each client RPC requires, as declared by the `access` and `audit` options of the RPC's proto
+//! method.
 
 use crate::Permission;
 
@@ -11,13 +12,14 @@ pub enum Scope {
     Tenant,
     /// The stream that the request names, whether or not it exists.
     Stream,
-    /// The consumer group that the request names, whether or not it exists.
+    /// The permission is checked on the consumer group that the request names, whether or not the group exists.
     Group,
-    /// The resource of the grant that the request names.
+    /// The permission is checked on the resource to which the grant in the request applies.
     Grant,
     /// The permission is checked for each item in the response. Items that the caller may not see are omitted.
     Rows,
-    /// The permission is checked on the cluster, but an organisation's owners need none for that organisation's data.
+    /// The caller needs the permission on the cluster, unless the caller is an owner of the organisation whose data is
+    /// accessed.
     Owned,
     /// Like `Owned`, except that permission to view a tenant is also enough to read that tenant's data.
     Used,

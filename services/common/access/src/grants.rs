@@ -1,4 +1,5 @@
-//! Grants and access decisions. The index answers in a few steps regardless of the number of grants.
+//! Grants, and the access decisions that follow from them. Grants are indexed, so a decision takes only a few lookups
+//! however many grants exist.
 
 use std::fmt;
 use std::str::FromStr;
@@ -121,10 +122,11 @@ impl AccessDenied {
     }
 }
 
-/// Returns the permission that an action actually requires on `resource`, or `None` if it is forbidden to everyone.
+/// Returns the permission that a caller must hold to use `permission` on `resource`, or `None` if no caller may do so.
+/// The result differs from `permission` only in the system tenant.
 fn required_permission(permission: Permission, resource: &Resource) -> Option<Permission> {
     let is_system_tenant = resource.tenant().is_some_and(TenantName::is_system);
-    if is_system_tenant { permission.for_system_tenant() } else { Some(permission) }
+    if is_system_tenant { permission.required_on_system_tenant() } else { Some(permission) }
 }
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
@@ -137,7 +139,8 @@ fn is_usage_stream(resource: &Resource) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants(NameTree<PrincipalGrants>);
 
-/// One principal's roles, by resource path. A resource's path starts with the paths of all resources that contain it.
+/// One principal's roles, by resource path. Paths are hierarchical: for example, a stream's path is a prefix of the
+/// paths of its groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct PrincipalGrants(NameTree<PathRoles>);
 
@@ -145,7 +148,7 @@ struct PrincipalGrants(NameTree<PathRoles>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct PathRoles {
     /// Roles on the stream or group with exactly this path.
-    exact_roles: RoleSet,
+    exact_path_roles: RoleSet,
     /// Roles on every resource whose path has this path as a prefix.
     prefix_roles: RoleSet,
 }
@@ -156,7 +159,7 @@ const MAX_STREAM_PATH_BYTES: usize = 2 * NAME_BYTES + 1;
 const MAX_GROUP_PATH_BYTES: usize = MAX_STREAM_PATH_BYTES + 1 + NAME_BYTES;
 
 /// Calls `f` with a resource's path: `TENANT/`, `TENANT/NAME`, `TENANT/NAME@GROUP`, or empty for the cluster.
-fn with_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
+fn with_resource_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
     match resource {
         Resource::Cluster => f(b""),
         Resource::Tenant(tenant) => with_stream_path(tenant, "", f),
@@ -168,7 +171,7 @@ fn with_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
 }
 
 fn with_stream_path<T>(tenant: &TenantName, name: &str, f: impl FnOnce(&[u8]) -> T) -> T {
-    with_joined::<MAX_STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
+    with_concatenated::<MAX_STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
 }
 
 /// Calls `f` with a group's path. An empty `group` gives the prefix of all groups of the stream.
@@ -178,11 +181,11 @@ fn with_group_path<T>(
     group: &str,
     f: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    with_joined::<MAX_GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], f)
+    with_concatenated::<MAX_GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], f)
 }
 
-/// Calls `f` with the concatenated parts, without allocating.
-fn with_joined<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]) -> T) -> T {
+/// Concatenates `parts` in a stack buffer of `BYTES` bytes, to avoid allocating, and calls `f` with the result.
+fn with_concatenated<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]) -> T) -> T {
     let (mut path, mut length) = ([0; BYTES], 0);
     for part in parts {
         path[length..length + part.len()].copy_from_slice(part.as_bytes());
@@ -192,7 +195,7 @@ fn with_joined<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]) -> T
 }
 
 /// Whether a grant on the resource matches only its exact path, rather than a path prefix.
-const fn is_exact(resource: &Resource) -> bool {
+const fn matches_exact_path_only(resource: &Resource) -> bool {
     matches!(resource, Resource::Stream(..) | Resource::Group(..))
 }
 
@@ -213,12 +216,15 @@ impl Grants {
         if old_roles == new_roles {
             return false;
         }
-        let is_exact = is_exact(&grant.resource);
+        let is_exact = matches_exact_path_only(&grant.resource);
         self.0.update(grant.principal.as_str().as_bytes(), |principal_grants| {
-            with_path(&grant.resource, |path| {
+            with_resource_path(&grant.resource, |path| {
                 principal_grants.0.update(path, |path_roles| {
-                    *(if is_exact { &mut path_roles.exact_roles } else { &mut path_roles.prefix_roles }) =
-                        new_roles
+                    *(if is_exact {
+                        &mut path_roles.exact_path_roles
+                    } else {
+                        &mut path_roles.prefix_roles
+                    }) = new_roles
                 });
             });
         });
@@ -228,10 +234,11 @@ impl Grants {
     /// Returns the roles granted directly on `resource`.
     fn roles_on(&self, principal: &PrincipalName, resource: &Resource) -> RoleSet {
         let principal_grants = self.0.get(principal.as_str().as_bytes());
-        let path_roles = principal_grants
-            .and_then(|principal_grants| with_path(resource, |path| principal_grants.0.get(path).copied()));
+        let path_roles = principal_grants.and_then(|principal_grants| {
+            with_resource_path(resource, |path| principal_grants.0.get(path).copied())
+        });
         let path_roles = path_roles.unwrap_or_default();
-        if is_exact(resource) { path_roles.exact_roles } else { path_roles.prefix_roles }
+        if matches_exact_path_only(resource) { path_roles.exact_path_roles } else { path_roles.prefix_roles }
     }
 
     /// Whether this exact grant exists.
@@ -259,7 +266,7 @@ impl Grants {
     ///
     /// # Errors
     /// [`AccessDenied`] names the missing permission.
-    pub fn decide(
+    pub fn authorize(
         &self,
         principal: &PrincipalName,
         permission: Permission,
@@ -298,7 +305,7 @@ impl Grants {
     }
 
     /// Whether a principal has any role on any resource in a tenant.
-    pub fn has_any_in(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
+    pub fn has_role_in_tenant(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
         let principal_grants = self.0.get(principal.as_str().as_bytes());
         let has_tenant_grant = |principal_grants: &PrincipalGrants| {
             with_stream_path(tenant, "", |path| principal_grants.0.has_prefix(path))
@@ -316,11 +323,14 @@ impl Grants {
         permission: Permission,
         tenant: &TenantName,
     ) -> bool {
-        let allows =
-            |path_roles: &PathRoles| path_roles.exact_roles.union(path_roles.prefix_roles).allows(permission);
+        let allows_permission = |path_roles: &PathRoles| {
+            path_roles.exact_path_roles.union(path_roles.prefix_roles).allows(permission)
+        };
         self.0.get(principal.as_str().as_bytes()).is_some_and(|principal_grants| {
             principal_grants.effective_roles(&Resource::Cluster).allows(permission)
-                || with_stream_path(tenant, "", |path| principal_grants.0.any_with_prefix(path, &allows))
+                || with_stream_path(tenant, "", |path| {
+                    principal_grants.0.any_with_prefix(path, &allows_permission)
+                })
         })
     }
 
@@ -363,19 +373,19 @@ impl Grants {
 impl PrincipalGrants {
     /// Returns the roles granted on a resource and on all resources that contain it.
     fn effective_roles(&self, resource: &Resource) -> RoleSet {
-        let is_exact = is_exact(resource);
+        let is_exact = matches_exact_path_only(resource);
         let mut roles = RoleSet::default();
-        with_path(resource, |path| {
+        with_resource_path(resource, |path| {
             self.0.visit_prefixes(path, |path_roles, is_full_path| {
                 roles = roles.union(path_roles.prefix_roles);
                 if is_full_path && is_exact {
-                    roles = roles.union(path_roles.exact_roles);
+                    roles = roles.union(path_roles.exact_path_roles);
                 }
             });
         });
         if let Resource::Group(tenant, stream, _) = resource {
             let path_roles = with_stream_path(tenant, stream.as_str(), |path| self.0.get(path).copied());
-            roles = roles.union(path_roles.unwrap_or_default().exact_roles);
+            roles = roles.union(path_roles.unwrap_or_default().exact_path_roles);
         }
         roles
     }
@@ -384,9 +394,11 @@ impl PrincipalGrants {
     /// read their stream.
     fn allows_via_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
-        let allows = |path_roles: &PathRoles| path_roles.exact_roles.allows(permission);
+        let grants_permission = |path_roles: &PathRoles| path_roles.exact_path_roles.allows(permission);
         applies_to_groups(permission)
-            && with_group_path(tenant, stream, "", |groups| self.0.any_with_prefix(groups, &allows))
+            && with_group_path(tenant, stream, "", |groups| {
+                self.0.any_with_prefix(groups, &grants_permission)
+            })
     }
 
     fn grants(&self, principal: &PrincipalName) -> Vec<Grant> {
@@ -396,13 +408,15 @@ impl PrincipalGrants {
             let prefix_resource =
                 if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
             for (resource, roles) in
-                [(name(path), path_roles.exact_roles), (prefix_resource, path_roles.prefix_roles)]
+                [(name(path), path_roles.exact_path_roles), (prefix_resource, path_roles.prefix_roles)]
             {
-                let grant_for = |resource: &Resource| {
+                let make_grant_builder = |resource: &Resource| {
                     let (principal, resource) = (principal.clone(), resource.clone());
                     move |role| Grant { principal: principal.clone(), resource: resource.clone(), role }
                 };
-                grants.extend(resource.iter().flat_map(|resource| roles.iter().map(grant_for(resource))));
+                grants.extend(
+                    resource.iter().flat_map(|resource| roles.iter().map(make_grant_builder(resource))),
+                );
             }
         }
         grants.sort();
@@ -427,7 +441,7 @@ mod tests {
     }
 
     fn is_allowed(grants: &Grants, principal: &str, permission: Permission, resource: &str) -> bool {
-        grants.decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap()).is_ok()
+        grants.authorize(&principal.parse().unwrap(), permission, &resource.parse().unwrap()).is_ok()
     }
 
     #[test]
@@ -512,14 +526,14 @@ mod tests {
                 "{principal} {permission} {resource}"
             );
         }
-        let suggested_grant = |principal: &str, permission, resource: &str| {
-            let denied = index
-                .decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap())
+        let suggest_grant = |principal: &str, permission, resource: &str| {
+            let denial = index
+                .authorize(&principal.parse().unwrap(), permission, &resource.parse().unwrap())
                 .unwrap_err();
             Grant {
-                role: denied.smallest_role().unwrap(),
-                principal: denied.principal,
-                resource: denied.resource,
+                role: denial.smallest_role().unwrap(),
+                principal: denial.principal,
+                resource: denial.resource,
             }
         };
         for (permission, resource, expected_grant) in [
@@ -528,7 +542,7 @@ mod tests {
             (Audit, "system/audit@siem", "service:billing auditor system/audit"),
             (Consume, "system/audit@siem", "service:billing auditor system/audit"),
         ] {
-            let suggestion = suggested_grant("service:billing", permission, resource);
+            let suggestion = suggest_grant("service:billing", permission, resource);
             assert_eq!((suggestion.to_string().as_str(), suggestion.check()), (expected_grant, Ok(())));
         }
     }
@@ -536,10 +550,10 @@ mod tests {
     #[test]
     fn group_accepts_only_read_roles() {
         for role in Role::ALL {
-            let check_on = |resource: &str| grant(&format!("service:a {role} {resource}")).check();
-            assert_eq!(check_on("default/orders").is_ok(), *role != Role::Billing);
+            let check_grant_on = |resource: &str| grant(&format!("service:a {role} {resource}")).check();
+            assert_eq!(check_grant_on("default/orders").is_ok(), *role != Role::Billing);
             assert_eq!(
-                check_on("default/orders@billing").is_ok(),
+                check_grant_on("default/orders@billing").is_ok(),
                 [Role::Viewer, Role::Consumer].contains(role),
                 "{role}"
             );
@@ -576,22 +590,24 @@ mod tests {
                 );
             }
         }
-        let denied = |permission| {
+        let denial_for = |permission| {
             index
-                .decide(&"service:dev".parse().unwrap(), permission, &"system/audit".parse().unwrap())
+                .authorize(&"service:dev".parse().unwrap(), permission, &"system/audit".parse().unwrap())
                 .unwrap_err()
         };
         assert!(
-            denied(Consume).to_string().contains("`meridian grant create service:dev auditor system/audit`")
+            denial_for(Consume)
+                .to_string()
+                .contains("`meridian grant create service:dev auditor system/audit`")
         );
-        assert_eq!(denied(Publish).smallest_role(), None);
-        assert!(denied(Publish).to_string().contains("this permission cannot be granted"));
+        assert_eq!(denial_for(Publish).smallest_role(), None);
+        assert!(denial_for(Publish).to_string().contains("this permission cannot be granted"));
     }
 
     #[test]
     fn billing_role_views_all_but_reads_only_usage() {
         use Permission::{Audit, Consume, ManageBilling, Publish, View};
-        let index =
+        let grant_index =
             grants(&["user:fin billing cluster", "user:aud auditor cluster", "user:own owner shop/*"]);
         for (principal, permission, resource, expected) in [
             ("user:fin", ManageBilling, "cluster", true),
@@ -608,7 +624,7 @@ mod tests {
             ("user:own", Consume, "system/usage", false),
         ] {
             assert_eq!(
-                is_allowed(&index, principal, permission, resource),
+                is_allowed(&grant_index, principal, permission, resource),
                 expected,
                 "{principal} {permission} {resource}"
             );
@@ -620,17 +636,20 @@ mod tests {
     #[test]
     fn denial_names_missing_permission_and_remedy() {
         let no_grants = Grants::default();
-        let denied = no_grants.decide(
+        let access_decision = no_grants.authorize(
             &"service:billing".parse().unwrap(),
             Permission::Publish,
             &"default/orders".parse().unwrap(),
         );
-        let text = denied.unwrap_err().to_string();
+        let error_message = access_decision.unwrap_err().to_string();
         assert!(
-            text.contains("service:billing does not have permission publish on default/orders"),
-            "{text}"
+            error_message.contains("service:billing does not have permission publish on default/orders"),
+            "{error_message}"
         );
-        assert!(text.contains("`meridian grant create service:billing publisher default/orders`"), "{text}");
+        assert!(
+            error_message.contains("`meridian grant create service:billing publisher default/orders`"),
+            "{error_message}"
+        );
     }
 
     #[test]
@@ -645,23 +664,23 @@ mod tests {
             "service:a consumer x/s@g",
             "service:b viewer x/*",
         ];
-        let mut index = grants(&grant_texts);
-        let listed_grants: Vec<Grant> = index.iter_after(None).collect();
+        let mut grant_index = grants(&grant_texts);
+        let listed_grants: Vec<Grant> = grant_index.iter_after(None).collect();
         assert_eq!(listed_grants.len(), grant_texts.len());
         assert!(listed_grants.is_sorted());
         for (position, grant) in listed_grants.iter().enumerate() {
             assert!(
-                index.iter_after(Some(grant)).eq(listed_grants[position + 1..].iter().cloned()),
+                grant_index.iter_after(Some(grant)).eq(listed_grants[position + 1..].iter().cloned()),
                 "{grant}"
             );
         }
-        assert!(!index.insert(&listed_grants[0]), "the same again");
-        index.remove_tenant(&"x".parse().unwrap());
-        assert_eq!(index.iter_after(None).count(), 2);
+        assert!(!grant_index.insert(&listed_grants[0]), "the same again");
+        grant_index.remove_tenant(&"x".parse().unwrap());
+        assert_eq!(grant_index.iter_after(None).count(), 2);
         for grant in &listed_grants {
-            index.remove(grant);
+            grant_index.remove(grant);
         }
-        assert_eq!(index, Grants::default());
+        assert_eq!(grant_index, Grants::default());
     }
 
     /// Compares the index with a linear scan of all grants.

@@ -9,5 +9,5 @@ pub struct HomeTenant {
     pub tenant: TenantName,
     /// Whether the cluster chose this home tenant automatically. An automatic home tenant is cleared when the principal
     /// loses its last grant in that tenant.
-    pub automatic: bool,
+    pub is_automatic: bool,
 }

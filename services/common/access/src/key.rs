@@ -7,7 +7,7 @@ use std::str::FromStr;
 use blake3::Hash;
 use meridian_types::Timestamp;
 
-use crate::{PrincipalName, Salt, Verifiers};
+use crate::{PrincipalName, Salt, ScramVerifiers};
 
 /// Identifies an API key. It is not secret, and appears in listings and logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,8 +70,8 @@ impl ApiKey {
     }
 
     /// Computes the key's SCRAM verifiers for a principal. This takes a few milliseconds.
-    pub fn verifiers(&self, principal: &PrincipalName) -> Verifiers {
-        Verifiers::new(&self.reveal(), Salt::for_principal(principal))
+    pub fn verifiers(&self, principal: &PrincipalName) -> ScramVerifiers {
+        ScramVerifiers::new(&self.reveal(), Salt::for_principal(principal))
     }
 
     /// Returns the full key, including the secret. Do not log it.
@@ -80,7 +80,7 @@ impl ApiKey {
     }
 }
 
-/// Omits the secret.
+/// Prints only the key's ID, so that the secret stays out of logs.
 impl fmt::Debug for ApiKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "mk_{}_…", self.id)
@@ -132,7 +132,7 @@ pub struct StoredKey {
     /// The hash of the key's secret.
     pub hash: KeyHash,
     /// Verifiers for using the key as a SCRAM password. `None` if the key was created before all nodes supported SCRAM.
-    pub scram: Option<Box<Verifiers>>,
+    pub scram: Option<Box<ScramVerifiers>>,
     pub created_at: Timestamp,
     /// The time from which the key is rejected, or `None` if it does not expire.
     pub expires_at: Option<Timestamp>,
@@ -163,7 +163,7 @@ impl StoredKey {
     ///
     /// # Errors
     /// [`KeyAuthError`] if the secret is wrong or the key has expired.
-    pub fn check(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
+    pub fn authenticate(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
         // Compare as `blake3::Hash`, whose equality check runs in constant time.
         let hashes_match = Hash::from_bytes(self.hash.0) == Hash::from_bytes(key.hash().0);
         if !hashes_match || self.id != key.id {
@@ -219,11 +219,14 @@ mod tests {
     fn rejects_wrong_secret_and_expired_key() {
         let key = ApiKey::new(KeyId(1), [7; 32]);
         let stored_key = to_stored_key(&key);
-        assert_eq!(stored_key.check(&key, Timestamp(99)), Ok(&stored_key.principal));
-        assert_eq!(stored_key.check(&key, Timestamp(100)), Err(KeyAuthError::Expired(KeyId(1))));
+        assert_eq!(stored_key.authenticate(&key, Timestamp(99)), Ok(&stored_key.principal));
+        assert_eq!(stored_key.authenticate(&key, Timestamp(100)), Err(KeyAuthError::Expired(KeyId(1))));
         let wrong_secret_key = ApiKey::new(KeyId(1), [8; 32]);
-        assert_eq!(stored_key.check(&wrong_secret_key, Timestamp(2)), Err(KeyAuthError::Unknown(KeyId(1))));
+        assert_eq!(
+            stored_key.authenticate(&wrong_secret_key, Timestamp(2)),
+            Err(KeyAuthError::Unknown(KeyId(1)))
+        );
         let wrong_id_key = ApiKey::new(KeyId(2), [7; 32]);
-        assert!(stored_key.check(&wrong_id_key, Timestamp(2)).is_err());
+        assert!(stored_key.authenticate(&wrong_id_key, Timestamp(2)).is_err());
     }
 }

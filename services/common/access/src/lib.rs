@@ -23,5 +23,5 @@ pub use key::{ApiKey, KeyAuthError, KeyError, KeyHash, KeyId, StoredKey, redact_
 pub use name::{PrincipalError, PrincipalKind, PrincipalName};
 pub use permission::{Permission, Role, UnknownNameError};
 pub use resource::{Resource, ResourceError};
-pub use scram::{SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, ScramVerifier, Signature, Verifiers};
+pub use scram::{SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, ScramVerifier, ScramVerifiers, Signature};
 pub use session::{Session, SessionToken, Sessions, TokenError};

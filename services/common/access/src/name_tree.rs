@@ -26,20 +26,21 @@ impl<V> Branch<V> {
         Self { first_byte: label[0], label, child }
     }
 
-    /// Strips the label from a name that starts with `first_byte`.
+    /// Removes this branch's label from the start of `name`, or returns `None` if `name` does not start with the label.
+    /// The caller must already have matched the first byte of `name`.
     fn strip_label<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         if self.label.len() == 1 { Some(&name[1..]) } else { name.strip_prefix(&*self.label) }
     }
 }
 
 impl<V> NameTree<V> {
-    /// Returns the value of a name, which may be the default.
+    /// Returns the value stored for `name`. The result may be `V::default()` if no value was set for that name.
     pub fn get(&self, name: &[u8]) -> Option<&V> {
         self.descend(name).and_then(|(node, unmatched)| unmatched.is_empty().then_some(&node.value))
     }
 
-    /// Walks down the tree along `prefix`. Returns the last node reached and the part of `prefix` that ends inside the
-    /// next label. `None` if no name has this prefix.
+    /// Walks down the tree along `prefix`. Returns the last node reached and the unmatched rest of `prefix`, which is
+    /// empty or is the start of a branch's label. `None` if no name has this prefix.
     fn descend<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
         let (mut node, mut unmatched) = (self, prefix);
         while let Some(first_byte) = unmatched.first() {
@@ -54,7 +55,8 @@ impl<V> NameTree<V> {
 
     /// Whether any name with this prefix has a value.
     pub fn has_prefix(&self, prefix: &[u8]) -> bool {
-        // Finding a node is enough, because `update` removes subtrees that have no values.
+        // If the prefix leads to a tree node, then some name with that prefix has a value, because `update` removes
+        // subtrees that have no values.
         self.descend(prefix).is_some()
     }
 
@@ -73,7 +75,7 @@ impl<V> NameTree<V> {
         predicate(&self.value) || self.branches.iter().any(|branch| branch.child.any_value(predicate))
     }
 
-    /// Returns the distinct parts of the names before the first `/`.
+    /// Returns the distinct first segments of the names. A name's first segment is the text before its first `/`.
     pub fn first_segments(&self) -> Vec<String> {
         let mut segments = Vec::new();
         self.collect_first_segments(&mut Vec::new(), &mut segments);
@@ -116,7 +118,7 @@ impl<V> NameTree<V> {
 }
 
 impl<V: Clone + Default + PartialEq> NameTree<V> {
-    /// Changes the value of a name.
+    /// Applies `change` to the value stored under `name`.
     pub fn update(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
         let Some(first_byte) = name.first() else { return change(&mut self.value) };
         let branch_index = match self.find_branch(*first_byte) {
@@ -163,10 +165,10 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
             entries.push((String::from_utf8_lossy(name).into_owned(), &self.value));
         }
         for branch in &self.branches {
-            let length = name.len();
+            let parent_name_len = name.len();
             name.extend_from_slice(&branch.label);
             branch.child.collect_entries(name, entries);
-            name.truncate(length);
+            name.truncate(parent_name_len);
         }
     }
 }
@@ -177,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// Compares the tree with a linear scan of a plain map.
+    /// Applies random updates to the tree and to a plain map, and checks that both give the same results.
     #[test]
     fn matches_map_model_and_removes_cleanly() {
         let mut seed = 7_u64;

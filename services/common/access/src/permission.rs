@@ -124,7 +124,7 @@ impl Role {
 impl Permission {
     /// Returns the permission that this action requires in the tenant `system`. Returns `None` for publishing, managing
     /// streams and operating, because only the cluster itself may change system streams.
-    pub(crate) const fn for_system_tenant(self) -> Option<Self> {
+    pub(crate) const fn required_on_system_tenant(self) -> Option<Self> {
         match self {
             Self::Consume => Some(Self::Audit),
             Self::View | Self::ManageAccess | Self::Audit | Self::ManageBilling => Some(self),

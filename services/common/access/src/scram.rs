@@ -44,7 +44,7 @@ impl ScramHash {
         digest::digest(self.digest_algorithm(), bytes).as_ref().to_vec()
     }
 
-    /// Derives the RFC's ClientKey and ServerKey.
+    /// Derives the SCRAM `ClientKey` and `ServerKey` (RFC 5802) from a password.
     fn derive_keys(self, password: &str, salt: Salt) -> (Vec<u8>, Vec<u8>) {
         let algorithm = match self {
             Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
@@ -80,7 +80,7 @@ pub struct ScramProof {
     /// The principal that the client claims to be.
     pub principal: PrincipalName,
     /// The hash function of the chosen mechanism.
-    pub hash: ScramHash,
+    pub hash_function: ScramHash,
     /// The SCRAM messages exchanged so far (AuthMessage in RFC 5802).
     pub auth_message: String,
     /// The proof bytes that the client sends (ClientProof in RFC 5802).
@@ -91,15 +91,17 @@ impl ScramProof {
     /// Computes a proof as a client does.
     pub fn new(
         principal: PrincipalName,
-        hash: ScramHash,
+        hash_function: ScramHash,
         auth_message: String,
         password: &str,
         salt: Salt,
     ) -> Self {
-        let (client_key, _) = hash.derive_keys(password, salt);
-        let client_proof =
-            xor(&client_key, &hash.hmac(&hash.hash_bytes(&client_key), auth_message.as_bytes()));
-        Self { principal, hash, auth_message, client_proof }
+        let (client_key, _) = hash_function.derive_keys(password, salt);
+        let client_proof = xor(
+            &client_key,
+            &hash_function.hmac(&hash_function.hash_bytes(&client_key), auth_message.as_bytes()),
+        );
+        Self { principal, hash_function, auth_message, client_proof }
     }
 }
 
@@ -125,7 +127,7 @@ impl ScramVerifier {
 
 /// A password's verifiers for all mechanisms.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Verifiers {
+pub struct ScramVerifiers {
     /// The verifier for SCRAM-SHA-256.
     pub sha256: ScramVerifier,
     /// The verifier for SCRAM-SHA-512.
@@ -133,13 +135,13 @@ pub struct Verifiers {
 }
 
 /// Omits the key material from debug output.
-impl fmt::Debug for Verifiers {
+impl fmt::Debug for ScramVerifiers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Verifiers").finish_non_exhaustive()
     }
 }
 
-impl Verifiers {
+impl ScramVerifiers {
     /// Computes the verifiers of a password. This takes a few milliseconds.
     pub fn new(password: &str, salt: Salt) -> Self {
         let derive_verifier = |hash| ScramVerifier::new(hash, password, salt);
@@ -149,7 +151,7 @@ impl Verifiers {
     /// Verifies a proof and returns the server signature. Returns `None` if the proof is for another password or
     /// exchange.
     pub fn verify_proof(&self, proof: &ScramProof) -> Option<Signature> {
-        let (hash, auth_message) = (proof.hash, proof.auth_message.as_bytes());
+        let (hash, auth_message) = (proof.hash_function, proof.auth_message.as_bytes());
         let ScramVerifier { stored_key, server_key } = match hash {
             ScramHash::Sha256 => &self.sha256,
             ScramHash::Sha512 => &self.sha512,
@@ -168,7 +170,7 @@ mod tests {
     use super::*;
     use crate::{ApiKey, KeyId};
 
-    fn hex(bytes: &[u8]) -> String {
+    fn to_hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
     }
 
@@ -196,7 +198,7 @@ mod tests {
             assert!(verifiers.verify_proof(&proof).is_some());
             for wrong_proof in [
                 compute_proof(&other_key),
-                ScramProof { hash: other_hash, ..proof.clone() },
+                ScramProof { hash_function: other_hash, ..proof.clone() },
                 ScramProof { auth_message: "other message".into(), ..proof.clone() },
                 ScramProof { client_proof: Vec::new(), ..proof.clone() },
                 ScramProof { client_proof: [&proof.client_proof[..], &[0]].concat(), ..proof.clone() },
@@ -209,14 +211,14 @@ mod tests {
     /// Pins the salt and verifier bytes, because changing them would stop all existing API keys from authenticating.
     #[test]
     fn salt_and_verifiers_are_stable() {
-        assert_eq!(hex(&Salt::for_principal(&billing_principal()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
+        assert_eq!(to_hex(&Salt::for_principal(&billing_principal()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
         assert_ne!(
             Salt::for_principal(&billing_principal()),
             Salt::for_principal(&"user:billing".parse().unwrap())
         );
         let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing_principal());
         let format_key_prefixes =
-            |verifier: &ScramVerifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
+            |verifier: &ScramVerifier| [to_hex(&verifier.stored_key[..8]), to_hex(&verifier.server_key[..8])];
         assert_eq!(format_key_prefixes(&verifiers.sha256), ["9939b4adf2605c08", "247aab603287df22"]);
         assert_eq!(format_key_prefixes(&verifiers.sha512), ["63cbd813f0a7a5eb", "6a86ccedd08a87ab"]);
         assert_eq!(format!("{verifiers:?}"), "Verifiers { .. }");

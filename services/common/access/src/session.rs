@@ -17,7 +17,7 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// The maximum number of sessions on a node.
 const MAX_SESSIONS: usize = 1000;
 
-/// The 256 random bits that a client presents with each request.
+/// The secret that identifies a login session: 256 random bits that the client sends with each request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SessionToken([u8; 32]);
 
@@ -45,7 +45,7 @@ impl fmt::Debug for SessionToken {
     }
 }
 
-/// An error from parsing a token. It does not include the input.
+/// An error from parsing a session token. The error omits the input, which may be a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid session token")]
 pub struct TokenError;

@@ -3,7 +3,7 @@
 
 use meridian_access::{CALLS, Permission, Requirement, Role, Scope};
 
-const PREAMBLE: &str = "\
+const PAGE_PREAMBLE: &str = "\
 # Permissions
 
 <!-- Generated from services/common/access/src by `MERIDIAN_BLESS=1 cargo test -p meridian-access --test reference`. Do not edit. -->
@@ -34,7 +34,7 @@ fn roles_table() -> String {
     table_markdown
 }
 
-fn calls_table() -> String {
+fn render_calls_table() -> String {
     let mut text = markdown_row(["call", "permission", "resource", "audited"].map(str::to_owned));
     text += &markdown_row(["---"; 4].map(str::to_owned));
     for call in CALLS {
@@ -72,7 +72,8 @@ fn permissions_page_is_up_to_date() {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
     let page_path = "../../../docs/reference/permissions.md";
-    let generated_page = format!("{PREAMBLE}## Roles\n\n{}\n## Calls\n\n{}", roles_table(), calls_table());
+    let generated_page =
+        format!("{PAGE_PREAMBLE}## Roles\n\n{}\n## Calls\n\n{}", roles_table(), render_calls_table());
     if std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1") {
         std::fs::write(page_path, &generated_page).expect("the page can be written");
     }

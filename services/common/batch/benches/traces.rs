@@ -10,7 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, Codec, CompletedStep, Event, Limits, MaybeTraces, Step, Traces, accept, sampled,
+    BatchBuilder, Codec, CompletedStep, Event, Limits, MaybeTraces, StepTracer, TraceStep,
+    accept_non_transactional, sampled,
 };
 use meridian_types::{Lane, Offset};
 
@@ -22,7 +23,7 @@ const EVENTS_PER_ROUND: u32 = 6_400;
 #[derive(Default)]
 struct CountingTracer(AtomicU64);
 
-impl Traces for CountingTracer {
+impl StepTracer for CountingTracer {
     fn record(&self, step: CompletedStep) -> bool {
         self.0.fetch_add(step.batch.len() as u64, Ordering::Relaxed);
         true
@@ -40,17 +41,18 @@ fn build_batch(events: u32) -> Bytes {
 
 #[inline(never)]
 fn validate_only(batch: &Bytes) -> u32 {
-    accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid").1.events
+    accept_non_transactional(batch.clone(), &Limits::DEFAULT).expect("the batch is valid").1.events
 }
 
 /// Mimics a gateway's publish path: validates the batch and, if tracing is on, reports it to the tracer.
 #[inline(never)]
 fn publish(batch: &Bytes, traces: &MaybeTraces) -> u32 {
-    let (batch, info) = accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid");
+    let (batch, info) =
+        accept_non_transactional(batch.clone(), &Limits::DEFAULT).expect("the batch is valid");
     let traced_batch = traces.as_ref().map(|_| batch.clone());
     if let Some((traces, batch)) = traces.as_ref().zip(traced_batch) {
         traces.record(CompletedStep {
-            step: Step::Publish,
+            step: TraceStep::Publish,
             lane: Lane::default(),
             base_offset: Offset(0),
             event_count: info.events,
@@ -73,7 +75,7 @@ fn time_per_batch(batch_count: u32, work: impl Fn() -> u32) -> Duration {
     start.elapsed() / batch_count
 }
 
-/// Returns the shortest time, because longer ones were disturbed by other processes.
+/// Returns the shortest of the measured times, because the longer measurements were disturbed by other processes.
 fn fastest_time(times_per_variant: Vec<Duration>) -> Duration {
     times_per_variant.into_iter().min().unwrap_or_default()
 }
@@ -84,7 +86,7 @@ fn main() {
     for events in [1, 64] {
         let (batch, batch_count) = (build_batch(events), EVENTS_PER_ROUND / events);
         let find_sampled = || {
-            sampled(&batch, &Limits::DEFAULT, 128, |_, _| true)
+            find_sampled_events(&batch, &Limits::DEFAULT, 128, |_, _| true)
                 .map_or(0, |sampled_events| sampled_events.len() as u32)
         };
         let mut times_per_variant = [const { Vec::new() }; 4];
@@ -96,7 +98,7 @@ fn main() {
                 .push(time_per_batch(batch_count, || publish(black_box(&batch), black_box(&tracing_on))));
             times_per_variant[3].push(time_per_batch(batch_count, find_sampled));
         }
-        let [baseline, tracing_off, tracing_on, find_sampled] = times_per_variant.map(fastest_time);
+        let [baseline, tracing_off, tracing_on, find_sampled_time] = times_per_variant.map(fastest_time);
         let ratio_to_baseline = |time: Duration| time.as_secs_f64() / baseline.as_secs_f64();
         println!("a batch of {events} KiB, an event each: checked in {baseline:?}");
         println!(
@@ -107,6 +109,6 @@ fn main() {
             "  traces are on:                 {tracing_on:?}, {:.3} of that",
             ratio_to_baseline(tracing_on)
         );
-        println!("  looking into it, on a thread:  {find_sampled:?}");
+        println!("  looking into it, on a thread:  {find_sampled_time:?}");
     }
 }

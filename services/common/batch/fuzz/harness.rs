@@ -2,7 +2,7 @@
 #![allow(dead_code, missing_docs)] // Each fuzz target uses only some of these functions.
 
 use bytes::Bytes;
-use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, MAGIC};
+use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, MAGIC};
 use meridian_batch::{
     BatchBuilder, BatchView, Codec, Event, HEADER_BYTES, Header, Limits, MAX_TIMESTAMP, Producer, Sequence,
     decode, validate,
@@ -14,7 +14,7 @@ const LIMITS: Limits = Limits {
     batch_bytes: 64 * 1024,
     uncompressed_bytes: 96 * 1024,
     event_bytes: 8 * 1024,
-    event_headers: 16,
+    max_headers_per_event: 16,
     events: 500,
 };
 
@@ -30,8 +30,8 @@ pub fn check_arbitrary_bytes(data: &[u8]) {
 
 /// Corrects the length, magic and CRC. `batch` must be at least as long as a header.
 pub fn repair_header(batch: &mut [u8]) {
-    let batch_length = (batch.len() - (BATCH_LENGTH + 4)) as i32;
-    batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&batch_length.to_be_bytes());
+    let batch_length = (batch.len() - (BATCH_LENGTH_OFFSET + 4)) as i32;
+    batch[BATCH_LENGTH_OFFSET..BATCH_LENGTH_OFFSET + 4].copy_from_slice(&batch_length.to_be_bytes());
     batch[MAGIC] = 2;
     let Ok(view) = BatchView::new(batch) else { panic!("length and magic are right") };
     let crc = view.computed_crc();
@@ -65,7 +65,7 @@ fn check_batch(data: &[u8]) {
     let records: Vec<_> = records.collect();
     assert_eq!(records.len(), batch_info.events as usize);
     assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(batch_info.events)));
-    assert!(records.iter().all(|r| r.event.bytes() <= LIMITS.event_bytes));
+    assert!(records.iter().all(|r| r.event.payload_bytes() <= LIMITS.event_bytes));
     assert_eq!(records.iter().map(|r| r.event.timestamp).max(), Some(batch_info.max_timestamp));
     let events: Vec<_> = records.into_iter().map(|r| r.event).collect();
     assert_round_trip(batch_info.codec, batch_info.producer, &events);
@@ -140,7 +140,7 @@ impl FuzzInput<'_> {
         head
     }
 
-    /// Returns null or a repeated byte sequence, so that codecs have something to compress.
+    /// Returns `None`, or bytes for a key or value. The bytes repeat one short sequence, so that they are compressible.
     fn nullable_bytes(&mut self) -> Option<Bytes> {
         let repeat_count = usize::from(self.next_byte() % 50);
         (repeat_count > 0).then(|| Bytes::from(self.take_bytes(32).repeat(repeat_count - 1)))

@@ -40,9 +40,9 @@ impl BatchBuilder {
     /// Sets the limits, capped at the format's 31-bit lengths and counts.
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
-        const MAX_FORMAT_LENGTH: usize = i32::MAX as usize;
+        const MAX_ENCODABLE_LENGTH: usize = i32::MAX as usize;
         let (batch_bytes, events) =
-            (limits.batch_bytes.min(MAX_FORMAT_LENGTH), limits.events.min(MAX_FORMAT_LENGTH));
+            (limits.batch_bytes.min(MAX_ENCODABLE_LENGTH), limits.events.min(MAX_ENCODABLE_LENGTH));
         self.limits = Limits { batch_bytes, events, ..limits };
         self
     }
@@ -69,7 +69,7 @@ impl BatchBuilder {
     }
 
     /// Moves the builder's encoded bytes into `buffer`, so that its allocation is reused.
-    pub fn move_into(&mut self, mut buffer: Vec<u8>) {
+    pub fn move_into_buffer(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(&self.buffer);
         self.buffer = buffer;
@@ -85,16 +85,17 @@ impl BatchBuilder {
     }
 
     /// Returns the uncompressed size of the batch in bytes. Compression never makes it larger.
-    pub fn bytes(&self) -> usize {
+    pub fn uncompressed_bytes(&self) -> usize {
         self.buffer.len()
     }
 
     /// Adds an event.
     ///
     /// # Errors
-    /// Fails if the event itself exceeds a limit, or if the batch is full, which [`BatchError::is_full`] indicates. In
-    /// that case, build this batch and push the event to a new one. If an empty batch is full too, the event is too
-    /// large.
+    /// Fails if the event itself exceeds a limit, or if the batch is full.
+    ///
+    /// If [`BatchError::is_full`] is true, build this batch and push the event to a new one. If the new, empty batch
+    /// also reports that it is full, the event is too large for any batch.
     pub fn push(&mut self, event: &Event) -> Result<(), BatchError> {
         let event_index = self.event_count;
         let timestamp = i64::try_from(event.timestamp.0).ok().filter(|time| *time <= MAX_TIMESTAMP).ok_or(
@@ -103,13 +104,13 @@ impl BatchBuilder {
                 fault: RecordFault::Timestamp(i128::from(event.timestamp.0)),
             },
         )?;
-        if event.headers.len() > self.limits.event_headers {
-            let (headers, limit) = (event.headers.len(), self.limits.event_headers);
+        if event.headers.len() > self.limits.max_headers_per_event {
+            let (headers, limit) = (event.headers.len(), self.limits.max_headers_per_event);
             return Err(BatchError::TooManyHeaders { index: event_index, headers, limit });
         }
-        if event.bytes() > self.limits.event_bytes {
-            let (bytes, limit) = (event.bytes(), self.limits.event_bytes);
-            return Err(BatchError::EventTooLarge { index: event_index, bytes, limit });
+        if event.payload_bytes() > self.limits.event_bytes {
+            let (new_batch_bytes, limit) = (event.payload_bytes(), self.limits.event_bytes);
+            return Err(BatchError::EventTooLarge { index: event_index, bytes: new_batch_bytes, limit });
         }
         if event_index as usize >= self.limits.events {
             return Err(BatchError::TooManyEvents {
@@ -121,20 +122,20 @@ impl BatchBuilder {
         let base_timestamp = if event_index == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta = timestamp - base_timestamp;
         let body_bytes = record_body_size(event, timestamp_delta, event_index);
-        let bytes = self.buffer.len() + varint::encoded_len(body_bytes as i64) + body_bytes;
-        if bytes > self.limits.batch_bytes {
-            return Err(BatchError::TooLarge { bytes, limit: self.limits.batch_bytes });
+        let new_batch_bytes = self.buffer.len() + varint::encoded_len(body_bytes as i64) + body_bytes;
+        if new_batch_bytes > self.limits.batch_bytes {
+            return Err(BatchError::TooLarge { bytes: new_batch_bytes, limit: self.limits.batch_bytes });
         }
-        if bytes - HEADER_BYTES > self.limits.uncompressed_bytes {
+        if new_batch_bytes - HEADER_BYTES > self.limits.uncompressed_bytes {
             return Err(BatchError::Uncompressed { limit: self.limits.uncompressed_bytes });
         }
 
-        self.buffer.reserve(bytes - self.buffer.len());
+        self.buffer.reserve(new_batch_bytes - self.buffer.len());
         varint::write(&mut self.buffer, body_bytes as i64);
         write_record_body(&mut self.buffer, event, timestamp_delta, event_index);
         debug_assert_eq!(
             self.buffer.len(),
-            bytes,
+            new_batch_bytes,
             "internal error: the encoded size of an event differs from its calculated size"
         );
         self.base_timestamp = base_timestamp;
@@ -145,8 +146,9 @@ impl BatchBuilder {
 
     /// Finishes the batch. Its offset and epoch are 0 until a leader [stamps](crate::stamp) it.
     ///
-    /// The records stay uncompressed if the codec saves less than a sixteenth, which would not repay the readers' work.
-    /// For a large batch a sample decides, so incompressible data costs almost nothing.
+    /// The records stay uncompressed if the codec saves less than a sixteenth of their size, which is not worth the
+    /// readers' cost of decompression. For a large batch, the saving is estimated from a sample, so little time is
+    /// spent on incompressible data.
     ///
     /// # Errors
     /// [`BatchError::Empty`], [`BatchError::Producer`] if the producer's id or epoch is negative, or
@@ -197,7 +199,7 @@ impl BatchBuilder {
     }
 }
 
-fn nullable_size(field_bytes: Option<&Bytes>) -> usize {
+fn nullable_field_encoded_len(field_bytes: Option<&Bytes>) -> usize {
     field_bytes.map_or(varint::encoded_len(-1), |field_bytes| {
         varint::encoded_len(field_bytes.len() as i64) + field_bytes.len()
     })
@@ -218,12 +220,16 @@ fn record_body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> u
     let header_bytes: usize = event
         .headers
         .iter()
-        .map(|h| varint::encoded_len(h.key.len() as i64) + h.key.len() + nullable_size(h.value.as_ref()))
+        .map(|h| {
+            varint::encoded_len(h.key.len() as i64)
+                + h.key.len()
+                + nullable_field_encoded_len(h.value.as_ref())
+        })
         .sum();
     1 + varint::encoded_len(timestamp_delta)
         + varint::encoded_len(i64::from(offset_delta))
-        + nullable_size(event.key.as_ref())
-        + nullable_size(event.value.as_ref())
+        + nullable_field_encoded_len(event.key.as_ref())
+        + nullable_field_encoded_len(event.value.as_ref())
         + varint::encoded_len(event.headers.len() as i64)
         + header_bytes
 }

@@ -22,10 +22,11 @@ pub(crate) const LZ4_BLOCK_BYTES: usize = 64 * 1024;
 /// The bit in a block's length that marks the block as uncompressed.
 pub(crate) const LZ4_UNCOMPRESSED_FLAG: u32 = 1 << 31;
 /// Records larger than this are compressed only if a sample of them compresses well.
-const SAMPLING_THRESHOLD_BYTES: usize = 16 * 1024;
-/// The shape of the sample that tests compressibility: (number of evenly spread pieces, bytes per piece). Each piece is
-/// long enough to show repetition between small records. Several pieces are taken so that one large record cannot
-/// decide for the whole batch.
+const COMPRESSION_SAMPLING_MIN_BYTES: usize = 16 * 1024;
+/// The number of pieces, and the bytes per piece, that are sampled from a batch to test whether it is compressible.
+///
+/// Each piece is long enough to show repetition between small records. The pieces are spread evenly, so that one large
+/// record does not determine the result for the whole batch.
 const SAMPLE_PIECES_AND_BYTES: (usize, usize) = (4, 1024);
 
 /// Returns `header_bytes` zero bytes followed by the compressed `records`, or `None` if compression saves too little.
@@ -36,13 +37,13 @@ pub(crate) fn compress_with_header_space(
     records: &[u8],
 ) -> Result<Option<Vec<u8>>, BatchError> {
     if codec == Codec::None
-        || records.len() > SAMPLING_THRESHOLD_BYTES && !is_compressible(codec, &take_sample(records))?
+        || records.len() > COMPRESSION_SAMPLING_MIN_BYTES && !is_compressible(codec, &take_sample(records))?
     {
         return Ok(None);
     }
     let mut compressed = vec![0; header_bytes];
     compress(codec, records, &mut compressed)?;
-    if !saves_enough(compressed.len() - header_bytes, records.len()) {
+    if !is_compression_worthwhile(compressed.len() - header_bytes, records.len()) {
         return Ok(None);
     }
     compressed.shrink_to_fit();
@@ -52,12 +53,12 @@ pub(crate) fn compress_with_header_space(
 fn is_compressible(codec: Codec, sample: &[u8]) -> Result<bool, BatchError> {
     let mut compressed = Vec::new();
     compress(codec, sample, &mut compressed)?;
-    Ok(saves_enough(compressed.len(), sample.len()))
+    Ok(is_compression_worthwhile(compressed.len(), sample.len()))
 }
 
 /// Whether compression saves at least a sixteenth of the size. A smaller saving is not worth the time to compress and
 /// decompress.
-const fn saves_enough(compressed_len: usize, original_len: usize) -> bool {
+const fn is_compression_worthwhile(compressed_len: usize, original_len: usize) -> bool {
     compressed_len <= original_len - original_len.div_ceil(16)
 }
 
@@ -94,10 +95,10 @@ fn compress_gzip(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 fn compress_snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut encoder = snap::raw::Encoder::new();
     out.extend_from_slice(&XERIAL_HEADER);
-    for block in records.chunks(XERIAL_BLOCK_BYTES) {
-        let block = encoder.compress_vec(block)?;
-        out.extend_from_slice(&(block.len() as u32).to_be_bytes());
-        out.extend_from_slice(&block);
+    for compressed_block in records.chunks(XERIAL_BLOCK_BYTES) {
+        let compressed_block = encoder.compress_vec(compressed_block)?;
+        out.extend_from_slice(&(compressed_block.len() as u32).to_be_bytes());
+        out.extend_from_slice(&compressed_block);
     }
     Ok(())
 }
@@ -178,14 +179,14 @@ mod tests {
     #[test]
     fn compresses_only_compressible_records() {
         for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-            for bytes in [100, SAMPLING_THRESHOLD_BYTES, SAMPLING_THRESHOLD_BYTES + 1, 200_000] {
+            for bytes in [100, COMPRESSION_SAMPLING_MIN_BYTES, COMPRESSION_SAMPLING_MIN_BYTES + 1, 200_000] {
                 assert_eq!(
                     compress_with_header_space(61, codec, &random_bytes(bytes)),
                     Ok(None),
                     "{codec} {bytes}"
                 );
             }
-            for bytes in [600, SAMPLING_THRESHOLD_BYTES, SAMPLING_THRESHOLD_BYTES + 1, 200_000] {
+            for bytes in [600, COMPRESSION_SAMPLING_MIN_BYTES, COMPRESSION_SAMPLING_MIN_BYTES + 1, 200_000] {
                 let compressed =
                     compress_with_header_space(61, codec, &repeated_json(bytes)).unwrap().unwrap();
                 assert_eq!(compressed[..61], [0; 61]);

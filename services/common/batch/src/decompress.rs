@@ -13,11 +13,11 @@ use crate::compress::{LZ4_BLOCK_BYTES, LZ4_HEADER, LZ4_UNCOMPRESSED_FLAG, XERIAL
 use crate::{BatchError, Codec};
 
 /// Log2 of the largest Zstandard window that the decoder will allocate: 8 MiB, which `zstd -19` needs.
-const ZSTD_WINDOW_LOG: u32 = 23;
+const MAX_ZSTD_WINDOW_LOG: u32 = 23;
 /// The start of every LZ4 frame.
 const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 /// The bits of an LZ4 frame's FLG byte for the version and for independent blocks.
-const LZ4_VERSION_AND_INDEPENDENT: u8 = 0b1110_0000;
+const LZ4_CHECKED_FLAGS_MASK: u8 = 0b1110_0000;
 /// The required LZ4 FLG bits: version 01 and independent blocks.
 const LZ4_EXPECTED_FLAGS: u8 = 0b0110_0000;
 /// An upper bound on snappy's expansion ratio: a 64-byte copy is encoded in 3 bytes.
@@ -40,7 +40,7 @@ pub(crate) fn decompress(codec: Codec, bytes: &[u8], max_bytes: usize) -> Result
         Codec::Zstd => {
             let decode_error = |error: io::Error| decompress_error(codec, error);
             let mut decoder = ZstdDecoder::with_buffer(bytes).map_err(decode_error)?.single_frame();
-            decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(decode_error)?;
+            decoder.window_log_max(MAX_ZSTD_WINDOW_LOG).map_err(decode_error)?;
             let records = read_capped(codec, &mut decoder, bytes.len(), max_bytes)?;
             reject_trailing_bytes(codec, decoder.finish(), records)
         }
@@ -110,10 +110,10 @@ fn decompress_snappy(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchErr
         return Ok(records);
     };
     while !blocks.is_empty() {
-        let truncation_error = || decompress_error(Codec::Snappy, "truncated inside a block");
-        let (block_len, rest) = blocks.split_first_chunk().ok_or_else(truncation_error)?;
+        let truncated_input_error = || decompress_error(Codec::Snappy, "truncated inside a block");
+        let (block_len, rest) = blocks.split_first_chunk().ok_or_else(truncated_input_error)?;
         let block_len = u32::from_be_bytes(*block_len) as usize;
-        let (block, rest) = rest.split_at_checked(block_len).ok_or_else(truncation_error)?;
+        let (block, rest) = rest.split_at_checked(block_len).ok_or_else(truncated_input_error)?;
         decompress_snappy_block(block, &mut records, max_bytes)?;
         blocks = rest;
     }
@@ -157,7 +157,7 @@ fn decompress_lz4(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError>
     // Accept only the frames that Kafka can read. This excludes legacy frames, skippable frames and dependent blocks.
     let flags_byte = bytes.strip_prefix(&LZ4_MAGIC).and_then(|unread| unread.first());
     match flags_byte {
-        Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED_FLAGS => {}
+        Some(flg) if flg & LZ4_CHECKED_FLAGS_MASK == LZ4_EXPECTED_FLAGS => {}
         Some(_) => {
             return Err(decompress_error(
                 Codec::Lz4,
@@ -169,35 +169,37 @@ fn decompress_lz4(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError>
     let mut decoder = FrameDecoder::new(EofTracker { unread: bytes, hit_eof: false });
     let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), max_bytes)?;
     let EofTracker { unread, hit_eof } = decoder.into_inner();
-    // Reject a frame without an end mark, which the decoder would accept if it ends between two blocks.
+    // Reject an LZ4 frame without an end mark. The library's decoder would accept a frame that is cut off between two
+    // blocks.
     if hit_eof {
         return Err(decompress_error(Codec::Lz4, "truncated before the end mark"));
     }
     reject_trailing_bytes(Codec::Lz4, unread, records)
 }
 
-/// Decompresses the blocks and end mark of a frame with the header that Meridian and Kafka write. Unlike the library's
-/// decoder, this writes directly into the output buffer.
+/// Decompresses the part of an LZ4 frame that follows the header: the blocks and the end mark. The header must be the
+/// one that Meridian and Kafka write. Unlike the library's decoder, this function writes directly into the output
+/// buffer.
 fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
     let truncation_error = || decompress_error(Codec::Lz4, "truncated before the end mark");
     let mut records = Vec::new();
     // The number of decompressed bytes in `records`. The bytes after them are zeroed spare space.
     let mut filled_len = 0;
     loop {
-        let (length, rest) = bytes.split_first_chunk().ok_or_else(truncation_error)?;
-        let length = u32::from_le_bytes(*length);
-        if length == 0 {
+        let (block_header, rest) = bytes.split_first_chunk().ok_or_else(truncation_error)?;
+        let block_header = u32::from_le_bytes(*block_header);
+        if block_header == 0 {
             records.truncate(filled_len);
             return reject_trailing_bytes(Codec::Lz4, rest, records);
         }
-        let (is_uncompressed, length) =
-            (length & LZ4_UNCOMPRESSED_FLAG != 0, (length & !LZ4_UNCOMPRESSED_FLAG) as usize);
+        let (is_uncompressed, block_header) =
+            (block_header & LZ4_UNCOMPRESSED_FLAG != 0, (block_header & !LZ4_UNCOMPRESSED_FLAG) as usize);
         // Reject oversized blocks, and also empty uncompressed blocks, because Kafka would treat those as the end mark
         // and miss the rest of the batch.
-        if length > LZ4_BLOCK_BYTES || length == 0 {
-            return Err(decompress_error(Codec::Lz4, format_args!("invalid block of {length} bytes")));
+        if block_header > LZ4_BLOCK_BYTES || block_header == 0 {
+            return Err(decompress_error(Codec::Lz4, format_args!("invalid block of {block_header} bytes")));
         }
-        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncation_error)?;
+        let (block, rest) = rest.split_at_checked(block_header).ok_or_else(truncation_error)?;
         let max_block_len = LZ4_BLOCK_BYTES.min(max_bytes - filled_len);
         // Zero the space once rather than per block, because there may be many one-byte blocks.
         if records.len() < filled_len + max_block_len {
@@ -236,11 +238,11 @@ struct EofTracker<'a> {
 impl Read for EofTracker<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let available = self.fill_buf()?;
-        let read = available.len().min(buf.len());
-        buf[..read].copy_from_slice(&available[..read]);
-        self.consume(read);
-        self.hit_eof |= read == 0 && !buf.is_empty();
-        Ok(read)
+        let read_len = available.len().min(buf.len());
+        buf[..read_len].copy_from_slice(&available[..read_len]);
+        self.consume(read_len);
+        self.hit_eof |= read_len == 0 && !buf.is_empty();
+        Ok(read_len)
     }
 }
 
@@ -289,7 +291,8 @@ mod tests {
         );
         let large_block_frame = lz4_frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
         assert!(matches!(decompress_lz4(&large_block_frame, 1 << 20), Err(BatchError::Decompress { .. })));
-        // Test a compressed block that exceeds the cap by one byte, and one that exceeds the block size.
+        // Test two blocks: one that decompresses to one byte more than the caller's limit, and one that decompresses
+        // to more than `LZ4_BLOCK_BYTES`.
         let compress_zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
         let block = compress_zeros(1000);
         let single_block_frame = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);

@@ -49,7 +49,7 @@ pub enum BatchError {
     /// The timestamp type is `LogAppendTime`, which producers must not set.
     #[error("batch has timestamp type LogAppendTime; producers must use CreateTime")]
     LogAppendTime,
-    /// The batch is part of a transaction.
+    /// The batch is part of a transaction, and only the Kafka listener supports transactions.
     #[error("batch is transactional; transactions are supported only on the Kafka listener")]
     Transactional,
     /// The batch is a control batch (a transaction marker).
@@ -161,7 +161,7 @@ pub enum BatchError {
     TooManyHeaders {
         /// The event's index in the batch.
         index: u32,
-        /// The number of headers.
+        /// The number of headers in the event.
         headers: usize,
         /// The maximum number of headers.
         limit: usize,
@@ -204,7 +204,7 @@ pub enum RecordFault {
     /// A length extends past the end of the record or batch.
     #[error("the record is corrupt: the {field} is {length} bytes, but only {left} bytes remain")]
     Beyond {
-        /// The name of the record's length field.
+        /// The name of the record field whose declared length is too large.
         field: &'static str,
         /// The declared length, in bytes.
         length: usize,

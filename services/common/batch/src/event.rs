@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
-/// The latest timestamp that an event may carry, in Unix milliseconds (the year 10889). It fits the 48 bits of a hybrid
-/// logical clock, and rejects microseconds that were passed by mistake.
+/// The latest timestamp that an event may carry, in Unix milliseconds (the year 10889). This limit fits the 48 bits of
+/// a hybrid logical clock. It also catches a timestamp that was given in microseconds by mistake.
 pub const MAX_TIMESTAMP: i64 = (1 << 48) - 1;
 
 /// An event header. An event can have several headers with the same key.
@@ -32,7 +32,7 @@ pub struct Event {
 impl Event {
     /// Returns the size that counts towards the event limit: the bytes of the key, value, header keys and header
     /// values.
-    pub fn bytes(&self) -> usize {
+    pub fn payload_bytes(&self) -> usize {
         let len_or_zero = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
         let header_bytes: usize = self.headers.iter().map(|h| h.key.len() + len_or_zero(&h.value)).sum();
         len_or_zero(&self.key) + len_or_zero(&self.value) + header_bytes

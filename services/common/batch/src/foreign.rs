@@ -16,14 +16,14 @@ use crate::{
 ///
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or its records exceed the limits.
-pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, BatchError> {
+pub fn decode_foreign_batch(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, BatchError> {
     let view = verify_crc(bytes)?;
     let records = match view.codec().ok_or(BatchError::UnknownCodec(view.attributes() as u8))? {
         Codec::None => bytes.slice_ref(view.records()),
         codec => decompress(codec, view.records(), limits.uncompressed_bytes)?.into(),
     };
     let to_shared_bytes = |part: Option<&[u8]>| part.map(|part| records.slice_ref(part));
-    let append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
+    let log_append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
     let mut reader = RecordReader::for_kafka_broker(&records, view.base_timestamp());
     let (mut decoded_records, mut previous_delta) = (Vec::new(), -1);
     for index in 0..view.records_count().max(0).cast_unsigned() {
@@ -36,7 +36,7 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
             return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(offset_delta) });
         }
         previous_delta = offset_delta;
-        let timestamp = Timestamp(append_time.unwrap_or(record.timestamp).unsigned_abs());
+        let timestamp = Timestamp(log_append_time.unwrap_or(record.timestamp).unsigned_abs());
         let event = Event {
             key: to_shared_bytes(record.key),
             value: to_shared_bytes(record.value),

@@ -1,8 +1,8 @@
 //! Maps Kafka group ids, which can be any text, to Meridian group names, which follow the rules for stream names.
 //!
-//! An id that is a valid name maps to itself. Any other id is escaped: `my group` becomes `_kafka.my_20group`. Every
-//! name is also an id, so the escaped form is a second id of the same group. No two ids that need escaping share a
-//! name.
+//! An id that is a valid name maps to itself. Any other id is escaped: `my group` becomes `_kafka.my_20group`. The
+//! escaped name is itself a valid id, so a client can use either form for the same group. Two different ids never have
+//! the same escaped name.
 
 use meridian_types::StreamName;
 use meridian_types::limits::NAME_BYTES;
@@ -26,12 +26,12 @@ pub struct GroupIdError;
 /// # Errors
 /// [`GroupIdError`] if the id is empty or too long.
 pub fn group_name_for(id: &str) -> Result<StreamName, GroupIdError> {
-    let try_escape = || (1..=NAME_BYTES).contains(&id.len()).then(|| escape_id(id));
-    StreamName::new(id).ok().or_else(|| StreamName::new(try_escape()?).ok()).ok_or(GroupIdError)
+    let try_escape_id = || (1..=NAME_BYTES).contains(&id.len()).then(|| escape_id(id));
+    StreamName::new(id).ok().or_else(|| StreamName::new(try_escape_id()?).ok()).ok_or(GroupIdError)
 }
 
 /// Returns the Kafka group id for a group name.
-pub fn kafka_id_for(name: &str) -> String {
+pub fn kafka_group_id_for(name: &str) -> String {
     let round_trips = |id: &String| group_name_for(id).is_ok_and(|mapped_name| mapped_name.as_str() == name);
     unescape_name(name).filter(round_trips).unwrap_or_else(|| name.to_owned())
 }
@@ -71,7 +71,7 @@ mod tests {
             ("-x", "_kafka.-x"),
             ("ü", "_kafka._c3_bc"),
         ] {
-            assert_eq!((group_name_for(id).unwrap().as_str(), kafka_id_for(name).as_str()), (name, id));
+            assert_eq!((group_name_for(id).unwrap().as_str(), kafka_group_id_for(name).as_str()), (name, id));
             assert_eq!(group_name_for(name).unwrap().as_str(), name);
         }
     }
@@ -81,7 +81,10 @@ mod tests {
         for name in
             ["billing", "my_20group", "_kafka.", "_kafka.a", "_kafka.a_2", "_kafka.a_2C", "_kafka._ff"]
         {
-            assert_eq!((group_name_for(name).unwrap().as_str(), kafka_id_for(name).as_str()), (name, name));
+            assert_eq!(
+                (group_name_for(name).unwrap().as_str(), kafka_group_id_for(name).as_str()),
+                (name, name)
+            );
         }
     }
 

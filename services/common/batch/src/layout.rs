@@ -29,7 +29,7 @@
 //! | --- | --- | --- |
 //! | length | varint | the bytes that follow it, exactly |
 //! | attributes | i8 | 0 |
-//! | timestampDelta | varlong | baseTimestamp + delta is between 0 and [`MAX_TIMESTAMP`](crate::MAX_TIMESTAMP) |
+//! | timestampDelta | varlong | baseTimestamp + delta is between 0 and [`MAX_TIMESTAMP_POSITION`](crate::MAX_TIMESTAMP) |
 //! | offsetDelta | varint | 0, 1, 2, … in order |
 //! | keyLength, key | varint, bytes | null is allowed |
 //! | valueLength, value | varint, bytes | null is allowed |
@@ -45,7 +45,7 @@ pub const MAGIC_V2: u8 = 2;
 /// The byte offset of `baseOffset`.
 pub const BASE_OFFSET: usize = 0;
 /// The byte offset of `batchLength`.
-pub const BATCH_LENGTH: usize = 8;
+pub const BATCH_LENGTH_OFFSET: usize = 8;
 /// The byte offset of `partitionLeaderEpoch`, which is the first byte that `batchLength` counts.
 pub const LEADER_EPOCH: usize = 12;
 /// The byte offset of `magic`.
@@ -57,9 +57,9 @@ pub const ATTRIBUTES: usize = 21;
 /// The byte offset of `lastOffsetDelta`.
 pub const LAST_OFFSET_DELTA: usize = 23;
 /// The byte offset of `baseTimestamp`.
-pub const BASE_TIMESTAMP: usize = 27;
+pub const BASE_TIMESTAMP_POSITION: usize = 27;
 /// The byte offset of `maxTimestamp`.
-pub const MAX_TIMESTAMP: usize = 35;
+pub const MAX_TIMESTAMP_POSITION: usize = 35;
 /// The byte offset of `producerId`.
 pub const PRODUCER_ID: usize = 43;
 /// The byte offset of `producerEpoch`.
@@ -67,7 +67,7 @@ pub const PRODUCER_EPOCH: usize = 51;
 /// The byte offset of `baseSequence`.
 pub const BASE_SEQUENCE: usize = 53;
 /// The byte offset of `recordsCount`.
-pub const RECORDS_COUNT: usize = 57;
+pub const RECORDS_COUNT_OFFSET: usize = 57;
 
 /// The attribute bits that hold the codec.
 pub const CODEC_MASK: i16 = 0b111;

@@ -12,7 +12,7 @@ pub struct Limits {
     /// The maximum total size of an event's key, value, header keys and header values, in bytes.
     pub event_bytes: usize,
     /// The maximum number of headers per event. Empty headers add nothing to `event_bytes` but still use memory.
-    pub event_headers: usize,
+    pub max_headers_per_event: usize,
     /// The maximum number of events in a batch.
     pub events: usize,
 }
@@ -23,12 +23,12 @@ impl Limits {
         batch_bytes: limits::BATCH_BYTES,
         uncompressed_bytes: limits::BATCH_BYTES,
         event_bytes: limits::EVENT_BYTES,
-        event_headers: 1024,
+        max_headers_per_event: 1024,
         events: limits::BATCH_EVENTS,
     };
 
     /// The limits for reading stored batches. A stream may allow, or once have allowed, larger events than the default.
-    pub const STORED: Self = Self { event_bytes: limits::BATCH_BYTES, ..Self::DEFAULT };
+    pub const FOR_STORED_BATCHES: Self = Self { event_bytes: limits::BATCH_BYTES, ..Self::DEFAULT };
 }
 
 impl Default for Limits {

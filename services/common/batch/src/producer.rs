@@ -13,7 +13,7 @@ impl Sequence {
     /// The first sequence number of a session.
     pub const ZERO: Self = Self(0);
 
-    /// Returns `None` if `number` is negative.
+    /// Creates a sequence number, or returns `None` if `number` is negative.
     pub const fn new(number: i32) -> Option<Self> {
         if number < 0 { None } else { Some(Self(number)) }
     }

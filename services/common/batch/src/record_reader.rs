@@ -15,27 +15,27 @@ pub(crate) struct RawRecord<'a> {
 /// A cursor over uncompressed records.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordReader<'a> {
-    unread: &'a [u8],
+    unread_bytes: &'a [u8],
     next_index: u32,
     base_timestamp: i64,
     /// Whether to tolerate offset gaps and invalid timestamps, as in a Kafka broker's batches.
-    is_from_broker: bool,
+    is_from_kafka_broker: bool,
 }
 
 impl<'a> RecordReader<'a> {
     /// Creates a reader whose first record is at position `next_index` in its batch. `base_timestamp` must be valid.
     pub(crate) fn new(records: &'a [u8], next_index: u32, base_timestamp: i64) -> Self {
-        Self { unread: records, next_index, base_timestamp, is_from_broker: false }
+        Self { unread_bytes: records, next_index, base_timestamp, is_from_kafka_broker: false }
     }
 
     /// Creates a reader for a batch that a Kafka broker stored, starting at the batch's first record.
     pub(crate) fn for_kafka_broker(records: &'a [u8], base_timestamp: i64) -> Self {
-        Self { unread: records, next_index: 0, base_timestamp, is_from_broker: true }
+        Self { unread_bytes: records, next_index: 0, base_timestamp, is_from_kafka_broker: true }
     }
 
     /// Returns the unread bytes.
     pub(crate) fn unread_bytes(&self) -> &'a [u8] {
-        self.unread
+        self.unread_bytes
     }
 
     /// Reads the next record, and calls `on_header` with each of its headers. Does not allocate.
@@ -47,7 +47,7 @@ impl<'a> RecordReader<'a> {
         let index = self.next_index;
         let record_error = |fault| BatchError::Record { index, fault };
 
-        let mut batch_reader = FieldReader(self.unread);
+        let mut batch_reader = FieldReader(self.unread_bytes);
         let record_len = batch_reader.read_length("length").map_err(record_error)?;
         let mut field_reader = FieldReader(batch_reader.take("length", record_len).map_err(record_error)?);
 
@@ -56,39 +56,43 @@ impl<'a> RecordReader<'a> {
             return Err(record_error(RecordFault::Attributes(attributes)));
         }
         let timestamp = match field_reader.read_timestamp(self.base_timestamp) {
-            Err(RecordFault::Timestamp(time)) if self.is_from_broker => {
+            Err(RecordFault::Timestamp(time)) if self.is_from_kafka_broker => {
                 time.clamp(0, MAX_TIMESTAMP.into()) as i64
             }
             timestamp => timestamp.map_err(record_error)?,
         };
         let offset_delta = field_reader.read_varint("offset delta").map_err(record_error)?;
-        if u32::try_from(offset_delta) != Ok(index) && !self.is_from_broker {
+        if u32::try_from(offset_delta) != Ok(index) && !self.is_from_kafka_broker {
             return Err(record_error(RecordFault::OffsetDelta(offset_delta)));
         }
         let key = field_reader.read_nullable_bytes("key length").map_err(record_error)?;
         let value = field_reader.read_nullable_bytes("value length").map_err(record_error)?;
-        let mut bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
+        let mut event_bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
 
-        let headers = field_reader.read_length("count of headers").map_err(record_error)?;
-        if headers > limits.event_headers {
-            return Err(BatchError::TooManyHeaders { index, headers, limit: limits.event_headers });
+        let header_count = field_reader.read_length("count of headers").map_err(record_error)?;
+        if header_count > limits.max_headers_per_event {
+            return Err(BatchError::TooManyHeaders {
+                index,
+                headers: header_count,
+                limit: limits.max_headers_per_event,
+            });
         }
-        for _ in 0..headers {
+        for _ in 0..header_count {
             let record_len = field_reader.read_length("length of a header's key").map_err(record_error)?;
             let key = field_reader.take("length of a header's key", record_len).map_err(record_error)?;
             let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
             let value =
                 field_reader.read_nullable_bytes("length of a header's value").map_err(record_error)?;
-            bytes += key.len() + value.map_or(0, <[u8]>::len);
+            event_bytes += key.len() + value.map_or(0, <[u8]>::len);
             on_header(key, value);
         }
         if !field_reader.0.is_empty() {
             return Err(record_error(RecordFault::Tail(field_reader.0.len())));
         }
-        if bytes > limits.event_bytes {
-            return Err(BatchError::EventTooLarge { index, bytes, limit: limits.event_bytes });
+        if event_bytes > limits.event_bytes {
+            return Err(BatchError::EventTooLarge { index, bytes: event_bytes, limit: limits.event_bytes });
         }
-        self.unread = batch_reader.0;
+        self.unread_bytes = batch_reader.0;
         self.next_index += 1;
         Ok(RawRecord { offset_delta, timestamp, key, value })
     }
@@ -105,15 +109,16 @@ impl<'a> FieldReader<'a> {
     }
 
     fn read_varint(&mut self, field: &'static str) -> Result<i32, RecordFault> {
-        varint::read_i32(&mut self.0).map_err(|error| varint_fault(error, field))
+        varint::read_i32(&mut self.0).map_err(|error| to_record_fault(error, field))
     }
 
     fn read_timestamp(&mut self, base_timestamp: i64) -> Result<i64, RecordFault> {
-        let delta = varint::read_i64(&mut self.0).map_err(|error| varint_fault(error, "timestamp delta"))?;
+        let timestamp_delta =
+            varint::read_i64(&mut self.0).map_err(|error| to_record_fault(error, "timestamp delta"))?;
         base_timestamp
-            .checked_add(delta)
+            .checked_add(timestamp_delta)
             .filter(|time| (0..=MAX_TIMESTAMP).contains(time))
-            .ok_or(RecordFault::Timestamp(i128::from(base_timestamp) + i128::from(delta)))
+            .ok_or(RecordFault::Timestamp(i128::from(base_timestamp) + i128::from(timestamp_delta)))
     }
 
     /// Reads a length or count that must not be null.
@@ -142,7 +147,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-fn varint_fault(error: VarintError, field: &'static str) -> RecordFault {
+fn to_record_fault(error: VarintError, field: &'static str) -> RecordFault {
     match error {
         VarintError::Truncated => RecordFault::CutShort(field),
         VarintError::Overflow => RecordFault::Varint(field),

@@ -23,7 +23,7 @@ pub struct SampledEvent {
 ///
 /// # Errors
 /// Fails if the records cannot be decoded. The CRC is not checked.
-pub fn sampled(
+pub fn find_sampled_events(
     batch: &[u8],
     limits: &Limits,
     max_events: usize,
@@ -75,7 +75,7 @@ mod tests {
     /// Builds a batch of six events, of which those at indexes 1, 4 and 5 are sampled.
     fn traced_batch(codec: Codec) -> Bytes {
         let mut batch = BatchBuilder::new(codec);
-        let headers = [
+        let headers_per_event = [
             vec![],
             vec![header("a", "b"), traceparent_header(1, 1)],
             vec![traceparent_header(2, 0)],
@@ -83,8 +83,13 @@ mod tests {
             vec![traceparent_header(4, 3), traceparent_header(9, 1)],
             vec![traceparent_header(5, 1)],
         ];
-        for (time, headers) in (0..).zip(headers) {
-            let event = Event { headers, timestamp: Timestamp(time), value: Some("v".into()), key: None };
+        for (time, headers_per_event) in (0..).zip(headers_per_event) {
+            let event = Event {
+                headers: headers_per_event,
+                timestamp: Timestamp(time),
+                value: Some("v".into()),
+                key: None,
+            };
             batch.push(&event).unwrap();
         }
         batch.build().unwrap()
@@ -95,7 +100,7 @@ mod tests {
         limit: usize,
         filter: impl Fn(u32, Timestamp) -> bool,
     ) -> Vec<(u32, u64)> {
-        let sampled_events = sampled(batch, &Limits::DEFAULT, limit, filter).unwrap();
+        let sampled_events = find_sampled_events(batch, &Limits::DEFAULT, limit, filter).unwrap();
         sampled_events.iter().map(|event| (event.index, event.context.span_id)).collect()
     }
 
@@ -126,12 +131,14 @@ mod tests {
             for position in crate::HEADER_BYTES..valid_batch.len() {
                 let mut corrupt_batch = valid_batch.to_vec();
                 corrupt_batch[position] ^= 0x55;
-                let _ = sampled(&corrupt_batch, &Limits::DEFAULT, 10, |_, _| true);
-                assert!(sampled(&valid_batch[..position], &Limits::DEFAULT, 10, |_, _| true).is_err());
+                let _ = find_sampled_events(&corrupt_batch, &Limits::DEFAULT, 10, |_, _| true);
+                assert!(
+                    find_sampled_events(&valid_batch[..position], &Limits::DEFAULT, 10, |_, _| true).is_err()
+                );
             }
         }
         let small_limits = Limits { uncompressed_bytes: 10, ..Limits::DEFAULT };
-        let result = sampled(&traced_batch(Codec::Zstd), &small_limits, 10, |_, _| true);
+        let result = find_sampled_events(&traced_batch(Codec::Zstd), &small_limits, 10, |_, _| true);
         assert_eq!(result, Err(BatchError::Uncompressed { limit: 10 }));
     }
 }

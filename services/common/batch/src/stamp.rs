@@ -9,7 +9,7 @@ use crate::layout::{BASE_OFFSET, HEADER_BYTES, LEADER_EPOCH};
 ///
 /// # Panics
 /// If `batch` is shorter than a header: only batches that were validated are appended.
-pub fn stamp(batch: &mut [u8], base_offset: Offset, leader_epoch: LogEpoch) {
+pub fn stamp_offset_and_epoch(batch: &mut [u8], base_offset: Offset, leader_epoch: LogEpoch) {
     assert!(
         batch.len() >= HEADER_BYTES,
         "internal error: cannot assign offsets to a batch that is shorter than a batch header"
@@ -25,6 +25,6 @@ pub fn stamp(batch: &mut [u8], base_offset: Offset, leader_epoch: LogEpoch) {
 #[must_use]
 pub fn stamped(batch: Bytes, base_offset: Offset, leader_epoch: LogEpoch) -> Bytes {
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-    stamp(&mut batch, base_offset, leader_epoch);
+    stamp_offset_and_epoch(&mut batch, base_offset, leader_epoch);
     batch.freeze()
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// The header that identifies the trace and the parent span.
 pub const TRACEPARENT: &str = "traceparent";
 /// The header with vendor-specific trace data.
-pub const TRACESTATE: &str = "tracestate";
+pub const TRACESTATE_HEADER: &str = "tracestate";
 
 /// The flag bit that marks a trace as sampled.
 const SAMPLED_FLAG: u8 = 1;

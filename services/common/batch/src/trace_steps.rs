@@ -8,7 +8,7 @@ use meridian_types::{Lane, Offset, Timestamp};
 
 /// A stage in the life of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum TraceStep {
     /// A gateway accepted and acknowledged the batch.
     Publish,
     /// The batch is on disk at a majority of the replicas in its origin region.
@@ -19,10 +19,10 @@ pub enum Step {
     Deliver,
 }
 
-/// A step that a batch has completed.
+/// A traced step, such as a commit or a delivery, that a batch has completed.
 #[derive(Clone, Debug)]
 pub struct CompletedStep {
-    pub step: Step,
+    pub step: TraceStep,
     pub lane: Lane,
     /// The offset of the batch's first event.
     pub base_offset: Offset,
@@ -33,21 +33,23 @@ pub struct CompletedStep {
     /// The first offset to trace. Earlier events in the batch were not published, committed, mirrored or delivered in
     /// this step.
     pub from_offset: Offset,
-    /// If set, events with an earlier timestamp are not traced, because the step skipped them.
+    /// If set, the step skipped the batch's events with an earlier timestamp, so those events are not traced.
     pub not_before: Option<Timestamp>,
     /// The start of the step, by this node's clock.
     pub started_at: SystemTime,
     pub duration: Duration,
-    /// The step's latency, if it was measured. The tracer reports this value when it accepts the step.
+    /// The step's latency, if it was measured. The tracer reports this value only if [`StepTracer::record`] does not drop
+    /// the step.
     pub latency: Option<Duration>,
 }
 
-/// Receives completed steps and creates spans for their sampled events.
-pub trait Traces: Send + Sync {
+/// A tracer. It is told when a batch completes a step (a stage between publisher and subscribers), and creates spans
+/// for the batch's sampled events.
+pub trait StepTracer: Send + Sync {
     /// Queues a completed step for tracing. Must not block or parse the batch, because it runs on the data path.
     /// Returns false if the step was dropped because of overload.
     fn record(&self, step: CompletedStep) -> bool;
 }
 
 /// The tracer, or `None` if tracing is off.
-pub type MaybeTraces = Option<Arc<dyn Traces>>;
+pub type MaybeTraces = Option<Arc<dyn StepTracer>>;

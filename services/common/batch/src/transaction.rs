@@ -13,7 +13,7 @@ use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequenc
 /// The byte positions, in a transaction marker's record, of its kind (commit or abort) and its transaction number. The
 /// positions are fixed, because every preceding length field takes one byte.
 const MARKER_KIND_POSITION: usize = 7;
-const TRANSACTION_NUMBER_POSITION: usize = 12;
+const TRANSACTION_NUMBER_BYTE_OFFSET: usize = 12;
 
 /// A control record that ends a producer's transaction in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub struct TransactionMarker {
     /// The number of the transaction to end, which stops a duplicate marker from ending the producer's next
     /// transaction. 0 ends whichever transaction is open.
     pub transaction_number: i32,
-    /// Whether the marker starts a new producer epoch (with sequence 0), so that the lane rejects batches of the
-    /// previous epoch. Other markers have no sequence number.
+    /// Whether the marker starts a new producer epoch, so that the lane rejects batches of the previous epoch. Such a
+    /// marker has sequence number 0, and other markers have no sequence number.
     pub fences_previous_epoch: bool,
 }
 
@@ -51,18 +51,18 @@ impl TransactionMarker {
         if !self.fences_previous_epoch {
             batch[BASE_SEQUENCE..BASE_SEQUENCE + 4].copy_from_slice(&(-1_i32).to_be_bytes());
         }
-        Ok(with_attributes(batch, TRANSACTIONAL_FLAG | CONTROL_FLAG))
+        Ok(replace_attributes(batch, TRANSACTIONAL_FLAG | CONTROL_FLAG))
     }
 
     /// Decodes a marker. `None` if the batch is not one.
     pub fn from_batch(batch: &BatchView<'_>) -> Option<Self> {
-        let record = Some(batch.records()).filter(|_| batch.is_control())?;
+        let record_bytes = Some(batch.records()).filter(|_| batch.is_control())?;
         Some(Self {
             producer: batch.producer_id(),
             epoch: batch.producer_epoch(),
-            is_committed: i16::from_be_bytes(*record.get(MARKER_KIND_POSITION..)?.first_chunk()?) == 1,
+            is_committed: i16::from_be_bytes(*record_bytes.get(MARKER_KIND_POSITION..)?.first_chunk()?) == 1,
             transaction_number: i32::from_be_bytes(
-                *record.get(TRANSACTION_NUMBER_POSITION..)?.first_chunk()?,
+                *record_bytes.get(TRANSACTION_NUMBER_BYTE_OFFSET..)?.first_chunk()?,
             ),
             fences_previous_epoch: batch.base_sequence() == 0,
         })
@@ -74,7 +74,7 @@ impl TransactionMarker {
 #[must_use]
 pub fn clear_transactional_flag(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).ok().filter(BatchView::is_transactional).map(|view| view.attributes()) {
-        Some(attributes) => with_attributes(batch.into(), attributes & !TRANSACTIONAL_FLAG),
+        Some(attributes) => replace_attributes(batch.into(), attributes & !TRANSACTIONAL_FLAG),
         None => batch,
     }
 }
@@ -83,12 +83,12 @@ pub fn clear_transactional_flag(batch: Bytes) -> Bytes {
 #[must_use]
 pub fn set_transactional_flag(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).map(|view| view.attributes()) {
-        Ok(attributes) => with_attributes(batch.into(), attributes | TRANSACTIONAL_FLAG),
+        Ok(attributes) => replace_attributes(batch.into(), attributes | TRANSACTIONAL_FLAG),
         Err(_) => batch,
     }
 }
 
-fn with_attributes(mut batch: BytesMut, attributes: i16) -> Bytes {
+fn replace_attributes(mut batch: BytesMut, attributes: i16) -> Bytes {
     batch[ATTRIBUTES..ATTRIBUTES + 2].copy_from_slice(&attributes.to_be_bytes());
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
@@ -98,7 +98,7 @@ fn with_attributes(mut batch: BytesMut, attributes: i16) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Limits, accept, accept_in_transaction, decode};
+    use crate::{Limits, accept_in_transaction, accept_non_transactional, decode};
 
     const PRODUCER: Producer =
         Producer { id: ProducerId(7), epoch: ProducerEpoch(2), sequence: Sequence::ZERO };
@@ -135,7 +135,7 @@ mod tests {
         let plain_batch = single_event_batch(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
         let batch = set_transactional_flag(plain_batch.clone());
         assert_eq!(TransactionMarker::from_batch(&BatchView::new(&batch).unwrap()), None);
-        assert_eq!(accept(batch.clone(), &Limits::DEFAULT), Err(BatchError::Transactional));
+        assert_eq!(accept_non_transactional(batch.clone(), &Limits::DEFAULT), Err(BatchError::Transactional));
         assert_eq!(accept_in_transaction(batch.clone(), &Limits::DEFAULT).unwrap().0, batch);
         assert_eq!(clear_transactional_flag(batch), plain_batch);
         assert_eq!(decode(clear_transactional_flag(plain_batch), &Limits::DEFAULT).unwrap().count(), 1);

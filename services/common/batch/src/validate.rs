@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
-use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP};
+use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP_POSITION};
 use crate::record_reader::RecordReader;
 use crate::{BatchError, BatchView, Codec, Limits, Producer, Sequence};
 
@@ -29,8 +29,8 @@ pub struct BatchInfo {
 /// timestamp. Uses at most [`Limits::uncompressed_bytes`] of memory for the records, and as much again inside the
 /// decoder.
 ///
-/// `maxTimestamp` must equal the latest event timestamp, because retention and lookups by time rely on it. See
-/// [`accept`].
+/// `maxTimestamp` must equal the latest event timestamp, because retention and lookups by time rely on that field.
+/// [`accept`] corrects a wrong value instead of rejecting the batch.
 ///
 /// # Errors
 /// [`BatchError`] for the first problem found.
@@ -44,7 +44,7 @@ pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> 
 ///
 /// # Errors
 /// As for [`validate`], except for `maxTimestamp`.
-pub fn accept(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
+pub fn accept_non_transactional(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
     accept_batch(batch, limits, false)
 }
 
@@ -69,7 +69,8 @@ fn accept_batch(
         return Ok((batch, batch_info));
     }
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-    batch[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&latest_timestamp.to_be_bytes());
+    batch[MAX_TIMESTAMP_POSITION..MAX_TIMESTAMP_POSITION + 8]
+        .copy_from_slice(&latest_timestamp.to_be_bytes());
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
     Ok((batch.freeze(), batch_info))

@@ -56,13 +56,13 @@ pub(crate) fn read_i64(input: &mut &[u8]) -> Result<i64, VarintError> {
     Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
 }
 
-const fn zigzag(value: i64) -> u64 {
+const fn zigzag_encode(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
 /// Writes a `varint` or `varlong`. A value that fits both has the same encoding in each.
 pub(crate) fn write(out: &mut Vec<u8>, value: i64) {
-    let mut remaining_bits = zigzag(value);
+    let mut remaining_bits = zigzag_encode(value);
     while remaining_bits >= 0x80 {
         out.push(remaining_bits as u8 | 0x80);
         remaining_bits >>= 7;
@@ -72,7 +72,7 @@ pub(crate) fn write(out: &mut Vec<u8>, value: i64) {
 
 /// Returns the number of bytes that [`write`] writes.
 pub(crate) const fn encoded_len(value: i64) -> usize {
-    let bit_count = 64 - (zigzag(value) | 1).leading_zeros() as usize;
+    let bit_count = 64 - (zigzag_encode(value) | 1).leading_zeros() as usize;
     bit_count.div_ceil(7)
 }
 
@@ -101,14 +101,14 @@ mod tests {
 
     #[test]
     fn matches_protobuf_test_vectors() {
-        let bytes = |value| {
+        let encode_to_bytes = |value| {
             let mut bytes = Vec::new();
             write(&mut bytes, value);
             bytes
         };
-        assert_eq!(bytes(-2), [3]);
-        assert_eq!(bytes(150), [0xac, 0x02]);
-        assert_eq!(bytes(i64::from(i32::MIN)), [0xff, 0xff, 0xff, 0xff, 0x0f]);
+        assert_eq!(encode_to_bytes(-2), [3]);
+        assert_eq!(encode_to_bytes(150), [0xac, 0x02]);
+        assert_eq!(encode_to_bytes(i64::from(i32::MIN)), [0xff, 0xff, 0xff, 0xff, 0x0f]);
     }
 
     #[test]

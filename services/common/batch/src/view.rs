@@ -32,9 +32,9 @@ impl<'a> BatchView<'a> {
     }
 
     fn field_at<const N: usize>(&self, byte_offset: usize) -> [u8; N] {
-        let mut field = [0; N];
-        field.copy_from_slice(&self.header[byte_offset..byte_offset + N]);
-        field
+        let mut field_bytes = [0; N];
+        field_bytes.copy_from_slice(&self.header[byte_offset..byte_offset + N]);
+        field_bytes
     }
 
     /// Returns the offset of the first event. A negative value, which [`validate`](crate::validate) rejects, appears as
@@ -45,7 +45,7 @@ impl<'a> BatchView<'a> {
 
     /// Returns the number of bytes that follow the `batchLength` field.
     pub fn batch_length(&self) -> i32 {
-        i32::from_be_bytes(self.field_at(layout::BATCH_LENGTH))
+        i32::from_be_bytes(self.field_at(layout::BATCH_LENGTH_OFFSET))
     }
 
     pub fn partition_leader_epoch(&self) -> LogEpoch {
@@ -95,12 +95,12 @@ impl<'a> BatchView<'a> {
 
     /// Returns `baseTimestamp` in Unix milliseconds.
     pub fn base_timestamp(&self) -> i64 {
-        i64::from_be_bytes(self.field_at(layout::BASE_TIMESTAMP))
+        i64::from_be_bytes(self.field_at(layout::BASE_TIMESTAMP_POSITION))
     }
 
     /// Returns `maxTimestamp` in Unix milliseconds.
     pub fn max_timestamp(&self) -> i64 {
-        i64::from_be_bytes(self.field_at(layout::MAX_TIMESTAMP))
+        i64::from_be_bytes(self.field_at(layout::MAX_TIMESTAMP_POSITION))
     }
 
     pub fn producer_id(&self) -> ProducerId {
@@ -118,7 +118,7 @@ impl<'a> BatchView<'a> {
 
     /// Returns the record count declared in the header.
     pub fn records_count(&self) -> i32 {
-        i32::from_be_bytes(self.field_at(layout::RECORDS_COUNT))
+        i32::from_be_bytes(self.field_at(layout::RECORDS_COUNT_OFFSET))
     }
 
     /// Returns the raw record bytes, which may be compressed.
@@ -149,7 +149,7 @@ impl<'a> BatchView<'a> {
         if self.last_offset_delta() != declared_count - 1 {
             return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events: event_count });
         }
-        // The last offset must be valid too, or computing it would overflow.
+        // Also reject a base offset so large that adding the event count would overflow.
         let base_offset = i64::from_be_bytes(self.field_at(layout::BASE_OFFSET));
         if base_offset < 0 || base_offset.checked_add(i64::from(declared_count)).is_none() {
             return Err(BatchError::BaseOffset(base_offset));

@@ -8,7 +8,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-pub use private::exposed_mode;
+pub use private::mode_if_not_private;
 pub use rocks_logs::find_hanging_rocks_log;
 
 /// The permissions of a written file.

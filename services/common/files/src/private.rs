@@ -14,7 +14,7 @@ use std::path::Path;
 /// # Errors
 /// Fails if the file's metadata cannot be read.
 #[cfg(unix)]
-pub fn exposed_mode(file: &File, path: &Path) -> io::Result<Option<u32>> {
+pub fn mode_if_not_private(file: &File, path: &Path) -> io::Result<Option<u32>> {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = file.metadata()?;
     let permission_bits = metadata.mode() & 0o777;
@@ -29,7 +29,7 @@ pub fn exposed_mode(file: &File, path: &Path) -> io::Result<Option<u32>> {
 /// # Errors
 /// Never fails.
 #[cfg(not(unix))]
-pub fn exposed_mode(_: &File, _: &Path) -> io::Result<Option<u32>> {
+pub fn mode_if_not_private(_: &File, _: &Path) -> io::Result<Option<u32>> {
     Ok(None)
 }
 
@@ -53,7 +53,7 @@ mod tests {
 
     fn is_safe_with_mode(path: &Path, mode: u32) -> bool {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
-        exposed_mode(&File::open(path).unwrap(), path).unwrap().is_none()
+        mode_if_not_private(&File::open(path).unwrap(), path).unwrap().is_none()
     }
 
     #[test]

@@ -11,8 +11,8 @@ const RECORD_HEADER_BYTES: usize = 7;
 /// The record types that only occur in recycled log files.
 const RECYCLABLE_RECORD_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
-/// Returns the first write-ahead log or manifest in `dir` that would make RocksDB hang, because it has a record type of
-/// recycled logs.
+/// Returns the first write-ahead log or manifest in `dir` that would make RocksDB hang. RocksDB hangs on a record whose
+/// type is one of those reserved for recycled log files.
 pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -23,7 +23,7 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
         match fs::read(&path) {
             Ok(log) if log.chunks(LOG_BLOCK_BYTES).any(has_recyclable_record) => return Ok(Some(path)),
             Ok(_) => {}
-            // A running RocksDB deleted the log after the directory was listed.
+            // Ignore a log file that a running RocksDB deleted after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -31,7 +31,8 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Scans a block as RocksDB does, skipping the rest after an invalid record.
+/// Returns whether a block of a RocksDB log contains a record of a recyclable type. Like RocksDB, this ignores the rest
+/// of the block after an invalid record.
 fn has_recyclable_record(mut block: &[u8]) -> bool {
     while let Some(&[_, _, _, _, length_low, length_high, record_type]) =
         block.first_chunk::<RECORD_HEADER_BYTES>()

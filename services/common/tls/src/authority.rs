@@ -21,7 +21,8 @@ use crate::node_name::NodeName;
 
 /// Certificates are backdated by this much to tolerate clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(5 * 60);
-/// Revocation lists are replaced when a certificate is added, so they effectively never expire.
+/// Validity period of a revocation list. It is long enough never to expire in practice, because the list is reissued
+/// only when a certificate is revoked.
 const CRL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The validity period of a certificate.
@@ -33,7 +34,7 @@ pub struct Validity {
 
 impl Validity {
     /// Returns a period that starts now, allowing for clock skew, and lasts for `lifetime`.
-    pub fn lasting(lifetime: Duration) -> Self {
+    pub fn from_now_for(lifetime: Duration) -> Self {
         let now = SystemTime::now();
         Self { not_before: now - CLOCK_SKEW_ALLOWANCE, not_after: now + lifetime }
     }
@@ -119,7 +120,7 @@ impl CertificateAuthority {
         let mut params = base_params(&format!("Meridian CA {key_suffix}"), validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.subject_alt_names = vec![uri_san(&format!("spiffe://{trust_domain}"))?];
+        params.subject_alt_names = vec![uri_alt_name(&format!("spiffe://{trust_domain}"))?];
         let certificate_pem = params.self_signed(&key).map_err(generation_error)?.pem();
         let issuer = Issuer::new(params, key);
         Ok(Self { certificate_pem, issuer, trust_domain: trust_domain.to_owned(), validity })
@@ -197,7 +198,8 @@ impl CertificateAuthority {
         let validity = Validity { not_after: validity.not_after.min(not_after), ..validity };
         let (common_name, alt_names, key_usages) = match subject {
             CertificateSubject::Node(node) => {
-                let names = vec![uri_san(&node.spiffe_id(&self.trust_domain))?, dns_san(&node.dns_name())?];
+                let names =
+                    vec![uri_alt_name(&node.spiffe_id(&self.trust_domain))?, dns_san(&node.dns_name())?];
                 (format!("node:{}", node.node), names, vec![ServerAuth, ClientAuth])
             }
             CertificateSubject::Server(hosts) => {
@@ -213,7 +215,7 @@ impl CertificateAuthority {
             // User certificates have no SPIFFE ID, because user names may contain `@`, which SPIFFE forbids.
             CertificateSubject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
             CertificateSubject::Service(name) => {
-                let id = uri_san(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
+                let id = uri_alt_name(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
                 (format!("service:{name}"), vec![id], vec![ClientAuth])
             }
         };
@@ -231,7 +233,7 @@ impl CertificateAuthority {
     ///
     /// # Errors
     /// Fails if `list` is not a valid revocation list.
-    pub fn has_revoked(list: &str, certificate: &CertificateNames) -> Result<bool, TlsError> {
+    pub fn is_revoked_in_list(list: &str, certificate: &CertificateNames) -> Result<bool, TlsError> {
         Ok(RevocationList::read(list)?.entries.iter().any(|(serial, _)| *serial == certificate.serial))
     }
 
@@ -267,7 +269,7 @@ impl CertificateAuthority {
                 entries.push((entry.serial.clone(), now));
             }
         }
-        let list = CertificateRevocationListParams {
+        let revocation_list_params = CertificateRevocationListParams {
             this_update: now,
             next_update: now + CRL_LIFETIME,
             crl_number: SerialNumber::from(crl_number + 1),
@@ -283,7 +285,10 @@ impl CertificateAuthority {
                 .collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.issuer).and_then(|list| list.pem()).map_err(generation_error)
+        revocation_list_params
+            .signed_by(&self.issuer)
+            .and_then(|revocation_list_params| revocation_list_params.pem())
+            .map_err(generation_error)
     }
 }
 
@@ -303,9 +308,9 @@ impl RevocationList {
         let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes())
             .map_err(|error| invalid_list_error(error.to_string()))?;
         let (_, list) = parse_x509_crl(&list).map_err(|error| invalid_list_error(error.to_string()))?;
-        let revoked = list.iter_revoked_certificates();
+        let revoked_certificates = list.iter_revoked_certificates();
         Ok(Self {
-            entries: revoked
+            entries: revoked_certificates
                 .map(|entry| (entry.raw_serial().to_vec(), entry.revocation_date.to_datetime()))
                 .collect(),
             crl_number: list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or(0),
@@ -313,7 +318,7 @@ impl RevocationList {
     }
 }
 
-fn uri_san(uri: &str) -> Result<SanType, TlsError> {
+fn uri_alt_name(uri: &str) -> Result<SanType, TlsError> {
     uri.try_into().map(SanType::URI).map_err(|_| invalid_name_error(uri))
 }
 

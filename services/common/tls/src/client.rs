@@ -17,13 +17,13 @@ use crate::read_ahead::ReadAhead;
 use crate::store::{CertificateStore, TlsRole};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{ExpectedPeer, PeerCertificate, PeerVerifier};
-use crate::verification::{AnyHostVerifier, Verification};
+use crate::verification::{AnyHostVerifier, VerificationMode};
 
 /// Before a handshake, the certificate files are checked for changes if the last check is older than this.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long to wait after the handshake, on top of the round trip, for the server's first bytes or its rejection of the
-/// client certificate.
+/// After the handshake, the client waits for one round trip plus this time for the server to send its first bytes or to
+/// reject the client certificate.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The identity that a server's certificate must prove.
@@ -41,7 +41,7 @@ pub struct ClientTls {
     store: Arc<CertificateStore>,
     /// The ALPN protocol to offer instead of HTTP/2.
     alpn_protocol: Option<&'static [u8]>,
-    verification: Verification,
+    verification: VerificationMode,
 }
 
 impl ClientTls {
@@ -54,7 +54,7 @@ impl ClientTls {
     }
 
     pub(crate) fn from_store(store: Arc<CertificateStore>) -> Self {
-        Self { store, alpn_protocol: None, verification: Verification::Full }
+        Self { store, alpn_protocol: None, verification: VerificationMode::Full }
     }
 
     /// Offers HTTP/1.1 instead of HTTP/2, for servers such as object stores.
@@ -65,7 +65,7 @@ impl ClientTls {
 
     /// Configures the client for PostgreSQL, whose users choose how strictly the certificate is verified.
     #[must_use]
-    pub fn for_postgres(self, verification: Verification) -> Self {
+    pub fn for_postgres(self, verification: VerificationMode) -> Self {
         Self { alpn_protocol: Some(b"postgresql"), verification, ..self }
     }
 
@@ -90,10 +90,10 @@ impl ClientTls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let store = &self.store;
-        store.refresh_if_older(RELOAD_INTERVAL);
+        store.refresh_if_older(CERTIFICATE_RELOAD_INTERVAL);
         store.check_local_validity()?;
         let loaded_config = store.current_config();
-        let (Some(config), Some(trust)) = (&loaded_config.client_config, &loaded_config.trust) else {
+        let (Some(config), Some(trust)) = (&loaded_config.client_config, &loaded_config.trust_store) else {
             return Err(TlsError::NoAuthority);
         };
         let invalid_host_error =
@@ -108,7 +108,7 @@ impl ClientTls {
                     .map_err(|_| invalid_host_error(&node.dns_name()))?;
                 let expected_peer = ExpectedPeer::Node(*node);
                 let verifier =
-                    PeerVerifier { trust: trust.clone(), expected_peer: Some(expected_peer.clone()) };
+                    PeerVerifier { trust_store: trust.clone(), expected_peer: Some(expected_peer.clone()) };
                 let mut config = ClientConfig::clone(config);
                 config.dangerous().set_certificate_verifier(Arc::new(verifier));
                 (Arc::new(config), name, expected_peer)
@@ -118,30 +118,30 @@ impl ClientTls {
         let config = if let Some(protocol) = self.alpn_protocol {
             let mut config = ClientConfig::clone(&config);
             config.alpn_protocols = vec![protocol.to_vec()];
-            if self.verification != Verification::Full {
-                let trust = (self.verification == Verification::CaOnly).then(|| trust.clone());
+            if self.verification != VerificationMode::Full {
+                let trust = (self.verification == VerificationMode::CaOnly).then(|| trust.clone());
                 config.dangerous().set_certificate_verifier(Arc::new(AnyHostVerifier(trust)));
             }
             Arc::new(config)
         } else {
             config
         };
-        let connection_error =
-            |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca_file);
+        let to_tls_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca_file);
         let handshake_start = Instant::now();
         let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
-        let mut stream = handshake_result.map_err(connection_error)?;
+        let mut stream = handshake_result.map_err(to_tls_error)?;
         if store.files.certificate.is_some() {
             // In TLS 1.3, the handshake ends before the server has verified the client's certificate. Wait for a
-            // possible rejection now, because a later one would look like any broken connection.
+            // possible rejection now, because later it could not be told apart from any other broken connection.
             let read_timeout = 2 * handshake_start.elapsed() + FIRST_READ_TIMEOUT;
             if let Ok(first_read) = timeout(read_timeout, stream.fill_buf()).await {
-                first_read.map_err(connection_error)?;
+                first_read.map_err(to_tls_error)?;
             }
         }
-        // Keep the server's chain for later rechecks only if it was fully verified.
+        // Keep the server's certificate chain, so that it can be rechecked later. A chain that was not fully verified
+        // is not kept.
         let chain =
-            stream.get_ref().1.peer_certificates().filter(|_| self.verification == Verification::Full);
+            stream.get_ref().1.peer_certificates().filter(|_| self.verification == VerificationMode::Full);
         let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected_peer, trust));
         Ok(MaybeTlsStream::tls(
             TlsStream::Client(stream),

@@ -309,7 +309,7 @@ impl TlsError {
         match error {
             rustls::Error::InvalidCertificate(error) => Self::from_certificate_error(error, owner, ca_file),
             rustls::Error::NoCertificatesPresented => Self::NoCertificatePresented,
-            rustls::Error::AlertReceived(alert) => alert_error(*alert),
+            rustls::Error::AlertReceived(alert) => error_from_alert(*alert),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::PlaintextResponse,
             error => Self::Other(error.to_string()),
         }
@@ -341,9 +341,14 @@ impl TlsError {
                 Self::WrongKeyUsage { owner }
             }
             TlsCertificateError::NotValidForNameContext { expected, presented } => {
-                let names: Vec<&str> = presented.iter().map(|name| extract_san_name(name)).collect();
-                let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
-                Self::WrongHost { host: expected.to_str().into_owned(), names }
+                let presented_names_text: Vec<&str> =
+                    presented.iter().map(|name| extract_san_name(name)).collect();
+                let presented_names_text = if presented_names_text.is_empty() {
+                    "no host".to_owned()
+                } else {
+                    presented_names_text.join(", ")
+                };
+                Self::WrongHost { host: expected.to_str().into_owned(), names: presented_names_text }
             }
             TlsCertificateError::Other(other) => match other.0.downcast_ref::<Self>() {
                 Some(tls_error) => tls_error.clone(),
@@ -377,11 +382,11 @@ impl TlsError {
 
 /// Extracts the subject alternative name from webpki's debug format, such as `DnsName("a.example")`.
 fn extract_san_name(name: &str) -> &str {
-    let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
-    inner.unwrap_or(name).trim_matches('"')
+    let text_in_parentheses = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
+    text_in_parentheses.unwrap_or(name).trim_matches('"')
 }
 
-fn alert_error(alert: AlertDescription) -> TlsError {
+fn error_from_alert(alert: AlertDescription) -> TlsError {
     let reason = match alert {
         AlertDescription::CertificateRequired => {
             "the server requires a client certificate; specify your certificate and its private key"

@@ -26,8 +26,8 @@ pub struct TlsFiles {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileContents {
     pub certificate: Vec<u8>,
-    pub key: Vec<u8>,
-    pub ca: Vec<u8>,
+    pub private_key: Vec<u8>,
+    pub ca_certificates: Vec<u8>,
     pub crl: Vec<u8>,
 }
 
@@ -40,15 +40,15 @@ impl TlsFiles {
         let read_if_configured = |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read);
         Ok(FileContents {
             certificate: read_if_configured(&self.certificate)?,
-            key: self.key.as_deref().map_or(Ok(Vec::new()), read_private_key)?,
-            ca: read_if_configured(&self.ca)?,
+            private_key: self.key.as_deref().map_or(Ok(Vec::new()), read_private_key)?,
+            ca_certificates: read_if_configured(&self.ca)?,
             crl: read_if_configured(&self.crl)?,
         })
     }
 }
 
 pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(file).map(normalise_encoding).map_err(|error| read_error(file, &error))
+    std::fs::read(file).map(normalise_encoding).map_err(|error| to_read_error(file, &error))
 }
 
 /// Converts text to UTF-8 without a byte order mark. Other bytes pass through and fail PEM parsing later.
@@ -56,20 +56,20 @@ fn normalise_encoding(bytes: Vec<u8>) -> Vec<u8> {
     meridian_files::decode_text(&bytes).map_or(bytes, String::into_bytes)
 }
 
-fn read_error(file: &Path, error: &std::io::Error) -> TlsError {
+fn to_read_error(file: &Path, error: &std::io::Error) -> TlsError {
     TlsError::Read { file: file.to_owned(), reason: error.to_string() }
 }
 
 /// Reads a private key, unless it is encrypted or other users can read it too.
 pub(crate) fn read_private_key(key_path: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut file = File::open(key_path).map_err(|error| read_error(key_path, &error))?;
-    if let Some(mode) =
-        meridian_files::exposed_mode(&file, key_path).map_err(|error| read_error(key_path, &error))?
+    let mut file = File::open(key_path).map_err(|error| to_read_error(key_path, &error))?;
+    if let Some(mode) = meridian_files::mode_if_not_private(&file, key_path)
+        .map_err(|error| to_read_error(key_path, &error))?
     {
         return Err(TlsError::KeyExposed { key: key_path.to_owned(), mode });
     }
     let mut pem_bytes = Vec::new();
-    file.read_to_end(&mut pem_bytes).map_err(|error| read_error(key_path, &error))?;
+    file.read_to_end(&mut pem_bytes).map_err(|error| to_read_error(key_path, &error))?;
     let pem_bytes = normalise_encoding(pem_bytes);
     // Detect an encrypted key, in PKCS #8 or in OpenSSL's traditional format.
     let encryption_markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];

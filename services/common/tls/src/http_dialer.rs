@@ -27,11 +27,11 @@ pub struct HttpDialer {
 impl HttpDialer {
     /// Creates a dialer. If `tls` is `None`, connections are plaintext regardless of the URL's scheme.
     pub fn new(tls: Option<ClientTls>, connect_timeout: Duration) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(connect_timeout));
-        Self { tcp, tls }
+        let mut tcp_connector = HttpConnector::new();
+        tcp_connector.enforce_http(false);
+        tcp_connector.set_nodelay(true);
+        tcp_connector.set_connect_timeout(Some(connect_timeout));
+        Self { tcp: tcp_connector, tls }
     }
 }
 
@@ -52,12 +52,12 @@ impl Service<Uri> for HttpDialer {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let (tcp, tls) = (self.tcp.call(uri), self.tls.clone());
+        let (tcp_stream, tls) = (self.tcp.call(uri), self.tls.clone());
         Box::pin(async move {
-            let tcp = tcp.await?.into_inner();
+            let tcp_stream = tcp_stream.await?.into_inner();
             let stream = match tls {
-                Some(tls) => tls.connect(tcp, &ServerIdentity::Host(host)).await?,
-                None => MaybeTlsStream::plain(tcp),
+                Some(tls) => tls.connect(tcp_stream, &ServerIdentity::Host(host)).await?,
+                None => MaybeTlsStream::plain(tcp_stream),
             };
             Ok(TokioIo::new(stream))
         })

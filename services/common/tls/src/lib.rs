@@ -33,4 +33,4 @@ pub use server::ServerTls;
 pub use store::{ListenerAudience, TlsStatus};
 pub use stream::MaybeTlsStream;
 pub use trust::PeerCertificate;
-pub use verification::Verification;
+pub use verification::VerificationMode;

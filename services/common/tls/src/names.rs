@@ -56,8 +56,8 @@ impl CertificateNames {
                 .find_map(|name| name.as_str().ok())
                 .map(str::to_owned),
             serial: certificate.raw_serial().to_vec(),
-            not_before: system_time(certificate.validity().not_before),
-            not_after: system_time(certificate.validity().not_after),
+            not_before: to_system_time(certificate.validity().not_before),
+            not_after: to_system_time(certificate.validity().not_after),
         };
         let alt_names = certificate.subject_alternative_name().map_err(|error| malformed_message(&error))?;
         for name in alt_names.iter().flat_map(|extension| &extension.value.general_names) {
@@ -111,10 +111,10 @@ impl CertificateNames {
     }
 
     /// Returns the certificate's remaining lifetime if at most a fifth of its validity period is left.
-    pub(crate) fn remaining_if_expiring(&self, now: SystemTime) -> Option<Duration> {
-        let remaining = self.not_after.duration_since(now).unwrap_or_default();
+    pub(crate) fn remaining_lifetime_if_expiring(&self, now: SystemTime) -> Option<Duration> {
+        let remaining_validity = self.not_after.duration_since(now).unwrap_or_default();
         let lifetime = self.not_after.duration_since(self.not_before).unwrap_or_default();
-        (remaining <= lifetime / 5).then_some(remaining)
+        (remaining_validity <= lifetime / 5).then_some(remaining_validity)
     }
 
     /// Formats the serial number as colon-separated hex.
@@ -146,6 +146,6 @@ fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     ipv4_address.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-fn system_time(time: ASN1Time) -> SystemTime {
+fn to_system_time(time: ASN1Time) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
 }

@@ -1,4 +1,4 @@
-//! Probes whether clients could connect to an address, without knowing which CAs they trust.
+//! Probes whether clients could connect to an address. The probe works without knowing which CAs those clients trust.
 
 use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
@@ -16,10 +16,11 @@ use crate::names::CertificateNames;
 use crate::read_ahead::ReadAhead;
 use crate::store::{CertificateStore, TlsRole};
 use crate::stream::MaybeTlsStream;
-use crate::trust::{impl_signature_checks, peer_port_error, provider};
+use crate::trust::{crypto_provider, impl_signature_checks, peer_port_error};
 
 static PROBE_CLIENT_CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
-    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS)?;
+    let builder =
+        ClientConfig::builder_with_provider(crypto_provider()).with_protocol_versions(ALL_VERSIONS)?;
     let mut config =
         builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCaVerifier)).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -27,13 +28,13 @@ static PROBE_CLIENT_CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLoc
     Ok(Arc::new(config))
 });
 
-/// Performs a handshake with `host`. The certificate must be currently valid and match the name, but may come from any
+/// Performs a handshake with `host`. The certificate must be currently valid and match `host`, but may come from any
 /// CA.
 ///
 /// The connection is not authenticated: send nothing secret over it, and trust nothing received from it.
 ///
 /// # Errors
-/// The reason that clients would fail to connect.
+/// Fails if the handshake fails. The error explains why clients would be unable to connect.
 pub async fn probe<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsError>
 where
     IO: AsyncRead + AsyncWrite + Unpin,

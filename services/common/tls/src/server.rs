@@ -20,9 +20,9 @@ use crate::trust::PeerCertificate;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the certificate files are checked for changes.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before responding to a client that uses the wrong protocol.
-const MISMATCH_RESPONSE_DELAY: Duration = Duration::from_millis(100);
+const WRONG_PROTOCOL_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// How long to keep reading from a rejected connection, so that a client that is still sending is not reset before it
 /// reads the error.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,11 +55,11 @@ impl ServerTls {
         Ok(Self { audience, store, allows_plaintext })
     }
 
-    /// Checks that peers which trust the same CAs would accept a listener with these files.
+    /// Checks that a peer that trusts the CAs in `files` would accept a listener that uses `files`.
     ///
     /// # Errors
     /// Any problem that [`Self::read`] rejects or logs.
-    pub fn check(audience: ListenerAudience, files: TlsFiles) -> Result<(), TlsError> {
+    pub fn check_files(audience: ListenerAudience, files: TlsFiles) -> Result<(), TlsError> {
         CertificateStore::read(TlsRole::Listener(audience), files)?.check_local_certificate()
     }
 
@@ -86,9 +86,9 @@ impl ServerTls {
         let handshake_result =
             handshake_result.unwrap_or(Err(TlsError::HandshakeTimeout { timeout: HANDSHAKE_TIMEOUT }));
         match &handshake_result {
-            Ok(stream) if stream.is_encrypted() => self.store.record_accepted(),
+            Ok(stream) if stream.is_encrypted() => self.store.record_accepted_connection(),
             Ok(_) => {}
-            Err(error) => self.store.record_rejected(client_address, error),
+            Err(error) => self.store.record_rejected_connection(client_address, error),
         }
         handshake_result
     }
@@ -98,21 +98,20 @@ impl ServerTls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let ca_file = self.store.files.ca.as_deref();
-        let connection_error =
-            |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca_file);
+        let to_tls_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca_file);
         let loaded_config = self.store.current_config();
         let mut io = ReadAhead::new(io);
-        let first_bytes = io.peek().await.map_err(connection_error)?;
+        let first_bytes = io.peek().await.map_err(to_tls_error)?;
         let speaks_tls =
             first_bytes.first().ok_or(TlsError::ConnectionClosed)? == &TLS_HANDSHAKE_CONTENT_TYPE;
         let config = match (&loaded_config.server_config, speaks_tls) {
             (Some(config), true) => config.clone(),
-            (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_buffered(io)),
+            (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_from_read_ahead(io)),
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
                 let response = plaintext_response(first_bytes, &error.to_string());
                 // Delay the response, because an HTTP/2 client shows the error only if it has already sent a request.
-                sleep(MISMATCH_RESPONSE_DELAY).await;
+                sleep(WRONG_PROTOCOL_RESPONSE_DELAY).await;
                 let _ = io.write_all(&response).await;
                 drain_and_close(io).await;
                 return Err(error);
@@ -122,19 +121,19 @@ impl ServerTls {
             Ok(stream) => stream,
             Err((error, io)) => {
                 drain_and_close(io).await;
-                return Err(connection_error(error));
+                return Err(to_tls_error(error));
             }
         };
         let (_, session) = stream.get_ref();
-        let certificate = match (session.peer_certificates(), &loaded_config.trust) {
+        let certificate = match (session.peer_certificates(), &loaded_config.trust_store) {
             (Some(chain), Some(trust)) => PeerCertificate::new(chain, self.audience.expected_peer(), trust),
             _ => None,
         };
         if let (Some(certificate), Some(trust), Some(HandshakeKind::Resumed)) =
-            (&certificate, &loaded_config.trust, session.handshake_kind())
+            (&certificate, &loaded_config.trust_store, session.handshake_kind())
         {
             // A resumed session reuses an earlier verification, but the certificate may have expired since.
-            let result = certificate.check_uncached(trust);
+            let result = certificate.reverify_chain(trust);
             result.map_err(|error| TlsError::from_rustls(&error, &CertificateOwner::Client, ca_file))?;
         }
         let stream = TlsStream::Server(stream);
@@ -148,7 +147,7 @@ impl ServerTls {
     /// Fails if the certificate has expired or was revoked, or its CA was removed.
     pub fn recheck_certificate(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
         let loaded_config = self.store.current_config();
-        let Some(trust) = &loaded_config.trust else { return Ok(()) };
+        let Some(trust) = &loaded_config.trust_store else { return Ok(()) };
         let result = certificate.check(trust);
         result.map_err(|error| {
             TlsError::from_rustls(&error, &certificate.certificate_owner(), self.store.files.ca.as_deref())
@@ -182,7 +181,7 @@ impl ServerTls {
                 store.warn_if_expiring();
             };
             let _ = tokio::task::spawn_blocking(reload_and_warn).await;
-            tokio::time::sleep(RELOAD_INTERVAL).await;
+            tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
         }
     }
 
@@ -191,8 +190,8 @@ impl ServerTls {
         self.store.status()
     }
 
-    /// Returns the reason that peers reject the listener's certificate, if known: it fails [`Self::check`], or a peer
-    /// recently rejected it.
+    /// Returns why peers reject the listener's certificate. The reason is known only if the certificate fails
+    /// [`Self::check`], or if a peer recently rejected the certificate.
     pub fn rejection_reason(&self) -> Option<String> {
         self.store.rejection_reason()
     }
@@ -203,11 +202,12 @@ impl ServerTls {
     }
 }
 
-/// Builds a plaintext error response for a client that uses the wrong protocol: HTTP/2 if `first_bytes` is its preface,
-/// otherwise HTTP/1.1. A TLS client reports either as a protocol error.
+/// Builds a plaintext error response for a client that uses the wrong protocol. The response is HTTP/2 if `first_bytes`
+/// is the HTTP/2 preface, empty for a Kafka client, and otherwise HTTP/1.1. A TLS client reports an HTTP response as a
+/// protocol error.
 fn plaintext_response(first_bytes: &[u8], error_message: &str) -> Vec<u8> {
-    // Send nothing to Kafka clients, which start with a zero byte. They would read "HTTP" as a length, and Java
-    // clients would run out of memory.
+    // Send nothing to a Kafka client, whose first byte is zero. The client would read "HTTP" as a huge frame length,
+    // which makes Java clients run out of memory.
     if first_bytes.starts_with(&[0]) {
         return Vec::new();
     }

@@ -1,7 +1,7 @@
-//! Holds the TLS files of one listener or client, and the configuration built from them.
+//! Holds the TLS files of one listener or client, and the configuration built from those files.
 //!
-//! Any change rebuilds everything, including the session cache and ticket keys. Reusing those would let a client of a
-//! removed CA resume its session.
+//! A change to any file rebuilds the whole configuration, including the session cache and ticket keys. Otherwise a
+//! client whose CA was removed could resume its session.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,14 +24,14 @@ use crate::error::{CertificateOwner, TlsError};
 use crate::files::{self, FileContents, TlsFiles};
 use crate::names::CertificateNames;
 use crate::node_name::NodeName;
-use crate::trust::{ExpectedPeer, PeerVerifier, TrustStore, provider};
+use crate::trust::{ExpectedPeer, PeerVerifier, TrustStore, crypto_provider};
 
 static TLS13_ONLY: [&SupportedProtocolVersion; 1] = [&TLS13];
 /// The minimum interval between log messages for the same rejection.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between warnings about an expiring certificate.
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a peer's rejection of this node's certificate is reported if that peer is not dialled again.
+/// How long this node keeps reporting that a peer rejected its certificate, unless it dials that peer again sooner.
 const PEER_REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The kind of client that a listener serves.
@@ -39,9 +39,10 @@ const PEER_REJECTION_TTL: Duration = Duration::from_secs(60);
 pub enum ListenerAudience {
     /// Applications and users. They may present a certificate, but not a node's.
     Clients,
-    /// The other nodes of the cluster. Each must present a certificate, and the local certificate must name this node.
+    /// The other nodes of the cluster, which must each present a certificate. Contains this node's name, which the
+    /// listener's own certificate must have.
     Nodes(NodeName),
-    /// Health and metrics clients. HTTP/1.1 is allowed too, and no certificate is required.
+    /// Clients of the health and metrics endpoints. They may use HTTP/1.1 as well as HTTP/2, and need no certificate.
     Operators,
 }
 
@@ -89,9 +90,9 @@ pub(crate) enum TlsRole {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TlsStatus {
     /// The expiry time of the listener's certificate.
-    pub certificate_expires: Option<SystemTime>,
+    pub certificate_expires_at: Option<SystemTime>,
     /// The latest expiry time among the trusted CAs.
-    pub ca_expires: Option<SystemTime>,
+    pub ca_expires_at: Option<SystemTime>,
     /// The number of successful reloads.
     pub successful_reloads: u64,
     /// The number of failed reloads, after which the old files stayed in use.
@@ -102,15 +103,15 @@ pub struct TlsStatus {
     pub rejected_connections: u64,
 }
 
-/// The configuration built from one version of the files.
+/// The TLS configuration built from one version of the certificate, key and CA files.
 pub(crate) struct LoadedConfig {
     trust_generation: u64,
     /// The CAs that verify the peer's certificate, or `None` if the peer is not asked for one.
-    pub trust: Option<Arc<TrustStore>>,
+    pub trust_store: Option<Arc<TrustStore>>,
     pub server_config: Option<Arc<ServerConfig>>,
     pub client_config: Option<Arc<ClientConfig>>,
     local_certificate: Option<LocalCertificate>,
-    ca_expires: Option<SystemTime>,
+    ca_expires_at: Option<SystemTime>,
 }
 
 /// The certificate and key that this side presents.
@@ -133,7 +134,7 @@ pub(crate) struct CertificateStore {
     last_logged_rejection: Mutex<Option<(TlsError, Instant)>>,
     last_expiry_warning: Mutex<Option<(SystemTime, Instant)>>,
     /// The nodes that rejected the local certificate when last dialled, with the reason and time.
-    rejected_by: Mutex<BTreeMap<NodeId, (String, Instant)>>,
+    rejections_by_node: Mutex<BTreeMap<NodeId, (String, Instant)>>,
 }
 
 /// The result of the last check for changed files.
@@ -141,7 +142,8 @@ struct ReloadState {
     checked_at: Instant,
     /// The file contents in use.
     active_contents: FileContents,
-    /// Changed certificate files that failed to load, and whether that failure was logged.
+    /// The contents (or read error) of changed certificate files that failed to load, and whether that failure has been
+    /// logged.
     invalid_contents: Option<(Result<FileContents, TlsError>, bool)>,
 }
 
@@ -152,17 +154,17 @@ impl CertificateStore {
         Ok(Self::new(role, files, active_contents, loaded_config))
     }
 
-    /// Creates a store without files.
+    /// Creates a store that has no certificates and no certificate files to load.
     pub fn empty(role: TlsRole) -> Self {
-        let empty = LoadedConfig {
+        let empty_config = LoadedConfig {
             trust_generation: 1,
-            trust: None,
+            trust_store: None,
             server_config: None,
             client_config: None,
             local_certificate: None,
-            ca_expires: None,
+            ca_expires_at: None,
         };
-        Self::new(role, TlsFiles::default(), FileContents::default(), empty)
+        Self::new(role, TlsFiles::default(), FileContents::default(), empty_config)
     }
 
     fn new(role: TlsRole, files: TlsFiles, active_contents: FileContents, loaded: LoadedConfig) -> Self {
@@ -181,7 +183,7 @@ impl CertificateStore {
             rejected_connections: AtomicU64::new(0),
             last_logged_rejection: Mutex::new(None),
             last_expiry_warning: Mutex::new(None),
-            rejected_by: Mutex::default(),
+            rejections_by_node: Mutex::default(),
         }
     }
 
@@ -198,16 +200,16 @@ impl CertificateStore {
             reload_state.invalid_contents = None;
             return Ok(false);
         }
-        let loaded = latest_contents.clone().and_then(|contents| {
-            let is_trust_unchanged = contents.ca == reload_state.active_contents.ca
+        let load_result = latest_contents.clone().and_then(|contents| {
+            let is_trust_unchanged = contents.ca_certificates == reload_state.active_contents.ca_certificates
                 && contents.crl == reload_state.active_contents.crl;
             let trust_generation =
                 self.loaded_config.load().trust_generation + u64::from(!is_trust_unchanged);
             Ok((load_config(self.role, &self.files, &contents, trust_generation)?, contents))
         });
-        let error = match loaded {
-            Ok((loaded, contents)) => {
-                self.loaded_config.store(Arc::new(loaded));
+        let error = match load_result {
+            Ok((load_result, contents)) => {
+                self.loaded_config.store(Arc::new(load_result));
                 reload_state.active_contents = contents;
                 reload_state.invalid_contents = None;
                 self.successful_reloads.fetch_add(1, Ordering::Relaxed);
@@ -244,7 +246,7 @@ impl CertificateStore {
     pub fn warn_if_expiring(&self) {
         let loaded_config = self.loaded_config.load();
         let Some(local) = &loaded_config.local_certificate else { return };
-        let Some(remaining) = local.names.remaining_if_expiring(SystemTime::now()) else { return };
+        let Some(remaining) = local.names.remaining_lifetime_if_expiring(SystemTime::now()) else { return };
         let mut last_expiry_warning = self.last_expiry_warning.lock().unwrap_or_else(PoisonError::into_inner);
         if last_expiry_warning.is_some_and(|(expiry, warned_at)| {
             expiry == local.names.not_after && warned_at.elapsed() < EXPIRY_WARNING_INTERVAL
@@ -262,12 +264,12 @@ impl CertificateStore {
         }
     }
 
-    pub fn record_accepted(&self) {
+    pub fn record_accepted_connection(&self) {
         self.accepted_connections.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts and logs a rejected connection. The same error is logged as a warning at most once a minute.
-    pub fn record_rejected(&self, from: SocketAddr, error: &TlsError) {
+    pub fn record_rejected_connection(&self, from: SocketAddr, error: &TlsError) {
         self.rejected_connections.fetch_add(1, Ordering::Relaxed);
         let mut last_logged_rejection =
             self.last_logged_rejection.lock().unwrap_or_else(PoisonError::into_inner);
@@ -286,8 +288,11 @@ impl CertificateStore {
     pub fn status(&self) -> TlsStatus {
         let loaded_config = self.loaded_config.load();
         TlsStatus {
-            certificate_expires: loaded_config.local_certificate.as_ref().map(|local| local.names.not_after),
-            ca_expires: loaded_config.ca_expires,
+            certificate_expires_at: loaded_config
+                .local_certificate
+                .as_ref()
+                .map(|local| local.names.not_after),
+            ca_expires_at: loaded_config.ca_expires_at,
             successful_reloads: self.successful_reloads.load(Ordering::Relaxed),
             failed_reloads: self.failed_reloads.load(Ordering::Relaxed),
             accepted_connections: self.accepted_connections.load(Ordering::Relaxed),
@@ -316,24 +321,28 @@ impl CertificateStore {
         {
             return Err(TlsError::AuthorityAsLeaf { owner: CertificateOwner::Local(file.clone()) });
         }
-        let (TlsRole::Listener(ListenerAudience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
-            (self.role, &loaded_config.local_certificate, &loaded_config.trust, &self.files.certificate)
-        else {
+        let (TlsRole::Listener(ListenerAudience::Nodes(local_node)), Some(local), Some(trust), Some(file)) = (
+            self.role,
+            &loaded_config.local_certificate,
+            &loaded_config.trust_store,
+            &self.files.certificate,
+        ) else {
             return Ok(());
         };
-        let result = trust.check_local(local_node, &local.key.cert);
+        let result = trust.check_local_certificate(local_node, &local.key.cert);
         result.map_err(|error| {
             TlsError::from_rustls(&error, &CertificateOwner::Local(file.clone()), self.files.ca.as_deref())
         })
     }
 
-    /// Records whether `node` accepted this side's certificate in a handshake.
+    /// Records whether `node` accepted the local certificate in a handshake. Errors other than a rejected certificate
+    /// are ignored.
     pub fn record_handshake(&self, node: NodeId, error: Option<&TlsError>) {
-        let mut rejected_by = self.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rejections_by_node = self.rejections_by_node.lock().unwrap_or_else(PoisonError::into_inner);
         match error {
-            None => drop(rejected_by.remove(&node)),
+            None => drop(rejections_by_node.remove(&node)),
             Some(TlsError::CertificateRefused { reason }) => {
-                drop(rejected_by.insert(node, (reason.clone(), Instant::now())))
+                drop(rejections_by_node.insert(node, (reason.clone(), Instant::now())))
             }
             Some(_) => {}
         }
@@ -342,9 +351,10 @@ impl CertificateStore {
     /// Returns the reason that peers reject the local certificate, from the local check or a peer's recent alert.
     pub fn rejection_reason(&self) -> Option<String> {
         self.check_local_certificate().err().map(|error| error.to_string()).or_else(|| {
-            let rejected_by = self.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
-            let recent_rejection =
-                rejected_by.iter().find(|(_, (_, rejected_at))| rejected_at.elapsed() < PEER_REJECTION_TTL);
+            let rejections_by_peer = self.rejections_by_node.lock().unwrap_or_else(PoisonError::into_inner);
+            let recent_rejection = rejections_by_peer
+                .iter()
+                .find(|(_, (_, rejected_at))| rejected_at.elapsed() < PEER_REJECTION_TTL);
             recent_rejection
                 .map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
         })
@@ -375,7 +385,7 @@ fn load_config(
         (Some(certificate), Some(key)) => Some(LocalCertificate::read(certificate, key, contents)?),
         _ => None,
     };
-    let trust = match role {
+    let trust_store = match role {
         TlsRole::Listener(ListenerAudience::Nodes(_))
             if local_certificate.is_some() && files.ca.is_none() =>
         {
@@ -395,21 +405,21 @@ fn load_config(
     }
     let key = local_certificate.as_ref().map(|local_certificate| &local_certificate.key);
     let server = match (role, key) {
-        (TlsRole::Listener(audience), Some(key)) => Some(server_config(audience, key, trust.as_ref())?),
+        (TlsRole::Listener(audience), Some(key)) => Some(server_config(audience, key, trust_store.as_ref())?),
         _ => None,
     };
-    let client = match (role, &trust) {
-        (TlsRole::Client, Some(trust)) => Some(client_config(key, trust, Resumption::default())?),
+    let client = match (role, &trust_store) {
+        (TlsRole::Client, Some(trust_store)) => Some(client_config(key, trust_store, Resumption::default())?),
         // Disable resumption: a resumed session is not verified again, so a new node at the same address would pass as
         // the previous one.
-        (TlsRole::Listener(ListenerAudience::Nodes(_)), Some(trust)) => {
-            Some(client_config(key, trust, Resumption::disabled())?)
+        (TlsRole::Listener(ListenerAudience::Nodes(_)), Some(trust_store)) => {
+            Some(client_config(key, trust_store, Resumption::disabled())?)
         }
         _ => None,
     };
-    let ca_expires = match &files.ca {
+    let ca_expires_at = match &files.ca {
         Some(file) => {
-            let authorities = files::parse_certificates(file, &contents.ca)?;
+            let authorities = files::parse_certificates(file, &contents.ca_certificates)?;
             authorities
                 .iter()
                 .filter_map(|authority| CertificateNames::from_der(authority).ok())
@@ -420,11 +430,11 @@ fn load_config(
     };
     Ok(LoadedConfig {
         trust_generation,
-        trust,
+        trust_store,
         server_config: server,
         client_config: client,
         local_certificate,
-        ca_expires,
+        ca_expires_at,
     })
 }
 
@@ -434,9 +444,9 @@ impl LocalCertificate {
         let names = CertificateNames::from_der(&chain[0])
             .map_err(|reason| TlsError::Malformed { file: certificate.to_owned(), reason })?;
         let is_ca = parse_x509_certificate(&chain[0]).is_ok_and(|(_, parsed)| parsed.is_ca());
-        let private_key = files::parse_private_key(key, &contents.key)?;
+        let private_key = files::parse_private_key(key, &contents.private_key)?;
         let certified_key =
-            CertifiedKey::from_der(chain, private_key, &provider()).map_err(|error| match error {
+            CertifiedKey::from_der(chain, private_key, &crypto_provider()).map_err(|error| match error {
                 rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                     TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() }
                 }
@@ -449,7 +459,7 @@ impl LocalCertificate {
     }
 }
 
-fn other_error(error: rustls::Error) -> TlsError {
+fn to_tls_error(error: rustls::Error) -> TlsError {
     TlsError::Other(error.to_string())
 }
 
@@ -458,13 +468,13 @@ fn server_config(
     key: &Arc<CertifiedKey>,
     trust: Option<&Arc<TrustStore>>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let builder = ServerConfig::builder_with_provider(provider())
+    let builder = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(audience.tls_versions())
-        .map_err(other_error)?;
+        .map_err(to_tls_error)?;
     let builder = match trust {
         Some(trust) => {
             let verifier =
-                PeerVerifier { trust: trust.clone(), expected_peer: Some(audience.expected_peer()) };
+                PeerVerifier { trust_store: trust.clone(), expected_peer: Some(audience.expected_peer()) };
             builder.with_client_cert_verifier(Arc::new(verifier))
         }
         None => builder.with_no_client_auth(),
@@ -475,20 +485,20 @@ fn server_config(
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     } else {
-        config.ticketer = Ticketer::new().map_err(other_error)?;
+        config.ticketer = Ticketer::new().map_err(to_tls_error)?;
     }
     Ok(Arc::new(config))
 }
 
 fn client_config(
     key: Option<&Arc<CertifiedKey>>,
-    trust: &Arc<TrustStore>,
+    trust_store: &Arc<TrustStore>,
     resumption: Resumption,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let verifier = PeerVerifier { trust: trust.clone(), expected_peer: None };
-    let builder = ClientConfig::builder_with_provider(provider())
+    let verifier = PeerVerifier { trust_store: trust_store.clone(), expected_peer: None };
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(ALL_VERSIONS)
-        .map_err(other_error)?
+        .map_err(to_tls_error)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match key {

@@ -23,28 +23,28 @@ const CERTIFICATE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// If the peer's certificate expires, is revoked or loses its CA, reads fail with an [`io::Error`] that wraps a
 /// [`TlsError`]. This happens within two seconds of the files changing.
 pub struct MaybeTlsStream<IO> {
-    io: Inner<IO>,
+    io: PlainOrTls<IO>,
     certificate_watch: Option<CertificateWatch>,
 }
 
-enum Inner<IO> {
+enum PlainOrTls<IO> {
     Plain(ReadAhead<IO>),
     Tls(Box<TlsStream<ReadAhead<IO>>>, Arc<CertificateStore>, CertificateOwner),
 }
 
 struct CertificateWatch {
     certificate: PeerCertificate,
-    next_check: Pin<Box<Sleep>>,
+    recheck_timer: Pin<Box<Sleep>>,
 }
 
 impl<IO> MaybeTlsStream<IO> {
     /// Wraps an unencrypted connection.
     pub fn plain(io: IO) -> Self {
-        Self::plain_buffered(ReadAhead::new(io))
+        Self::plain_from_read_ahead(ReadAhead::new(io))
     }
 
-    pub(crate) fn plain_buffered(io: ReadAhead<IO>) -> Self {
-        Self { io: Inner::Plain(io.into_unbuffered()), certificate_watch: None }
+    pub(crate) fn plain_from_read_ahead(io: ReadAhead<IO>) -> Self {
+        Self { io: PlainOrTls::Plain(io.into_unbuffered()), certificate_watch: None }
     }
 
     pub(crate) fn tls(
@@ -55,9 +55,9 @@ impl<IO> MaybeTlsStream<IO> {
     ) -> Self {
         let certificate_watch = certificate.map(|certificate| CertificateWatch {
             certificate,
-            next_check: Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL)),
+            recheck_timer: Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL)),
         });
-        Self { io: Inner::Tls(Box::new(io), store, owner), certificate_watch }
+        Self { io: PlainOrTls::Tls(Box::new(io), store, owner), certificate_watch }
     }
 
     /// Returns the peer's certificate. `None` on a plaintext connection, or if a client presented none.
@@ -66,41 +66,41 @@ impl<IO> MaybeTlsStream<IO> {
     }
 
     pub fn is_encrypted(&self) -> bool {
-        matches!(self.io, Inner::Tls(..))
+        matches!(self.io, PlainOrTls::Tls(..))
     }
 
     /// Whether ALPN negotiated HTTP/2.
     pub(crate) fn is_http2(&self) -> bool {
         match &self.io {
-            Inner::Plain(_) => false,
-            Inner::Tls(io, ..) => io.get_ref().1.alpn_protocol() == Some(b"h2"),
+            PlainOrTls::Plain(_) => false,
+            PlainOrTls::Tls(io, ..) => io.get_ref().1.alpn_protocol() == Some(b"h2"),
         }
     }
 
     #[cfg(test)]
     pub(crate) fn handshake_kind(&self) -> Option<rustls::HandshakeKind> {
         match &self.io {
-            Inner::Plain(_) => None,
-            Inner::Tls(io, ..) => io.get_ref().1.handshake_kind(),
+            PlainOrTls::Plain(_) => None,
+            PlainOrTls::Tls(io, ..) => io.get_ref().1.handshake_kind(),
         }
     }
 
     /// Returns the underlying connection.
     pub fn get_ref(&self) -> &IO {
         match &self.io {
-            Inner::Plain(io) => io.get_ref(),
-            Inner::Tls(io, ..) => io.get_ref().0.get_ref(),
+            PlainOrTls::Plain(io) => io.get_ref(),
+            PlainOrTls::Tls(io, ..) => io.get_ref().0.get_ref(),
         }
     }
 
     /// Verifies the peer's certificate again if a check is due.
     fn poll_certificate_recheck(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let (Inner::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.certificate_watch) else {
+        let (PlainOrTls::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.certificate_watch) else {
             return Ok(());
         };
-        while watch.next_check.as_mut().poll(context).is_ready() {
+        while watch.recheck_timer.as_mut().poll(context).is_ready() {
             let loaded_config = store.current_config();
-            let result = match &loaded_config.trust {
+            let result = match &loaded_config.trust_store {
                 Some(trust) => watch.certificate.check(trust),
                 None => Ok(()),
             };
@@ -110,7 +110,7 @@ impl<IO> MaybeTlsStream<IO> {
                 tracing::info!(%name, %error, "closing a connection because its certificate is no longer valid");
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
             }
-            watch.next_check = Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL));
+            watch.recheck_timer = Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL));
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl<IO> MaybeTlsStream<IO> {
     /// Replaces a rustls error with the corresponding [`TlsError`].
     fn translate_error(&self, error: io::Error) -> io::Error {
         match &self.io {
-            Inner::Tls(_, store, owner) if error.kind() == io::ErrorKind::InvalidData => {
+            PlainOrTls::Tls(_, store, owner) if error.kind() == io::ErrorKind::InvalidData => {
                 io::Error::new(error.kind(), TlsError::from_io(&error, owner, store.files.ca.as_deref()))
             }
             _ => error,
@@ -130,7 +130,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> MaybeTlsStream<IO> {
     /// Replaces a broken-pipe or reset error with the peer's TLS alert, if one can be read, because a writer would
     /// otherwise not learn that its certificate was rejected.
     fn translate_write_error(&mut self, error: io::Error, context: &mut Context<'_>) -> io::Error {
-        if let Inner::Tls(io, ..) = &mut self.io
+        if let PlainOrTls::Tls(io, ..) = &mut self.io
             && matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
         {
             let mut scratch = [0; 1];
@@ -149,11 +149,11 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> MaybeTlsStream<IO> {
 macro_rules! either {
     ($self:expr, $stream:ident => $call:expr) => {
         match &mut $self.io {
-            Inner::Plain($stream) => {
+            PlainOrTls::Plain($stream) => {
                 let $stream = Pin::new($stream);
                 $call
             }
-            Inner::Tls($stream, ..) => {
+            PlainOrTls::Tls($stream, ..) => {
                 let $stream = Pin::new(&mut **$stream);
                 $call
             }
@@ -196,8 +196,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
 
     fn is_write_vectored(&self) -> bool {
         match &self.io {
-            Inner::Plain(io) => io.is_write_vectored(),
-            Inner::Tls(io, ..) => io.is_write_vectored(),
+            PlainOrTls::Plain(io) => io.is_write_vectored(),
+            PlainOrTls::Tls(io, ..) => io.is_write_vectored(),
         }
     }
 

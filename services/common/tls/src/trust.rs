@@ -41,7 +41,7 @@ static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(provider)
 });
 
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     CRYPTO_PROVIDER.clone()
 }
 
@@ -88,7 +88,7 @@ impl TrustStore {
         let mut roots = RootCertStore::empty();
         match &files.ca {
             Some(file) => {
-                for authority in files::parse_certificates(file, &contents.ca)? {
+                for authority in files::parse_certificates(file, &contents.ca_certificates)? {
                     roots.add(authority).map_err(|error| malformed_file_error(file, &error))?;
                 }
             }
@@ -102,7 +102,7 @@ impl TrustStore {
             None => Vec::new(),
         };
         let roots = Arc::new(roots);
-        let builder_error = |error: rustls::server::VerifierBuilderError| match (&files.crl, &files.ca) {
+        let to_tls_error = |error: rustls::server::VerifierBuilderError| match (&files.crl, &files.ca) {
             (Some(file), _) | (None, Some(file)) => malformed_file_error(file, &error),
             (None, None) => TlsError::Other(
                 "this system has no trusted CAs; install the `ca-certificates` package, or specify a CA \
@@ -111,16 +111,16 @@ impl TrustStore {
             ),
         };
         // During a CA rotation, one CA may have no revocation list yet. Treat it as having revoked nothing.
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
             .with_crls(revocation_lists.clone())
             .allow_unknown_revocation_status()
             .build()
-            .map_err(builder_error)?;
-        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
+            .map_err(to_tls_error)?;
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
             .with_crls(revocation_lists.clone())
             .allow_unknown_revocation_status()
             .build()
-            .map_err(builder_error)?;
+            .map_err(to_tls_error)?;
         Ok(Self {
             generation,
             ca_subjects: roots.subjects(),
@@ -132,10 +132,14 @@ impl TrustStore {
     }
 
     /// Checks that peers which trust the same CAs would accept the node's certificate, as both client and server.
-    pub fn check_local(&self, local_node: NodeName, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+    pub fn check_local_certificate(
+        &self,
+        local_node: NodeName,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
         let (end_entity, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let roles = [ExpectedPeer::NodeOf(local_node.cluster), ExpectedPeer::Node(local_node)];
-        roles
+        let accepted_identities = [ExpectedPeer::NodeOf(local_node.cluster), ExpectedPeer::Node(local_node)];
+        accepted_identities
             .iter()
             .try_for_each(|expected| self.verify_peer(expected, end_entity, intermediates, UnixTime::now()))
     }
@@ -147,7 +151,7 @@ impl TrustStore {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let algorithms = provider().signature_verification_algorithms.all;
+        let algorithms = crypto_provider().signature_verification_algorithms.all;
         let end_entity = ParsedCertificate::try_from(end_entity)?;
         rustls::client::verify_server_cert_signed_by_trust_anchor(
             &end_entity,
@@ -188,12 +192,12 @@ impl TrustStore {
     }
 }
 
-/// Returns a specific error if the certificate is for a node rather than for `host`, which means that a client dialled
-/// a peer listener.
+/// Returns `TlsError::PeerPort` if the certificate names a node and is not valid for `host`. Such a certificate means
+/// that the client dialled a peer listener.
 pub(crate) fn peer_port_error(end_entity: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Error> {
-    let found = CertificateNames::from_der(end_entity).ok()?.node()?;
+    let presented_node = CertificateNames::from_der(end_entity).ok()?.node()?;
     let is_for_host = verify_server_name(&ParsedCertificate::try_from(end_entity).ok()?, host).is_ok();
-    (!is_for_host).then(|| TlsError::PeerPort { found }.into_rustls())
+    (!is_for_host).then(|| TlsError::PeerPort { found: presented_node }.into_rustls())
 }
 
 fn malformed_file_error(file: &Path, reason: &dyn std::fmt::Display) -> TlsError {
@@ -229,7 +233,7 @@ macro_rules! impl_signature_checks {
             certificate: &rustls::pki_types::CertificateDer<'_>,
             signed: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = $crate::trust::provider().signature_verification_algorithms;
+            let algorithms = $crate::trust::crypto_provider().signature_verification_algorithms;
             rustls::crypto::verify_tls12_signature(message, certificate, signed, &algorithms)
         }
 
@@ -253,7 +257,7 @@ pub(crate) use impl_signature_checks;
 /// Adapts [`TrustStore`] to the verifier traits of rustls.
 #[derive(Debug)]
 pub(crate) struct PeerVerifier {
-    pub trust: Arc<TrustStore>,
+    pub trust_store: Arc<TrustStore>,
     /// The identity that the peer must prove. If `None`, a server must match the handshake's host name.
     pub expected_peer: Option<ExpectedPeer>,
 }
@@ -264,7 +268,7 @@ impl ClientCertVerifier for PeerVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.trust.ca_subjects
+        &self.trust_store.ca_subjects
     }
 
     fn verify_client_cert(
@@ -274,7 +278,7 @@ impl ClientCertVerifier for PeerVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let expected = self.expected_peer.as_ref().unwrap_or(&ExpectedPeer::Client);
-        self.trust
+        self.trust_store
             .verify_peer(expected, end_entity, intermediates, now)
             .map(|()| ClientCertVerified::assertion())
     }
@@ -291,9 +295,9 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let host = || ExpectedPeer::Host(host.to_owned());
-        let expected = self.expected_peer.clone().unwrap_or_else(host);
-        self.trust
+        let expected_host = || ExpectedPeer::Host(host.to_owned());
+        let expected = self.expected_peer.clone().unwrap_or_else(expected_host);
+        self.trust_store
             .verify_peer(&expected, end_entity, intermediates, now)
             .map(|()| ServerCertVerified::assertion())
     }
@@ -350,22 +354,24 @@ impl PeerCertificate {
     /// Checks that the chain is still valid. This is cheap unless a CA or revocation list has changed, or a certificate
     /// has expired.
     pub(crate) fn check(&self, trust: &TrustStore) -> Result<(), Error> {
-        let verified = &*self.0;
-        if verified.verified_generation.load(Ordering::Relaxed) == trust.generation
-            && SystemTime::now() < verified.expires_at
+        let verified_certificate = &*self.0;
+        if verified_certificate.verified_generation.load(Ordering::Relaxed) == trust.generation
+            && SystemTime::now() < verified_certificate.expires_at
         {
             return Ok(());
         }
-        self.check_uncached(trust)
+        self.reverify_chain(trust)
     }
 
     /// Verifies the chain again, ignoring the cached result.
-    pub(crate) fn check_uncached(&self, trust: &TrustStore) -> Result<(), Error> {
-        let verified = &*self.0;
-        let (end_entity, intermediates) =
-            verified.chain.split_first().ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
-        trust.verify_peer(&verified.expected_peer, end_entity, intermediates, UnixTime::now())?;
-        verified.verified_generation.store(trust.generation, Ordering::Relaxed);
+    pub(crate) fn reverify_chain(&self, trust: &TrustStore) -> Result<(), Error> {
+        let verified_certificate = &*self.0;
+        let (end_entity, intermediates) = verified_certificate
+            .chain
+            .split_first()
+            .ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
+        trust.verify_peer(&verified_certificate.expected_peer, end_entity, intermediates, UnixTime::now())?;
+        verified_certificate.verified_generation.store(trust.generation, Ordering::Relaxed);
         Ok(())
     }
 }

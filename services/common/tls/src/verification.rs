@@ -11,7 +11,7 @@ use crate::trust::{TrustStore, impl_signature_checks};
 
 /// How strictly a server's certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verification {
+pub enum VerificationMode {
     /// The certificate must be signed by a trusted CA and match the host.
     Full,
     /// The certificate must be signed by a trusted CA, but may be for any host.

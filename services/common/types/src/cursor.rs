@@ -44,7 +44,7 @@ pub enum CursorError {
 
 const CURSOR_FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 13;
-const ENTRY_BYTES: usize = 16;
+const LANE_ENTRY_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
 
 impl Cursor {
@@ -92,7 +92,7 @@ impl Cursor {
     /// Encodes the cursor as opaque bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes =
-            Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES);
+            Vec::with_capacity(HEADER_BYTES + LANE_ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES);
         bytes.push(CURSOR_FORMAT_VERSION);
         bytes.extend_from_slice(&self.stream.0.to_le_bytes());
         bytes.extend_from_slice(&(self.next_offsets.len() as u32).to_le_bytes());
@@ -129,11 +129,11 @@ impl Cursor {
         if lane_count > CURSOR_LANES {
             return Err(CursorError::TooManyLanes(lane_count));
         }
-        if body.len() != HEADER_BYTES + lane_count * ENTRY_BYTES {
+        if body.len() != HEADER_BYTES + lane_count * LANE_ENTRY_BYTES {
             return Err(CursorError::Malformed);
         }
         let next_offsets: BTreeMap<_, _> = body[HEADER_BYTES..]
-            .chunks_exact(ENTRY_BYTES)
+            .chunks_exact(LANE_ENTRY_BYTES)
             .map(|e| ((Origin::from_u32(u32_at(e, 0)), Partition(u32_at(e, 4))), Offset(u64_at(e, 8))))
             .collect();
         if next_offsets.len() != lane_count {

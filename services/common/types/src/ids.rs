@@ -72,8 +72,8 @@ number_newtype!(
     Seq(u64)
 );
 number_newtype!(
-    /// A leader term in a shard's origin, recorded in frames. It starts at 1 and strictly increases; 0 means that there
-    /// has been no leader.
+    /// The epoch of a shard's leader in the origin region, as recorded in frames. It starts at 1 and strictly
+    /// increases; 0 means that there has been no leader.
     LogEpoch(u32)
 );
 number_newtype!(

@@ -1,8 +1,8 @@
 //! Deliberate bugs (mutants), which prove that the simulation's checkers detect violations.
 //!
-//! Most are injected in `chaos/sim`, which ignores a state machine's effects or gives it false input. A bug inside a
-//! state machine is switched on only in the `rules.rs` beside it. Without debug assertions, [`is`] is always `false`
-//! and those branches are compiled out.
+//! Most mutants are injected in `chaos/sim`, which ignores a state machine's effects or gives the state machine false
+//! input. A mutant inside a state machine is switched on only in that state machine's `rules.rs`. Without debug
+//! assertions, [`is`] is always `false` and the mutant branches are compiled out.
 
 /// A bug that can be enabled in the simulation. Each violates one invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -15,7 +15,8 @@ pub enum Mutant {
     OldEpochCounts,
     /// A follower keeps frames that its new leader does not have.
     NoTruncation,
-    /// A follower reports flushed frames beyond the prefix that it shares with its leader, and the leader counts them.
+    /// A follower reports frames as flushed although they are not known to match its leader's log, and the leader
+    /// counts them towards a majority.
     BeyondMatched,
     /// A duplicate batch is acknowledged before the original batch is committed.
     DuplicateEarly,
@@ -31,16 +32,16 @@ pub enum Mutant {
     OneMajority,
     /// A truncation is not written to disk.
     TruncationNotWritten,
-    /// A restarted process leads on the basis of an election that it won before the restart.
+    /// A restarted process acts as shard leader because of an election that it won before the restart.
     RestartedLeads,
     /// A leader that a newer epoch has fenced continues to commit and acknowledge frames.
     FencedCounts,
-    /// A follower that a newer epoch has fenced continues to append and acknowledge frames of the older epoch.
+    /// A follower continues to append and acknowledge an old leader's frames after being fenced with a newer epoch.
     FencedReports,
     /// The first replica to respond wins an election, instead of the one with the longest log.
     ShortestWins,
-    /// A mirror's durable mark (how far it has stored the log) is trusted although it comes from an earlier leader
-    /// term.
+    /// A mirror's report of how far it has stored the log is trusted although the report comes from an earlier leader
+    /// epoch.
     OldDurableMark,
     /// The HLC moves backwards with the leader's clock.
     HlcGoesBack,
@@ -69,7 +70,7 @@ pub enum Mutant {
     TruncationForgotten,
     /// A state row in the shard log is lost when the volume file that contains it is compacted.
     RowsForgotten,
-    /// A log that resumes after deleted frames learns the end offset of only one of the lanes in those frames.
+    /// When a replica skips a run of deleted frames, it updates the end offset of only one of the lanes in that run.
     SliceSkipped,
     /// A reader is not notified of events that are no longer retained.
     GapNotTold,
@@ -160,7 +161,7 @@ mod switch {
 #[cfg(debug_assertions)]
 pub use switch::{is, with};
 
-/// Always returns `false`: mutants require debug assertions.
+/// Always returns `false`, because mutants (deliberately injected bugs) exist only in builds with debug assertions.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
 pub const fn is(_mutant: Mutant) -> bool {

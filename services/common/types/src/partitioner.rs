@@ -42,7 +42,7 @@ pub fn partition_for_key(key: &[u8], partition_count: u32) -> Partition {
 mod tests {
     use super::*;
 
-    /// The vectors come from Kafka's `UtilsTest`.
+    /// The test keys and their expected hashes come from Kafka's `UtilsTest`.
     #[test]
     fn matches_kafka_test_vectors() {
         let test_vectors: [(&[u8], i32); 6] = [

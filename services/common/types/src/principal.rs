@@ -1,8 +1,8 @@
-//! The tenant context of a request.
+//! Defines [`Principal`], which identifies the tenant that a request applies to.
 
 use crate::{TenantId, TenantName};
 
-/// The tenant context of a request, as determined by the gateway.
+/// The tenant that a request applies to, as determined by the gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
     /// The tenant that the request applies to.

@@ -11,7 +11,7 @@ pub type Labels = BTreeMap<String, String>;
 
 /// A stream setting that is stored as a label. A parse error describes the expected value.
 pub trait Setting: Copy + PartialEq + fmt::Display + FromStr<Err = &'static str> {
-    /// The key of the label.
+    /// The key of the label in which this setting is stored.
     const LABEL: &'static str;
 
     /// Returns the setting, or `None` if its label is absent or invalid.
@@ -176,14 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_setting_keeps_its_spelling() {
+    fn setting_same_value_keeps_original_label_text() {
         let mut labels = single_label(CleanupPolicy::LABEL, "delete, compact");
         CleanupPolicy { compact: true, delete: true }.set(&mut labels);
         assert_eq!(labels[CleanupPolicy::LABEL], "delete, compact");
     }
 
     #[test]
-    fn the_effective_policy_ignores_unknown_entries_and_includes_retention() {
+    fn effective_cleanup_policy_ignores_unknown_entries_and_adds_delete_for_retention() {
         let labels = single_label(CleanupPolicy::LABEL, "compact,other");
         assert_eq!(CleanupPolicy::get(&labels), None);
         assert_eq!(CleanupPolicy::effective(&labels, false).to_string(), "compact");

@@ -40,19 +40,19 @@ mod tests {
 
     #[test]
     fn partition_to_shard_mapping_is_stable() {
-        let shards: Vec<u16> = [(1, 0), (1, 1), (1, 2), (1, 3), (2, 0), (u64::MAX, 1023)]
+        let shard_numbers: Vec<u16> = [(1, 0), (1, 1), (1, 2), (1, 3), (2, 0), (u64::MAX, 1023)]
             .into_iter()
             .map(|(stream, partition)| shard_of(StreamId(stream), Partition(partition), 16).0)
             .collect();
-        assert_eq!(shards, EXPECTED_PARTITION_SHARDS);
+        assert_eq!(shard_numbers, EXPECTED_PARTITION_SHARDS);
     }
 
     #[test]
     fn group_to_shard_mapping_is_stable() {
-        let shards =
+        let shard_numbers =
             [(1, "billing"), (1, "search"), (2, "billing"), (1, "a-name-that-takes-more-than-a-stripe")]
                 .map(|(tenant, group)| shard_of_group(TenantId(tenant), group, 16).0);
-        assert_eq!(shards, [6, 3, 5, 5]);
+        assert_eq!(shard_numbers, [6, 3, 5, 5]);
     }
 
     const EXPECTED_PARTITION_SHARDS: [u16; 6] = [6, 6, 7, 2, 12, 15];

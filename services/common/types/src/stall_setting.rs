@@ -1,4 +1,5 @@
-//! The stream setting that skips stalled transactions. It is a label, so clients, backups and nodes of every release preserve it.
+//! The stream setting that skips stalled transactions. The setting is stored as a stream label, so that clients,
+//! backups and nodes preserve it even if their release does not know the setting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -19,8 +19,7 @@ pub fn did_you_mean<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) ->
     };
     let mut scored_names: Vec<(f64, &str)> =
         names.into_iter().map(|candidate| (score_similarity(candidate), candidate)).collect();
-    scored_names
-        .retain(|(score_similarity, candidate)| *score_similarity >= MIN_SIMILARITY && *candidate != name);
+    scored_names.retain(|(similarity, candidate)| *similarity >= MIN_SIMILARITY && *candidate != name);
     scored_names
         .sort_by(|(left_similarity, a), (candidate, b)| candidate.total_cmp(left_similarity).then(a.cmp(b)));
     let scored_names: Vec<&str> =

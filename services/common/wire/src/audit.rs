@@ -31,7 +31,8 @@ pub enum RequestResource {
     Group(Option<v1::StreamRef>, String),
     /// The resource of a grant.
     Grant(String),
-    /// An organisation, by name. Its owners are allowed; other callers need the permission on the whole cluster.
+    /// An organisation, identified by name. The organisation's owners may make the call. Any other caller needs the
+    /// call's permission on the whole cluster.
     Organisation(String),
 }
 

@@ -87,7 +87,8 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // Counting needs the whole message in one slice, which tonic's contiguous buffer provides.
+        // Check the element counts of a `PublishRequest` before decoding it. The check needs the whole message in one
+        // slice, which tonic's contiguous buffer provides.
         if TypeId::of::<U>() == TypeId::of::<PublishRequest>() && bytes.chunk().len() == bytes.remaining() {
             count_publish_request(bytes.chunk())?;
         }
@@ -143,7 +144,7 @@ pub fn encode_frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes 
 pub struct PublishCounts {
     pub events: usize,
     /// The total number of headers across all events.
-    pub headers: usize,
+    pub header_count: usize,
 }
 
 /// Counts the events and headers of an encoded Publish request. Invalid protobuf is left for the decoder to reject.
@@ -151,17 +152,17 @@ pub struct PublishCounts {
 /// # Errors
 /// INVALID_ARGUMENT if either count exceeds its limit.
 pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> {
-    let (mut events, mut headers) = (0, 0);
+    let (mut events, mut header_count) = (0, 0);
     let events_scan_result = for_each_field(message, EVENTS_TAG, |event| {
         events += 1;
         let headers_scan_result = for_each_field(event, HEADERS_TAG, |_| {
-            headers += 1;
-            headers <= MAX_PUBLISH_HEADERS
+            header_count += 1;
+            header_count <= MAX_PUBLISH_HEADERS
         });
         headers_scan_result.is_none_or(|completed| completed) && events <= MAX_PUBLISH_EVENTS
     });
     if events_scan_result != Some(false) {
-        return Ok(PublishCounts { events, headers });
+        return Ok(PublishCounts { events, header_count });
     }
     let (kind, limit) = if events > MAX_PUBLISH_EVENTS {
         ("events", MAX_PUBLISH_EVENTS)
@@ -207,10 +208,10 @@ mod tests {
     }
 
     #[test]
-    fn counts_publish_and_enforces_limits() {
+    fn counts_events_and_headers_in_publish_request_and_enforces_limits() {
         for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)]
         {
-            let counts = PublishCounts { events, headers: events * headers };
+            let counts = PublishCounts { events, header_count: events * headers };
             assert_eq!(
                 count_publish_request(&encode_publish_request(events, headers)),
                 Ok(counts),

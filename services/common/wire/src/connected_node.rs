@@ -5,8 +5,8 @@ use meridian_types::NodeId;
 
 use crate::{ApiError, Reason};
 
-/// A request extension with the node named in the peer's certificate, or `None` if the connection is not encrypted. The
-/// handshake has already verified that the certificate belongs to this cluster.
+/// A request extension that identifies the connected node, as named in its certificate. Contains `None` if the
+/// connection is not encrypted. The handshake has already verified that the certificate belongs to this cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectedNode(pub Option<NodeId>);
 

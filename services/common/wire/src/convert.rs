@@ -34,10 +34,10 @@ pub fn parse_origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
     })
 }
 
-/// Parses a UUID field.
+/// Parses the UUID in `text`. `field` is the field name to report in an error.
 ///
 /// # Errors
-/// [`WireError::Uuid`] with the field's name.
+/// [`WireError::Uuid`] if `text` is not a valid UUID.
 pub fn parse_uuid(field: &'static str, text: &str) -> Result<Uuid, WireError> {
     Uuid::parse_str(text).map_err(|_| WireError::Uuid(field))
 }

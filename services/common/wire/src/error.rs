@@ -1,6 +1,6 @@
 //! Maps errors to and from gRPC status.
 //!
-//! Each reason is stable and has one status code. It is sent as `google.rpc.ErrorInfo` (domain [`DOMAIN`]), with
+//! Each reason is stable and has one status code. It is sent as `google.rpc.ErrorInfo` (domain [`ERROR_DOMAIN`]), with
 //! `google.rpc.RetryInfo` if a later retry can succeed.
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +13,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 use crate::{REQUEST_ID_KEY, WireError, v1};
 
 /// The `ErrorInfo.domain` of all Meridian errors.
-pub const DOMAIN: &str = "meridian";
+pub const ERROR_DOMAIN: &str = "meridian";
 
 /// The key in `ApiError::metadata` that [`ApiError::request_id`] reads.
 const REQUEST_ID_DETAIL_KEY: &str = "request_id";
@@ -126,7 +126,7 @@ reasons! {
     /// Another client changed the stream concurrently.
     VersionConflict = "VERSION_CONFLICT" => Aborted:
         "Fetch the stream again, and reapply your change if it is still needed.",
-    /// The request requires more regions than have nodes, or an unsupported durability level.
+    /// The requested durability cannot be provided: the level is unsupported, or too few regions have nodes.
     DurabilityUnavailable = "DURABILITY_UNAVAILABLE" => Unimplemented:
         "Reduce the number of regions that must store each event, or publish with durability `LEVEL_REGION`.",
     /// The producer's epoch is out of date.
@@ -288,7 +288,7 @@ impl ApiError {
     /// Decodes a status sent by a Meridian node. Returns `None` for a status from a proxy or the transport.
     pub fn from_status(status: &Status) -> Option<Self> {
         let details = status.get_error_details();
-        let error_info = details.error_info().filter(|error_info| error_info.domain == DOMAIN)?;
+        let error_info = details.error_info().filter(|error_info| error_info.domain == ERROR_DOMAIN)?;
         let request_id = status.metadata().get(REQUEST_ID_KEY).and_then(|id| id.to_str().ok());
         let request_id = request_id.map(|id| (REQUEST_ID_DETAIL_KEY.to_owned(), id.to_owned()));
         Some(Self {
@@ -319,7 +319,7 @@ impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
         let metadata: HashMap<String, String> = error.metadata.into_iter().collect();
         let mut details = ErrorDetails::new();
-        details.set_error_info(error.reason.as_str(), DOMAIN, metadata);
+        details.set_error_info(error.reason.as_str(), ERROR_DOMAIN, metadata);
         if let Some(delay) = error.retry_after {
             details.set_retry_info(Some(delay));
         }

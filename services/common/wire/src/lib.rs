@@ -17,7 +17,7 @@ pub use codec::{
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};
 pub use endpoint::endpoint_host;
-pub use error::{ApiError, DOMAIN, Reason, is_transient};
+pub use error::{ApiError, ERROR_DOMAIN, Reason, is_transient};
 /// The trait that all generated messages implement.
 pub use prost::Message;
 pub use rpc::Rpc;
@@ -49,12 +49,13 @@ pub const PRINCIPAL_METADATA_KEY: &str = "meridian-principal";
 /// request.
 pub const REQUEST_ID_KEY: &str = "x-request-id";
 
-/// Metadata key that identifies one bootstrap of a cluster, as `UUID/MILLISECONDS` (cluster id and bootstrap time).
-/// Every response has it, and clients send it back. A node rejects a request with the same UUID but another bootstrap
-/// time.
-pub const BOOTSTRAP_KEY: &str = "meridian-founding";
+/// The gRPC metadata key whose value identifies one bootstrap of a cluster, as `UUID/MILLISECONDS` (cluster id and
+/// bootstrap time). Every response has this value, and clients send it back. A node rejects a request whose value has
+/// the same UUID but a different bootstrap time.
+pub const BOOTSTRAP_ID_KEY: &str = "meridian-founding";
 
-/// Whether two values of [`BOOTSTRAP_KEY`] name different bootstraps of the same cluster UUID.
+/// Returns whether two values of [`BOOTSTRAP_ID_KEY`] have the same cluster UUID but different bootstrap times, which
+/// means that the cluster was bootstrapped twice.
 pub fn is_split_brain(left: &[u8], right: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
     left != right && left.split(is_separator).next() == right.split(is_separator).next()

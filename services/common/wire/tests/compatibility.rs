@@ -372,7 +372,7 @@ fn detects_every_kind_of_breaking_change() {
 
 #[test]
 fn reports_additions_as_non_breaking() {
-    let additions: &[(&str, SchemaChange, &str)] = &[
+    let additive_changes: &[(&str, SchemaChange, &str)] = &[
         (
             "a field",
             |descriptor_set| {
@@ -426,7 +426,7 @@ fn reports_additions_as_non_breaking() {
         ),
     ];
     let old_schema = current_descriptors();
-    for (description, change, expected_prefix) in additions {
+    for (description, change, expected_prefix) in additive_changes {
         let mut new_schema = old_schema.clone();
         change(&mut new_schema);
         let (broken_facts, added_facts) = diff_schemas(&old_schema, &new_schema);

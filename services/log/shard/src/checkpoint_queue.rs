@@ -1,20 +1,20 @@
 //! Queues replicated frames that arrive with or after a checkpoint.
 //!
 //! A checkpoint is a frame that the sender (a leader or another region) sends in place of frames that it has deleted.
-//! The queue yields runs of ordinary frames, and one checkpoint at a time. A checkpoint is installed only after all
-//! earlier frames are applied, and no frame may overtake it.
+//! The queue yields either consecutive ordinary frames or a single checkpoint. A checkpoint is installed only after all
+//! earlier frames are applied, and later frames wait until it is installed.
 
 use std::collections::VecDeque;
 
 use meridian_storage::{Frame, FrameKind};
 use meridian_types::{LeaderEpoch, NodeId, Seq};
 
-/// The sender of replicated frames.
+/// Where the frames that a replica receives come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameSource {
     /// A cross-region link, which sends the origin's frames to the leader of a mirror.
     Link,
-    /// The shard's leader, with the log position of its last committed frame.
+    /// The shard's leader, and the seq of the leader's last committed frame.
     Leader(NodeId, Seq),
 }
 
@@ -24,7 +24,7 @@ pub struct CheckpointQueue(VecDeque<(LeaderEpoch, FrameSource, Frame)>);
 
 /// The next item of a [`CheckpointQueue`].
 #[derive(Debug)]
-pub enum QueueItem {
+pub enum CheckpointQueueItem {
     /// Consecutive frames from one sender and epoch, none of which is a checkpoint.
     Frames(LeaderEpoch, FrameSource, Vec<Frame>),
     /// A checkpoint that replaces dropped frames.
@@ -42,11 +42,11 @@ impl CheckpointQueue {
     }
 
     /// Returns the next item. A checkpoint stays in the queue until [`CheckpointQueue::pop_checkpoint`] is called.
-    pub fn next_item(&mut self) -> Option<QueueItem> {
+    pub fn next_item(&mut self) -> Option<CheckpointQueueItem> {
         let (epoch, source, first_frame) = self.0.front()?;
         let (epoch, source) = (*epoch, *source);
         if is_checkpoint(first_frame) {
-            return Some(QueueItem::Checkpoint(epoch, first_frame.clone()));
+            return Some(CheckpointQueueItem::Checkpoint(epoch, first_frame.clone()));
         }
         let mut frames = Vec::new();
         while let Some((_, _, frame)) = self.0.pop_front_if(|(frame_epoch, frame_source, frame)| {
@@ -54,7 +54,7 @@ impl CheckpointQueue {
         }) {
             frames.push(frame);
         }
-        Some(QueueItem::Frames(epoch, source, frames))
+        Some(CheckpointQueueItem::Frames(epoch, source, frames))
     }
 
     /// Removes the checkpoint at the front, once it is installed or no longer needed.

@@ -1,7 +1,7 @@
 //! Enforces retention and reclaims disk space: trims lanes, compacts volume files and releases them.
 //!
-//! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner never trusts a
-//! clock that has just jumped, and never touches a file before the index is durable.
+//! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner does not expire
+//! events by a clock that has just jumped, and does not compact or release a file until the index is durable.
 
 use std::collections::{BTreeMap, HashMap};
 use std::thread;
@@ -13,38 +13,40 @@ use meridian_storage::{Entry, FrameLocation, WriterHandle, lower_thread_priority
 use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
-use crate::disk_pressure::{DiskFullPolicy, DiskPressure, EarlyDrop};
+use crate::disk_pressure::{DiskFullPolicy, DiskPressure, EarlyDeletion};
 use crate::lane_starts::{OldestEventCache, trim_lane_before};
 use crate::retention_clock::{RetentionClock, add_duration};
 use crate::{ReadError, Reader, RetentionLookup};
 
-/// A volume file is compacted once at least 1/N of its frame bytes are dead (no longer needed).
+/// A volume file is compacted once its dead (no longer needed) frame bytes reach its total frame bytes divided by this
+/// value.
 const DEAD_FRACTION_DIVISOR: u64 = 5;
-/// Number of cleaner passes to wait before compacting a file that has just started to expire, unless space is low. The
-/// rest of the file usually expires meanwhile, and then need not be rewritten.
+/// Number of cleaner passes to wait before compacting a file whose first frames have just expired, unless disk space is
+/// low. The remaining frames usually expire during the wait, and then need not be rewritten.
 const COMPACTION_DELAY_PASSES: u32 = 3;
 /// Maximum bytes that compaction rewrites in one write. It is small because a publish may have to wait for that write.
 const COMPACTION_STEP_BYTES: usize = 128 * 1024;
-/// Scanning all lanes uses at most 1/N of a core, unless space is low.
-const SCAN_CPU_DIVISOR: u32 = 200;
+/// Limits the CPU time for scanning all lanes: unless disk space is low, the delay between scans is this multiple of
+/// the last scan's duration.
+const SCAN_DELAY_MULTIPLIER: u32 = 200;
 /// The delay between scans is at most this multiple of the configured interval.
 const MAX_SCAN_DELAY_FACTOR: u32 = 6;
 /// Initial and maximum backoff for a file that cannot be compacted now. The backoff doubles after each attempt.
 const RETRY_BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
-/// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk it
-/// takes two files from the reserve before removing any, so freeing fewer would shrink the reserve.
-const MIN_FILES_FOR_RESERVE: usize = 3;
-/// Default time after which dead data is removed from the disk.
-const DEFAULT_MAX_DEAD_AGE: Duration = Duration::from_secs(24 * 3600);
+/// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk, a
+/// compaction takes two files from the reserve before it frees any, so a lower minimum could shrink the reserve.
+const MIN_FILES_TO_BORROW: usize = 3;
+/// Default for the maximum time that deleted data stays on disk.
+const DEFAULT_DEAD_DATA_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// Timing of retention scans and file compaction.
 #[derive(Clone, Copy, Debug)]
 pub struct CleanerConfig {
     /// Interval between scans of all lanes.
-    pub interval: Duration,
-    /// Maximum time that deleted data stays on disk. After that its file is compacted, however little of the file is
-    /// dead.
-    pub max_dead_age: Duration,
+    pub lane_scan_interval: Duration,
+    /// Maximum time that deleted data stays on disk. After this time, the file that holds the data is compacted, even
+    /// if only a small part of the file is deleted data.
+    pub max_dead_data_age: Duration,
     /// How long a released file stays readable before it is removed.
     pub removal_grace_period: Duration,
 }
@@ -52,8 +54,8 @@ pub struct CleanerConfig {
 impl Default for CleanerConfig {
     fn default() -> Self {
         Self {
-            interval: Duration::from_secs(10),
-            max_dead_age: DEFAULT_MAX_DEAD_AGE,
+            lane_scan_interval: Duration::from_secs(10),
+            max_dead_data_age: DEFAULT_DEAD_DATA_TTL,
             removal_grace_period: Duration::from_secs(10),
         }
     }
@@ -67,7 +69,7 @@ pub struct CleanupReport {
     /// Total size of the deleted events, in bytes.
     pub deleted_bytes: u64,
     /// The deleted events that were still within their retention, and were dropped to free disk space.
-    pub early_drops: Vec<EarlyDrop>,
+    pub early_drops: Vec<EarlyDeletion>,
     pub compacted_files: u64,
 }
 
@@ -85,7 +87,7 @@ pub(crate) struct Cleaner {
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
     /// Files that could not be compacted, each with its next retry time and current backoff.
-    retry_schedule: HashMap<u64, (Instant, Duration)>,
+    compaction_retries_by_file: HashMap<u64, (Instant, Duration)>,
     retention_clock: RetentionClock,
     throttle: CompactionThrottle,
     now: Timestamp,
@@ -103,10 +105,11 @@ impl Cleaner {
         retention_lookup: RetentionLookup,
         disk_full_policy: DiskFullPolicy,
     ) -> Self {
-        reader.retention_holds().init(applied_marks(reader.index()).unwrap_or_default());
+        reader.retention_holds().record_startup_seqs(applied_marks(reader.index()).unwrap_or_default());
         let disk_pressure =
             DiskPressure::new(reader.clone(), writer.clone(), retention_lookup.clone(), disk_full_policy);
-        let (oldest_event_cache, compacted_files, files_to_compact, retry_schedule) = Default::default();
+        let (oldest_event_cache, compacted_files, files_to_compact, compaction_retries_by_file) =
+            Default::default();
         let (retention_clock, throttle) = Default::default();
         let (now, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
         Self {
@@ -118,7 +121,7 @@ impl Cleaner {
             disk_pressure,
             compacted_files,
             files_to_compact,
-            retry_schedule,
+            compaction_retries_by_file,
             retention_clock,
             throttle,
             now,
@@ -127,13 +130,14 @@ impl Cleaner {
         }
     }
 
-    /// Trims all lanes. Returns a report, and the files to compact once the index is durable. Blocks.
+    /// Trims expired events from all lanes, blocking the calling thread. Returns a report, and the volume files to
+    /// compact once the index is durable.
     pub fn trim_all(&mut self, clock: &dyn Clock) -> Result<(CleanupReport, Vec<u64>), CompactionError> {
         let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
         self.now = now;
         let mut report = CleanupReport::default();
-        // Check free space too, because the writer also reports being full when the process has run out of file
-        // descriptors.
+        // `is_full` alone does not prove that the disk is full, because the writer also reports it when the process
+        // has run out of file descriptors. Check the free space too.
         let lacks_space = || {
             self.writer.shortfall_bytes(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0)
         };
@@ -142,7 +146,7 @@ impl Cleaner {
         let live_bytes = self.trim_expired(now, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall(live_bytes);
         report.early_drops =
-            self.disk_pressure.drop_oldest(shortfall_bytes, &mut self.oldest_event_cache, now)?;
+            self.disk_pressure.drop_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
         for early_drop in &report.early_drops {
             report.deleted_events += early_drop.events();
             report.deleted_bytes += early_drop.bytes;
@@ -153,7 +157,7 @@ impl Cleaner {
             // Make the writer switch to a new volume file, so that the current file can be compacted later. Skip the
             // switch on a full disk, because the new file needs space.
             if !self.writer.is_full() {
-                let _ = self.writer.release(&[], &[]);
+                let _ = self.writer.release_files(&[], &[]);
             }
             files_to_compact.retain(|file| *file != active_file);
         }
@@ -166,11 +170,12 @@ impl Cleaner {
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
     pub fn next_scan_delay(&self, elapsed: Duration) -> Duration {
         let is_urgent = self.is_space_low || self.writer.is_full();
-        let interval = self.config.interval;
+        let min_scan_interval = self.config.lane_scan_interval;
         if is_urgent {
-            interval
+            min_scan_interval
         } else {
-            (elapsed * SCAN_CPU_DIVISOR).clamp(interval, interval * MAX_SCAN_DELAY_FACTOR)
+            (elapsed * SCAN_DELAY_MULTIPLIER)
+                .clamp(min_scan_interval, min_scan_interval * MAX_SCAN_DELAY_FACTOR)
         }
     }
 
@@ -199,15 +204,15 @@ impl Cleaner {
         }
         let result = self.rewrite_live_frames(file);
         if let Ok(Some(last_round)) = result {
-            self.retry_schedule.remove(&file);
+            self.compaction_retries_by_file.remove(&file);
             self.compacted_files.insert(file, last_round);
         } else if !self.is_out_of_space {
             let (min_backoff, max_backoff) = RETRY_BACKOFF_BOUNDS;
             let backoff = self
-                .retry_schedule
+                .compaction_retries_by_file
                 .get(&file)
                 .map_or(min_backoff, |(_, previous_backoff)| max_backoff.min(*previous_backoff * 2));
-            self.retry_schedule.insert(file, (Instant::now() + backoff, backoff));
+            self.compaction_retries_by_file.insert(file, (Instant::now() + backoff, backoff));
         }
         Ok(CleanupReport { compacted_files: u64::from(result?.is_some()), ..CleanupReport::default() })
     }
@@ -217,17 +222,19 @@ impl Cleaner {
         let mut live_bytes: u64 = 0;
         for (lane, state) in self.reader.index().all_lanes()? {
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
-            if state.start == state.end {
+            if state.start_offset == state.end {
                 continue;
             }
             let Some(retention) = (self.retention_lookup)(lane.stream) else { continue };
-            let is_age_only =
+            let has_only_age_retention =
                 retention.retained_bytes.is_none() && retention.trimmed_to.is_none() && !retention.is_deleted;
-            if is_age_only && retention.max_age.is_none() {
+            if has_only_age_retention && retention.max_age.is_none() {
                 continue;
             }
-            let oldest_received_at =
-                self.oldest_event_cache.cached_receive_time(lane, state.start).filter(|_| is_age_only);
+            let oldest_received_at = self
+                .oldest_event_cache
+                .cached_receive_time(lane, state.start_offset)
+                .filter(|_| has_only_age_retention);
             if let (Some(oldest_received_at), Some(age)) = (oldest_received_at, retention.max_age)
                 && now < add_duration(oldest_received_at, age)
             {
@@ -246,36 +253,39 @@ impl Cleaner {
             report.deleted_events += trim_result.events;
             report.deleted_bytes += trim_result.bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.bytes);
-            if is_age_only && let Some(state) = self.reader.index().lane(lane)? {
-                self.oldest_event_cache.received_at(&self.reader, lane, state.start)?;
+            if has_only_age_retention && let Some(state) = self.reader.index().lane(lane)? {
+                self.oldest_event_cache.received_at(&self.reader, lane, state.start_offset)?;
             }
         }
         Ok(live_bytes)
     }
 
-    /// Returns the files with enough dead data, or dead data older than `max_dead_age`, most dead bytes first. If space
-    /// is low, files with less dead data are added until `shortfall_bytes` is covered.
+    /// Selects the files to compact, sorted by dead bytes in descending order. A file qualifies if it has enough dead
+    /// data, or dead data older than `max_dead_age`. If disk space is low, files with less dead data are added until
+    /// `shortfall_bytes` is covered.
     fn select_files_to_compact(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
-        let is_awaiting_retry =
-            |file| self.retry_schedule.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at);
-        let mut dead_files = self.reader.index().dead_bytes_by_file();
+        let is_awaiting_retry = |file| {
+            self.compaction_retries_by_file.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at)
+        };
+        let mut dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         if let Some(blocking_files) = blocking_files.clone() {
-            let files = self.reader.volume().all_files().into_iter().map(|(file, _)| file);
+            let files = self.reader.volume().file_numbers_and_lengths().into_iter().map(|(file, _)| file);
             for file in files.filter(|file| blocking_files.contains(file)) {
-                dead_files.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
+                dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_bytes_at: now });
             }
         }
-        let mut candidates: Vec<(u64, DeadBytes)> = dead_files.into_iter().collect();
+        let mut candidates: Vec<(u64, DeadBytes)> = dead_bytes_by_file.into_iter().collect();
         candidates.retain(|(file, _)| !self.compacted_files.contains_key(file) && !is_awaiting_retry(*file));
         candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
-        let recent_cutoff_ms =
-            now.0.saturating_sub(duration_to_millis(self.config.interval * COMPACTION_DELAY_PASSES));
+        let recent_cutoff_ms = now
+            .0
+            .saturating_sub(duration_to_millis(self.config.lane_scan_interval * COMPACTION_DELAY_PASSES));
         let is_still_expiring = |dead: &DeadBytes| {
             !is_urgent
-                && dead.first_dead_at.0 > recent_cutoff_ms
-                && !self.disk_pressure.is_dead_fraction(dead.bytes, 1)
+                && dead.first_dead_bytes_at.0 > recent_cutoff_ms
+                && !self.disk_pressure.reaches_file_fraction(dead.bytes, 1)
         };
         candidates.retain(|(file, dead)| {
             let has_enough_dead_data = if *file == active_file {
@@ -287,7 +297,7 @@ impl Cleaner {
                 let frees_space = shortfall_bytes > 0 && reclaimable_bytes > 0;
                 shortfall_bytes = shortfall_bytes.saturating_sub(reclaimable_bytes);
                 frees_space
-                    || (self.disk_pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
+                    || (self.disk_pressure.reaches_file_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
                         && !is_still_expiring(dead))
             };
             has_enough_dead_data
@@ -297,20 +307,21 @@ impl Cleaner {
         candidates.into_iter().map(|(file, _)| file).collect()
     }
 
-    /// Returns whether compaction may use one file of the reserved disk space. It may only if that file can hold the
-    /// live data of the next `MIN_FILES_FOR_RESERVE` files to compact.
+    /// Returns whether compaction may use one file's worth of the reserved disk space. This is allowed only if the live
+    /// data of the next `MIN_FILES_TO_BORROW` files to compact fits in one file.
     fn should_use_reserve(&self) -> bool {
         let plans =
             self.files_to_compact.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
         let live_bytes_per_file: Vec<u64> =
-            plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
-        live_bytes_per_file.len() == MIN_FILES_FOR_RESERVE
+            plans.take(MIN_FILES_TO_BORROW).map(|plan| plan.live_bytes()).collect();
+        live_bytes_per_file.len() == MIN_FILES_TO_BORROW
             && live_bytes_per_file.iter().sum::<u64>() <= self.writer.file_bytes()
     }
 
     /// Returns whether the dead data is older than `max_dead_age`.
     fn is_overdue(&self, dead: &DeadBytes) -> bool {
-        self.now.0 >= dead.first_dead_at.0.saturating_add(duration_to_millis(self.config.max_dead_age))
+        self.now.0
+            >= dead.first_dead_bytes_at.0.saturating_add(duration_to_millis(self.config.max_dead_data_age))
     }
 
     /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
@@ -343,28 +354,33 @@ impl Cleaner {
             };
             index.apply_compaction(step.shard, &step.into_result(&locations), self.now)?;
             if !self.writer.is_full() {
-                thread::sleep(self.throttle.pause_after(entry_bytes, start.elapsed(), self.is_space_low));
+                thread::sleep(self.throttle.pause_after_write(
+                    entry_bytes,
+                    start.elapsed(),
+                    self.is_space_low,
+                ));
             }
         }
         Ok(Some(plan.last_round_number()))
     }
 
-    /// Writes entries ahead of all others, which may be waiting for space. Uses a file from the reserve if that is
-    /// necessary and worthwhile.
+    /// Writes `entries` ahead of the queued entries, which may be waiting for disk space. Uses a file from the reserve
+    /// if there is no other space and `should_use_reserve` allows it.
     ///
-    /// Returns their locations, or `None` if there is no space. The entries are never queued, because a late write
-    /// could undo a newer compaction of the same frames.
+    /// Returns the locations of `entries`, or `None` if there is no space. The entries are never queued, because a late
+    /// write could undo a newer compaction of the same frames.
     fn write_with_priority(&self, entries: &[Entry]) -> Option<Vec<Option<FrameLocation>>> {
-        // The error can be ignored: the volume writer hits the same disk failure and ends the process.
+        // A write error can be ignored here, because the volume writer hits the same disk failure and ends the
+        // process.
         match self.writer.write_priority_entries(entries, false).ok()? {
             None if self.should_use_reserve() => self.writer.write_priority_entries(entries, true).ok()?,
             locations => locations,
         }
     }
 
-    /// Returns whether to release the compacted files now. A release creates one new file, so it usually waits until
-    /// there are at least two to release.
-    pub fn should_release(&self) -> bool {
+    /// Returns whether to release the compacted files now. Each release creates one new file, so releasing a single
+    /// file gains no space. A single file is therefore released only if it is overdue and the disk is not full.
+    pub fn should_release_compacted_files(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         let is_overdue = |file| {
             dead_bytes_by_file.get(file).is_none_or(|dead_bytes_by_file| self.is_overdue(dead_bytes_by_file))
@@ -373,15 +389,19 @@ impl Cleaner {
             || (!self.writer.is_full() && self.compacted_files.keys().any(is_overdue))
     }
 
-    /// Releases the compacted files, and returns those that may be removed. The index must have been flushed since they
-    /// were compacted.
+    /// Records in the volume that the compacted files are no longer needed, and returns the files that may now be
+    /// removed. The index must have been flushed since the files were compacted.
     pub fn release_compacted_files(&mut self) -> Vec<u64> {
-        let files: Vec<(u64, u64)> =
+        let files_with_last_round: Vec<(u64, u64)> =
             self.compacted_files.iter().map(|(file, last_round)| (*file, *last_round)).collect();
         let shard_applied_marks = applied_marks(self.reader.index()).unwrap_or_default();
         // The error can be ignored: the volume writer hits the same disk failure and ends the process.
-        let released_files =
-            self.writer.release(&files, &shard_applied_marks).ok().flatten().unwrap_or_default();
+        let released_files = self
+            .writer
+            .release_files(&files_with_last_round, &shard_applied_marks)
+            .ok()
+            .flatten()
+            .unwrap_or_default();
         released_files.iter().for_each(|file| _ = self.compacted_files.remove(file));
         released_files
     }

@@ -1,7 +1,7 @@
 //! Computes digests of many lane ranges in one pass over the disk, for the `verify` command.
 //!
 //! Each frame is read once, in disk order, bypassing this process's caches and, where possible, the page cache. A pass
-//! reads at most [`MAX_GAP_BYTES`] of unrelated data between two frames, and buffers at most one extent (a run of
+//! reads at most [`MAX_READ_GAP_BYTES`] of unrelated data between two frames, and buffers at most one extent (a run of
 //! nearby frames).
 
 use std::cmp::Reverse;
@@ -15,16 +15,16 @@ use crate::{ReadError, Reader};
 
 /// Maximum size of one read, unless a single frame is larger. Small enough to delay a writer by only about a
 /// millisecond.
-const MAX_EXTENT_BYTES: u64 = 256 * 1024;
+const MAX_DISK_READ_BYTES: u64 = 256 * 1024;
 /// Largest gap between two frames, in bytes, that one disk read spans. Reading such a gap is no slower than starting a
 /// separate read.
-const MAX_GAP_BYTES: u64 = 16 * 1024;
+const MAX_READ_GAP_BYTES: u64 = 16 * 1024;
 /// The maximum number of index entries that a digest pass buffers across all lanes. `ROWS_PER_LANE_BOUNDS` gives the
 /// minimum and maximum for each lane.
 const MAX_BUFFERED_INDEX_ROWS: usize = 128 * 1024;
 const ROWS_PER_LANE_BOUNDS: (usize, usize) = (32, 1024);
 
-/// The frames of a lane whose first offset is in `[start, end)`.
+/// A range of one lane to digest. The range includes each frame whose first offset is in `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneRange {
     pub lane: Lane,
@@ -39,7 +39,8 @@ pub struct LaneRange {
 /// The BLAKE3 digest of the stored frames of a lane range, or of their batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneDigest {
-    /// Hash of the stored headers and payloads in order, or of the HLCs and payloads if `batches_only` is set.
+    /// Hash of the frames in order. It covers each frame's header and payload, or only the HLC and payload if the
+    /// request sets `batches_only`.
     pub blake3: [u8; 32],
     /// Number of events digested.
     pub events: u64,
@@ -48,7 +49,7 @@ pub struct LaneDigest {
     /// Total size of the digested frames, in bytes.
     pub bytes: u64,
     /// Offset of the first damaged frame, and the reason. The digest covers the frames before it.
-    pub damaged: Option<(Offset, String)>,
+    pub first_damage: Option<(Offset, String)>,
 }
 
 /// The amount of data digested so far.
@@ -87,7 +88,7 @@ impl RangeDigestState {
         Self {
             range,
             hasher: blake3::Hasher::new(),
-            digest: LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None },
+            digest: LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, first_damage: None },
             error: None,
             next_frame: None,
             buffered_rows: Vec::new(),
@@ -127,7 +128,7 @@ impl RangeDigestState {
     }
 
     fn has_stopped(&self) -> bool {
-        self.error.is_some() || self.digest.damaged.is_some()
+        self.error.is_some() || self.digest.first_damage.is_some()
     }
 
     fn add_frame(&mut self, frame: &Frame) {
@@ -158,11 +159,11 @@ impl DigestPass {
             next_frames: BinaryHeap::new(),
             progress: DigestTotals::default(),
         };
-        (0..ranges.len()).for_each(|range_index| digest_pass.advance(range_index));
+        (0..ranges.len()).for_each(|range_index| digest_pass.advance_range(range_index));
         digest_pass
     }
 
-    fn advance(&mut self, range_index: usize) {
+    fn advance_range(&mut self, range_index: usize) {
         let (min, max) = ROWS_PER_LANE_BOUNDS;
         let rows_per_lookup = (MAX_BUFFERED_INDEX_ROWS / self.ranges.len()).clamp(min, max);
         self.ranges[range_index].advance(self.reader.index(), rows_per_lookup);
@@ -186,7 +187,7 @@ impl DigestPass {
             }
             self.next_frames.pop();
             frames_to_read.extend(self.ranges[range_index].next_frame.take().map(|row| (range_index, row)));
-            self.advance(range_index);
+            self.advance_range(range_index);
         }
         let (Some((_, first_row)), Some((_, last_row))) = (frames_to_read.first(), frames_to_read.last())
         else {
@@ -199,27 +200,27 @@ impl DigestPass {
         true
     }
 
-    fn digest_frame(&mut self, extent: &Extent, range_slot: usize, row: &IndexedFrame) {
-        let range_slot = &mut self.ranges[range_slot];
-        if range_slot.has_stopped() {
+    fn digest_frame(&mut self, extent: &Extent, range_state: usize, row: &IndexedFrame) {
+        let range_state = &mut self.ranges[range_state];
+        if range_state.has_stopped() {
             return;
         }
         let result = self.reader.quarantine_on_error(row.shard, row.seq, extent.read(row.location));
         let frame = match result {
             Err(error) if error.is_transient() => {
-                range_slot.error = Some(error.into());
+                range_state.error = Some(error.into());
                 return;
             }
             Err(error) => Err(error.to_string()),
-            Ok(frame) => self.reader.check_against_index(frame, range_slot.range.lane, row),
+            Ok(frame) => self.reader.check_against_index(frame, range_state.range.lane, row),
         };
         match frame {
             Ok(frame) => {
-                range_slot.add_frame(&frame);
+                range_state.add_frame(&frame);
                 self.progress.events += u64::from(frame.header.events);
                 self.progress.bytes += frame.encoded_len() as u64;
             }
-            Err(reason) => range_slot.digest.damaged = Some((row.base_offset, reason)),
+            Err(reason) => range_state.digest.first_damage = Some((row.base_offset, reason)),
         }
     }
 
@@ -243,9 +244,9 @@ fn fits_in_same_read(
 ) -> bool {
     let extent_end = last_location.byte_offset + u64::from(last_location.len);
     next_location.file_number == first_location.file_number
-        && (extent_end..=extent_end + MAX_GAP_BYTES).contains(&next_location.byte_offset)
+        && (extent_end..=extent_end + MAX_READ_GAP_BYTES).contains(&next_location.byte_offset)
         && next_location.byte_offset + u64::from(next_location.len)
-            <= first_location.byte_offset + MAX_EXTENT_BYTES
+            <= first_location.byte_offset + MAX_DISK_READ_BYTES
 }
 
 impl Reader {

@@ -18,8 +18,14 @@ pub(crate) struct DigestThrottle {
 }
 
 impl DigestThrottle {
-    /// Returns how long to pause after an extent that took `elapsed` to read.
-    pub fn pause_after(&mut self, elapsed: Duration, volume_end: (u64, u64), now: Instant) -> Duration {
+    /// Returns how long to pause after reading an extent (a run of nearby frames), which took `elapsed`. The pause is
+    /// zero unless the volume was recently written, which shows as a change in `volume_end`.
+    pub fn pause_duration_after(
+        &mut self,
+        elapsed: Duration,
+        volume_end: (u64, u64),
+        now: Instant,
+    ) -> Duration {
         if self.volume_end.replace(volume_end).is_some_and(|previous_end| previous_end != volume_end) {
             self.last_write_at = Some(now);
         }
@@ -39,19 +45,22 @@ mod tests {
         let (mut throttle, start) = (DigestThrottle::default(), Instant::now());
         let ms = Duration::from_millis;
         assert_eq!(
-            throttle.pause_after(ms(2), (1, 0), start),
+            throttle.pause_duration_after(ms(2), (1, 0), start),
             Duration::ZERO,
             "it is not known whether somebody does"
         );
-        assert_eq!(throttle.pause_after(ms(2), (1, 4096), start), 3 * ms(2));
+        assert_eq!(throttle.pause_duration_after(ms(2), (1, 4096), start), 3 * ms(2));
         assert_eq!(
-            throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW / 2),
+            throttle.pause_duration_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW / 2),
             3 * ms(2),
             "a moment ago"
         );
-        assert_eq!(throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW), Duration::ZERO);
         assert_eq!(
-            throttle.pause_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW),
+            throttle.pause_duration_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW),
+            Duration::ZERO
+        );
+        assert_eq!(
+            throttle.pause_duration_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW),
             MAX_DIGEST_PAUSE
         );
     }

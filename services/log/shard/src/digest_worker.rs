@@ -1,7 +1,7 @@
-//! Runs digests on low-priority background threads, so that they do not delay publishes.
+//! Runs digests on low-priority background threads, so that digests do not delay publishes.
 //!
-//! Only one extent is read at a time across all digests, with a pause after each while the volume is being written. A
-//! digest stops as soon as its caller stops waiting.
+//! All digests together read only one extent (a contiguous part of a volume file) at a time. While the volume is being
+//! written, each read is followed by a pause. A digest stops as soon as its caller stops waiting.
 
 use std::time::Instant;
 
@@ -14,12 +14,12 @@ use crate::{DigestPass, DigestTotals, LaneDigest, LaneRange, ReadError, Reader};
 /// memory.
 pub const MAX_LANES_PER_PASS: usize = 4096;
 
-/// The priority of a digest relative to publishes.
+/// Whether the computation of a digest pauses in favour of publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DigestPriority {
     /// The caller has no deadline, so the digest pauses in favour of publishes.
     Background,
-    /// The caller has a short timeout, so the digest does not pause.
+    /// The digest runs without pauses, because the caller has a short timeout.
     Urgent,
 }
 
@@ -37,7 +37,8 @@ impl Reader {
         let reader = self.clone();
         let run_digests = move || {
             lower_thread_priority();
-            let digests = reader.digest_while(&ranges, priority, on_progress, || !result_tx.is_closed());
+            let digests =
+                reader.digest_while_awaited(&ranges, priority, on_progress, || !result_tx.is_closed());
             let _ = digests.map(|digests| result_tx.send(digests));
         };
         if let Err(error) = std::thread::Builder::new().name("digest".to_owned()).spawn(run_digests) {
@@ -47,7 +48,7 @@ impl Reader {
     }
 
     /// Digests `ranges`, and stops with `None` as soon as `is_awaited` returns false.
-    fn digest_while(
+    fn digest_while_awaited(
         &self,
         ranges: &[LaneRange],
         priority: DigestPriority,
@@ -58,7 +59,7 @@ impl Reader {
         let mut completed_totals = DigestTotals::default();
         for ranges in ranges.chunks(MAX_LANES_PER_PASS) {
             let mut pass = DigestPass::new(self.clone(), ranges);
-            while is_awaited() && self.throttled_step(&mut pass, priority) {
+            while is_awaited() && self.run_throttled_step(&mut pass, priority) {
                 let DigestTotals { events, bytes } = pass.progress();
                 on_progress(DigestTotals {
                     events: completed_totals.events + events,
@@ -77,12 +78,16 @@ impl Reader {
 
     /// Performs one disk read of a digest pass, and then pauses. The throttle's lock is held throughout, so that
     /// concurrent digests together load the disk no more than a single digest.
-    fn throttled_step(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
+    fn run_throttled_step(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
         let mut throttle = self.digest_throttle().lock();
         let read_start = Instant::now();
         let has_more = pass.step();
         let now = Instant::now();
-        let pause = throttle.pause_after(now.duration_since(read_start), self.volume().write_position(), now);
+        let pause = throttle.pause_duration_after(
+            now.duration_since(read_start),
+            self.volume().write_position(),
+            now,
+        );
         if has_more && priority == DigestPriority::Background && !pause.is_zero() {
             std::thread::sleep(pause);
         }

@@ -10,19 +10,19 @@ use meridian_storage::index::IndexError;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::lane_starts::{OldestEventCache, trim_lane_before};
-use crate::{MirroredThrough, Reader, RetentionLookup};
+use crate::{MirroredSeqLookup, Reader, RetentionLookup};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
 const MIN_HEADROOM_FILES: u64 = 4;
-/// Headroom for new writes is at most 1/N of the stored bytes.
-const MAX_HEADROOM_DIVISOR: u64 = 4;
-/// A file is not worth compacting if less than 1/N of its frame bytes are dead.
+/// The headroom for new writes is at most the stored bytes divided by this number.
+const STORED_TO_HEADROOM_RATIO: u64 = 4;
+/// A file is worth compacting only if its dead bytes are at least its frame bytes divided by this number.
 const MIN_DEAD_FRACTION_DIVISOR: u64 = 20;
-/// When events are deleted early to free space, each step removes 1/N of a volume file's size from the lane with the
-/// oldest events.
-const CHUNKS_PER_FILE: u64 = 64;
+/// The number of early deletion steps that free one volume file's worth of disk space. Each step deletes events from
+/// the lane with the oldest events.
+const DELETION_CHUNKS_PER_FILE: u64 = 64;
 /// Maximum number of frames deleted from a lane at a time.
-const MAX_CHUNK_FRAMES: usize = 1024;
+const MAX_FRAMES_PER_DROP: usize = 1024;
 
 /// The action to take when the disk is full.
 #[derive(Clone, Default)]
@@ -31,26 +31,26 @@ pub enum DiskFullPolicy {
     #[default]
     Reject,
     /// Delete the oldest events of streams with a retention limit, provided that all other regions have mirrored them.
-    DropOldest(MirroredThrough),
+    DropOldest(MirroredSeqLookup),
 }
 
 /// A range of events that was deleted before its retention expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EarlyDrop {
+pub struct EarlyDeletion {
     pub lane: Lane,
     /// The offset of the first deleted event.
     pub start_offset: Offset,
     /// The offset after the last deleted event.
     pub end_offset: Offset,
-    /// The time at which the bus received the first event.
-    pub first_received_at: Timestamp,
-    /// The time at which the bus received the last event.
+    /// The time at which Meridian received the first of the deleted events.
+    pub first_event_received_at: Timestamp,
+    /// The time at which the last of the deleted events was originally received.
     pub last_received_at: Timestamp,
     /// Total size of the deleted events, in bytes.
     pub bytes: u64,
 }
 
-impl EarlyDrop {
+impl EarlyDeletion {
     /// Returns the number of deleted events.
     pub fn events(&self) -> u64 {
         self.end_offset.0.saturating_sub(self.start_offset.0)
@@ -64,13 +64,13 @@ pub(crate) struct DiskPressure {
     retention_lookup: RetentionLookup,
     policy: DiskFullPolicy,
     /// Total bytes ever written to the volume, as of the last check.
-    written_bytes: Option<u64>,
+    last_written_bytes: Option<u64>,
     /// Bytes retained by all lanes.
     live_bytes: u64,
     /// The estimated bytes of frames in one volume file. The remainder of a file is the padding after each disk write,
     /// which dominates if events arrive one at a time.
     frame_bytes_per_file: u64,
-    /// Whether the last pass could not delete enough events early.
+    /// Whether the last pass failed to free enough disk space by deleting events before their retention expired.
     cannot_free_enough: bool,
 }
 
@@ -87,14 +87,15 @@ impl DiskPressure {
             writer,
             retention_lookup,
             policy,
-            written_bytes: None,
+            last_written_bytes: None,
             live_bytes: 0,
             frame_bytes_per_file,
             cannot_free_enough: false,
         }
     }
 
-    /// Returns how many more bytes should be free. `live_bytes` is the total that all lanes retain.
+    /// Returns the number of bytes of disk space that must still be freed. `live_bytes` is the total size of the data
+    /// that all lanes retain.
     pub fn space_shortfall(&mut self, live_bytes: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
         let dead_bytes: u64 =
@@ -104,23 +105,24 @@ impl DiskPressure {
             scale_down(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
         let (active_file, write_position) = volume.write_position();
         let total_written_bytes = active_file * file_bytes + write_position;
-        let recently_written_bytes = total_written_bytes
-            .saturating_sub(self.written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes));
+        let recently_written_bytes = total_written_bytes.saturating_sub(
+            self.last_written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes),
+        );
         // A disk error is ignored here, because the volume writer reports it.
         self.writer
             .shortfall_bytes(required_headroom(file_bytes, recently_written_bytes, volume.stored_bytes()))
             .unwrap_or(0)
     }
 
-    /// Returns whether `bytes` is at least 1/`divisor` of a file's frame bytes.
-    pub fn is_dead_fraction(&self, bytes: u64, divisor: u64) -> bool {
+    /// Returns whether `bytes` of dead data make up at least 1/`divisor` of the frame bytes in a volume file.
+    pub fn reaches_file_fraction(&self, bytes: u64, divisor: u64) -> bool {
         bytes >= self.frame_bytes_per_file / divisor
     }
 
     /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
     pub fn reclaimable_bytes(&self, dead_bytes: u64) -> u64 {
         let live_bytes = self.frame_bytes_per_file.saturating_sub(dead_bytes);
-        if self.is_dead_fraction(dead_bytes, MIN_DEAD_FRACTION_DIVISOR) {
+        if self.reaches_file_fraction(dead_bytes, MIN_DEAD_FRACTION_DIVISOR) {
             self.writer.file_bytes() - live_bytes
         } else {
             0
@@ -128,12 +130,12 @@ impl DiskPressure {
     }
 
     /// Deletes the oldest events until compaction can free `shortfall_bytes`, if the policy allows it.
-    pub fn drop_oldest(
+    pub fn drop_oldest_events(
         &mut self,
         shortfall_bytes: u64,
         oldest_event_cache: &mut OldestEventCache,
         now: Timestamp,
-    ) -> Result<Vec<EarlyDrop>, IndexError> {
+    ) -> Result<Vec<EarlyDeletion>, IndexError> {
         let (mut early_drops, mut bytes, mut events) = (Vec::new(), 0, 0);
         let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else {
             return Ok(early_drops);
@@ -141,34 +143,37 @@ impl DiskPressure {
         // Subtract the space that compaction is about to reclaim, so that no more events are deleted than necessary.
         // Exclude the file being written, because compacting it frees no space.
         let (last, _) = self.reader.volume().write_position();
-        let dead_files =
+        let dead_bytes_by_file =
             self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
-        let pending_reclaim_bytes = dead_files.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
-        let target_bytes = scale_down(
+        let pending_reclaim_bytes =
+            dead_bytes_by_file.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
+        let bytes_to_free = scale_down(
             shortfall_bytes.saturating_sub(pending_reclaim_bytes),
             self.frame_bytes_per_file,
             self.writer.file_bytes(),
         );
-        if target_bytes == 0 {
+        if bytes_to_free == 0 {
             self.cannot_free_enough = false;
             return Ok(early_drops);
         }
         let mut lanes = self.lanes_with_retention(oldest_event_cache)?;
-        while bytes < target_bytes
+        while bytes < bytes_to_free
             && let Some(Reverse((received_at, lane, start, shard))) = lanes.pop()
         {
             let mirrored_seq = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
-            let Some((new_start, last)) = self.next_chunk(lane, start, mirrored_seq)? else { continue };
-            // Use the current time if the frame's header is unreadable, because a damaged frame is deleted too.
+            let Some((new_start, last)) = self.next_deletion_chunk(lane, start, mirrored_seq)? else {
+                continue;
+            };
+            // An unreadable frame header must not prevent the deletion, so fall back to the current time.
             let last_received_at =
                 self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
             (bytes, events) = (bytes + trim_result.bytes, events + trim_result.events);
-            early_drops.push(EarlyDrop {
+            early_drops.push(EarlyDeletion {
                 lane,
                 start_offset: start,
                 end_offset: new_start,
-                first_received_at: received_at,
+                first_event_received_at: received_at,
                 last_received_at,
                 bytes: trim_result.bytes,
             });
@@ -183,10 +188,10 @@ impl DiskPressure {
                 "the disk is nearly full: deleted the oldest events before their retention expired"
             );
         }
-        let could_not_free_enough = std::mem::replace(&mut self.cannot_free_enough, bytes < target_bytes);
+        let could_not_free_enough = std::mem::replace(&mut self.cannot_free_enough, bytes < bytes_to_free);
         if self.cannot_free_enough && !could_not_free_enough {
             tracing::warn!(
-                missing = target_bytes - bytes,
+                missing = bytes_to_free - bytes,
                 "the disk is nearly full, and no more events can be deleted early. The remaining events \
                  have unlimited retention or are not mirrored yet"
             );
@@ -194,38 +199,40 @@ impl DiskPressure {
         Ok(early_drops)
     }
 
-    /// Returns the lanes of streams with a retention limit, oldest events first. Empty if together they are too small
-    /// to free any space.
+    /// Returns the lanes of streams that have a retention limit, ordered by the age of their oldest event. Returns no
+    /// lanes if their combined size is too small for deletion to free any space.
     fn lanes_with_retention(
         &self,
         oldest_event_cache: &mut OldestEventCache,
     ) -> Result<LanesByAgeHeap, IndexError> {
         let (mut lanes, mut live_bytes) = (LanesByAgeHeap::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
-            let retention = if state.start < state.end { (self.retention_lookup)(lane.stream) } else { None };
+            let retention =
+                if state.start_offset < state.end { (self.retention_lookup)(lane.stream) } else { None };
             if retention
                 .is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
-                && let Some(received_at) = oldest_event_cache.received_at(&self.reader, lane, state.start)?
+                && let Some(received_at) =
+                    oldest_event_cache.received_at(&self.reader, lane, state.start_offset)?
             {
                 live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
-                lanes.push(Reverse((received_at, lane, state.start, state.shard)));
+                lanes.push(Reverse((received_at, lane, state.start_offset, state.shard)));
             }
         }
-        let frees_space = live_bytes >= self.live_bytes / MIN_DEAD_FRACTION_DIVISOR;
-        Ok(if frees_space { lanes } else { LanesByAgeHeap::new() })
+        let frees_enough_space = live_bytes >= self.live_bytes / MIN_DEAD_FRACTION_DIVISOR;
+        Ok(if frees_enough_space { lanes } else { LanesByAgeHeap::new() })
     }
 
     /// Picks the next chunk of a lane to delete early, from the frames that other regions have mirrored. Returns the
     /// lane's new start offset and the seq of the chunk's last frame, or `None` if no frame is mirrored.
-    fn next_chunk(
+    fn next_deletion_chunk(
         &self,
         lane: Lane,
         start: Offset,
         mirrored_seq: Seq,
     ) -> Result<Option<(Offset, Seq)>, IndexError> {
-        let max_bytes = self.writer.file_bytes() / CHUNKS_PER_FILE;
+        let max_bytes = self.writer.file_bytes() / DELETION_CHUNKS_PER_FILE;
         let (mut chunk_end, mut bytes) = (None, 0);
-        for frame in self.reader.index().read_lane(lane, start, MAX_CHUNK_FRAMES)? {
+        for frame in self.reader.index().read_lane(lane, start, MAX_FRAMES_PER_DROP)? {
             if frame.seq > mirrored_seq || bytes >= max_bytes {
                 break;
             }
@@ -250,7 +257,7 @@ fn scale_down(value: u64, numerator: u64, denominator: u64) -> u64 {
 fn required_headroom(file_bytes: u64, recently_written_bytes: u64, stored_bytes: u64) -> u64 {
     recently_written_bytes
         .saturating_mul(2)
-        .min(stored_bytes / MAX_HEADROOM_DIVISOR)
+        .min(stored_bytes / STORED_TO_HEADROOM_RATIO)
         .max(MIN_HEADROOM_FILES * file_bytes)
 }
 
@@ -267,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn scale_never_exceeds_the_value() {
+    fn scale_down_never_increases_value() {
         assert_eq!((scale_down(60, 1, 3), scale_down(60, 3, 1), scale_down(60, 0, 0)), (20, 60, 60));
         assert_eq!(scale_down(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
     }

@@ -8,7 +8,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::pending_requests::{PublishError, PublishReply};
-use crate::{Ack, Election, FenceResponse, Message, Progress, Publish, PublishRejection, Quarantine};
+use crate::{Ack, Election, FenceResponse, Message, Publish, PublishRejection, Quarantine, ReplicaProgress};
 
 /// A reserved slot in a shard's request queue.
 pub struct QueuePermit<'a>(mpsc::Permit<'a, Request>);
@@ -39,7 +39,7 @@ pub(crate) enum Request {
 pub struct ShardHandle {
     pub id: ShardId,
     pub(crate) requests: mpsc::Sender<Request>,
-    pub(crate) progress: watch::Receiver<Progress>,
+    pub(crate) progress: watch::Receiver<ReplicaProgress>,
     pub(crate) quarantine: Arc<Quarantine>,
 }
 
@@ -76,12 +76,12 @@ impl ShardHandle {
         self.requests.reserve().await.map(QueuePermit).map_err(|_| PublishError::Stopped)
     }
 
-    /// Writes state rows (such as consumer group state) to the shard log, and waits until they are committed. They may
-    /// appear in the index slightly later. `payload` comes from
+    /// Writes state rows (such as consumer group state) to the shard log, and waits until they are committed. The rows
+    /// may appear in the index slightly later. `payload` comes from
     /// [`KeptRow::payload`](meridian_storage::KeptRow::payload).
     ///
     /// # Errors
-    /// [`PublishError`].
+    /// [`PublishError`] if the shard rejects the write or has stopped.
     pub async fn store_rows(&self, tenant: TenantId, payload: Bytes) -> Result<Ack, PublishError> {
         let (reply, response) = oneshot::channel();
         let request = Request::StoreRows(tenant, payload, Box::new(reply));
@@ -115,8 +115,8 @@ impl ShardHandle {
     }
 
     /// Tells a damaged replica the epoch of the shard's latest election, and whether the shard has never had a leader.
-    /// Both must have been fetched from the placement group since this process started. Returns `false` if the node is
-    /// stopping.
+    /// The caller must have fetched `epoch` and `never_led` from the placement group after this process started.
+    /// Returns `false` if the node is stopping.
     pub async fn notify_latest_epoch(&self, epoch: LeaderEpoch, never_led: bool) -> bool {
         self.requests.send(Request::LatestEpoch(epoch, never_led)).await.is_ok()
     }
@@ -137,32 +137,32 @@ impl ShardHandle {
         self.requests.send(Request::PeerMessage(node, message)).await.is_ok()
     }
 
-    /// Reports a new connection to `node`. If that node leads the shard, the replica asks it again where their logs
-    /// match. Returns `false` if this node is stopping.
-    pub async fn notify_connected(&self, node: NodeId) -> bool {
+    /// Reports a new connection to `node`. If `node` leads the shard, this replica again asks the leader for the point
+    /// up to which their logs match. Returns `false` if this node is stopping.
+    pub async fn notify_peer_connected(&self, node: NodeId) -> bool {
         self.requests.send(Request::Connected(node)).await.is_ok()
     }
 
     /// Returns the seq up to which a follower has synced the log. `None` if `node` is not a follower, or this node is
     /// not the leader.
-    pub async fn flushed_by(&self, node: NodeId) -> Option<Seq> {
+    pub async fn seq_flushed_by(&self, node: NodeId) -> Option<Seq> {
         let (reply, response) = oneshot::channel();
         self.requests.send(Request::FlushedBy(node, reply)).await.ok()?;
         response.await.ok().flatten()
     }
 
     /// Returns a snapshot of the shard's progress.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ReplicaProgress {
         self.progress.borrow().clone()
     }
 
     /// Returns the number of damaged applied frames on this node, and the number repaired since startup.
-    pub fn quarantine_counts(&self) -> (u64, u64) {
+    pub fn damaged_and_repaired_counts(&self) -> (u64, u64) {
         self.quarantine.damaged_and_repaired_counts(self.id)
     }
 
     /// Subscribes to changes in the shard's progress.
-    pub fn watch_progress(&self) -> watch::Receiver<Progress> {
+    pub fn watch_progress(&self) -> watch::Receiver<ReplicaProgress> {
         self.progress.clone()
     }
 }

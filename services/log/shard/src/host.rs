@@ -9,7 +9,7 @@ use meridian_batch::MaybeTraces;
 use meridian_storage::compaction::CompactionError;
 use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
 use meridian_storage::{
-    DroppedRun, Entry, FrameKind, Recovered, RecoveredShard, Submission, VolumeReader, WriterHandle,
+    DroppedRun, Entry, FrameKind, RecoveredShard, RecoveredVolume, Submission, VolumeReader, WriterHandle,
 };
 use meridian_types::{
     Boot, Clock, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, ShardId, ShardNo, StreamId,
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::cleaner::{Cleaner, CleanerConfig};
 use crate::disk_pressure::DiskFullPolicy;
-use crate::task::{PartitionCounts, PendingFrame, ShardTask};
+use crate::task::{PartitionCountLookup, PendingFrame, ShardTask};
 use crate::{
     OpenPlan, Peers, Placement, Reader, RecoveredState, RepairError, Replica, RetentionLookup, ShardHandle,
     ShardKind, ShardTotals, TailCache, VerifiedFrames, frame_effects, tail,
@@ -30,9 +30,9 @@ use crate::{
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum interval between checks of whether the index needs a flush.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The index is flushed once this many new volume files have been written. A time limit alone is not enough, because
-/// crash recovery rereads those files and they could total gigabytes.
-const FILES_PER_FLUSH: usize = 8;
+/// The number of new volume files that triggers an index flush. A time limit alone is not enough, because crash
+/// recovery rereads all files written since the last flush, and those could total gigabytes.
+const VOLUME_FILES_PER_FLUSH: usize = 8;
 
 /// Configuration of a [`ShardHost`].
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub struct HostConfig {
     /// Bytes of recent frames cached in memory, across all shards.
     pub tail_cache_bytes: usize,
     /// Number of idempotent producers cached in memory for each shard.
-    pub producer_cache_size: usize,
+    pub max_cached_producers: usize,
     /// Maximum interval between index flushes, which bounds the replay after a restart.
     pub flush_interval: Duration,
     /// Idle time after which a shard writes its last applied seq to the volume, so that this position survives a crash.
@@ -58,12 +58,12 @@ pub struct HostConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeUsage {
     /// Total size of the volume's files.
-    pub bytes: u64,
+    pub total_bytes: u64,
     /// The part of the volume's size that is deleted data awaiting compaction, in bytes.
     pub dead_bytes: u64,
     /// Bytes written since startup.
     pub written_bytes: u64,
-    /// Number of released files that were reused since startup.
+    /// Number of volume files that were freed by compaction and then reused, since the node started.
     pub reused_files: u64,
 }
 
@@ -90,7 +90,7 @@ struct SharedResources {
     clock: Arc<dyn Clock>,
     placement: Arc<dyn Placement>,
     peers: Arc<dyn Peers>,
-    partition_counts: PartitionCounts,
+    partition_counts: PartitionCountLookup,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     traces: MaybeTraces,
     reader: Reader,
@@ -103,8 +103,8 @@ pub struct ShardHost {
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     promised_epochs: BTreeMap<ShardId, LeaderEpoch>,
-    /// Whether the volume has a damaged area with unknown contents. If so, even a shard with no recovered data may have
-    /// lost frames there.
+    /// Whether the volume has a damaged area with unknown contents. Any shard may have lost frames in such an area,
+    /// even a shard for which recovery found no data.
     has_hidden_damage: bool,
     /// Whether the host is closed, so that a shard requested afterwards is not reopened as an empty one. Changed only
     /// while `shards` is locked.
@@ -119,8 +119,9 @@ impl ShardHost {
     /// of each batch that this node stores as leader.
     ///
     /// # Errors
-    /// [`OpenError`]. Damage is not an error. A shard that is damaged above its applied mark serves its applied frames
-    /// and is in doubt. A shard that is damaged below the mark runs without the damaged frames until they are repaired.
+    /// [`OpenError`]. Damaged frames are not an error. If the damage is after a shard's last applied seq, the replica
+    /// serves its applied frames and is in doubt. If the damage is among the applied frames, the replica runs without
+    /// the damaged frames until they are repaired.
     #[allow(clippy::too_many_arguments)]
     pub fn open(
         config: HostConfig,
@@ -130,8 +131,8 @@ impl ShardHost {
         clock: Arc<dyn Clock>,
         placement: Arc<dyn Placement>,
         peers: Arc<dyn Peers>,
-        partition_counts: PartitionCounts,
-        recovered: Recovered,
+        partition_counts: PartitionCountLookup,
+        recovered: RecoveredVolume,
         on_fatal: Arc<dyn Fn(String) + Send + Sync>,
         traces: MaybeTraces,
     ) -> Result<Self, OpenError> {
@@ -197,7 +198,7 @@ impl ShardHost {
         let promised_epoch = self.promised_epochs.get(&shard).copied().unwrap_or_default();
         let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
             let recovery = RecoveredState {
-                applied: index.applied_mark(shard)?,
+                applied_mark: index.applied_mark(shard)?,
                 next_offsets: lanes.next_offsets.clone(),
                 promised_epoch,
             };
@@ -207,7 +208,7 @@ impl ShardHost {
                 config.boot_count,
                 kind,
                 recovery,
-                config.producer_cache_size,
+                config.max_cached_producers,
             ))
         };
         let mut lanes = lanes;
@@ -222,7 +223,7 @@ impl ShardHost {
         let mut plan =
             OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
         for (seq, location) in std::mem::take(&mut plan.frames_to_replay) {
-            let frame = match volume.read_expecting(location, shard, seq) {
+            let frame = match volume.read_expected_frame(location, shard, seq) {
                 Ok(frame) => frame,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a stored frame");
@@ -263,7 +264,7 @@ impl ShardHost {
             replica.set_promise_maybe_lost();
         }
         if let Some(from) = plan.doubt_from {
-            replica.set_doubt(from);
+            replica.mark_in_doubt_from(from);
         }
 
         for range in plan.damaged_seqs.iter() {
@@ -314,7 +315,7 @@ impl ShardHost {
     /// origin's shard.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// The node is shutting down, the index cannot be read, or a checkpoint frame cannot be decoded.
     pub fn get_or_open(&self, shard: ShardId) -> Result<ShardHandle, OpenError> {
         if let Some(handle) = self.get(shard) {
             return Ok(handle);
@@ -381,10 +382,10 @@ impl ShardHost {
     pub fn volume_usage(&self) -> VolumeUsage {
         let SharedResources { index, volume, writer, .. } = &self.shared;
         VolumeUsage {
-            bytes: volume.stored_bytes(),
+            total_bytes: volume.stored_bytes(),
             dead_bytes: index.dead_bytes_by_file().values().map(|dead| dead.bytes).sum(),
             written_bytes: writer.written_bytes(),
-            reused_files: writer.reused_files(),
+            reused_files: writer.reused_file_count(),
         }
     }
 
@@ -393,7 +394,7 @@ impl ShardHost {
         self.shared.writer.queued_bytes()
     }
 
-    /// Returns whether the disk is down to its reserve, so that nothing can be appended for now.
+    /// Returns whether only the reserved disk space is left, so that nothing can be appended for now.
     pub fn is_full(&self) -> bool {
         self.shared.writer.is_full()
     }
@@ -408,11 +409,13 @@ impl ShardHost {
             (Seq::ZERO.0, Instant::now(), 0);
         loop {
             poll_timer.tick().await;
-            // Count only the volume files added since the last index flush. Files that were still pending after that
-            // flush contain unapplied frames, and counting them would trigger flushes continuously.
-            let pending_files = replay_points.pending_count();
-            pending_after_flush = pending_files.min(pending_after_flush);
-            if last_flush.elapsed() < flush_interval && pending_files < pending_after_flush + FILES_PER_FLUSH
+            // When deciding whether to flush the index, count only the volume files added since the last flush. Files
+            // that the last flush left pending contain unapplied frames, and counting those files would trigger
+            // flushes continuously.
+            let pending_file_count = replay_points.pending_count();
+            pending_after_flush = pending_file_count.min(pending_after_flush);
+            if last_flush.elapsed() < flush_interval
+                && pending_file_count < pending_after_flush + VOLUME_FILES_PER_FLUSH
             {
                 continue;
             }
@@ -440,7 +443,7 @@ impl ShardHost {
         let (reader, writer) = (self.shared.reader.clone(), self.shared.writer.clone());
         let cleaner =
             Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_lookup, disk_full_policy)));
-        let mut scan_delay = config.interval;
+        let mut scan_delay = config.lane_scan_interval;
         loop {
             let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
             let result = self.run_cleaner_pass(&cleaner, config, &mut scan_delay, &on_report).await;
@@ -473,7 +476,7 @@ impl ShardHost {
         let (report, due_files) = run_blocking(cleaner, move |cleaner| cleaner.trim_all(&*clock)).await?;
         on_report(report);
         *scan_delay = cleaner.lock().next_scan_delay(compaction_start.elapsed());
-        if due_files.is_empty() && !cleaner.lock().should_release() {
+        if due_files.is_empty() && !cleaner.lock().should_release_compacted_files() {
             return Ok(());
         }
         // Flush the index first, because a file may be compacted only after its frames are durably indexed.
@@ -481,7 +484,7 @@ impl ShardHost {
         let compaction_start = Instant::now();
         for file in due_files {
             // Stop compacting when the next retention scan is due. The remaining files are compacted in a later pass.
-            if compaction_start.elapsed() > config.interval {
+            if compaction_start.elapsed() > config.lane_scan_interval {
                 break;
             }
             match run_blocking(cleaner, move |cleaner| cleaner.compact(file)).await {
@@ -491,7 +494,7 @@ impl ShardHost {
                 Err(error) => tracing::warn!(file, %error, "failed to reclaim space in a volume file"),
             }
         }
-        if !cleaner.lock().should_release() {
+        if !cleaner.lock().should_release_compacted_files() {
             return Ok(());
         }
         self.flush_index().await;
@@ -507,7 +510,7 @@ impl ShardHost {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
         let is_damaged = !self.shared.reader.quarantine().first_damaged_per_shard().is_empty();
         let run_flush = move || {
-            writer.with_free_space(|| {
+            writer.with_reserve_if_full(|| {
                 writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush())
             })
         };
@@ -570,6 +573,6 @@ impl LaneSummary {
     fn add(&mut self, lane: Lane, state: &LaneState) {
         self.next_offsets.insert((lane.stream, lane.partition), state.end);
         self.totals.events += state.total_events;
-        self.totals.bytes += state.total_bytes;
+        self.totals.payload_bytes += state.total_bytes;
     }
 }

@@ -33,13 +33,14 @@ pub(crate) fn may_acknowledge_duplicate(original_seq: Seq, committed: Seq) -> bo
     original_seq <= committed || mutant::is(Mutant::DuplicateEarly)
 }
 
-/// A frame is rejected if its predecessor is missing.
+/// Enforces that a frame is rejected if its predecessor is missing. Returns `rejection` unchanged, unless the
+/// `ResumeTooFar` mutant (a deliberate bug) is enabled.
 pub(crate) fn reject_seq_gap(rejection: Result<(), ReplicationError>) -> Result<(), ReplicationError> {
     if mutant::is(Mutant::ResumeTooFar) { Ok(()) } else { rejection }
 }
 
-/// A frame is applied only after it is flushed locally. Otherwise a power loss could leave an index that points past
-/// the end of the volume.
+/// Returns the last seq that may be applied. A frame must be both committed and flushed locally, because otherwise a
+/// power loss could leave an index that points past the end of the volume.
 pub(crate) fn last_applicable_seq(committed: Seq, flushed: Seq) -> Seq {
     if mutant::is(Mutant::AppliedPastFlushed) { committed } else { committed.min(flushed) }
 }

@@ -53,15 +53,15 @@ pub struct KeyPartitioning {
     pub assumed_partitions: u32,
     /// The stream's current partition count.
     pub current_partitions: u32,
-    /// Whether the batch's event keys moved here from another partition. If so, a producer that is new to this
-    /// partition may continue its old sequence.
-    pub continues_sequence: bool,
+    /// Whether a partition increase moved the batch's keys to this partition. If so, a producer that is new to this
+    /// partition may continue the sequence numbers that it used in the previous partition.
+    pub may_continue_sequence: bool,
 }
 
 impl KeyPartitioning {
-    /// Describes a partition that was chosen with the stream's current partition count.
+    /// Describes a client's choice of partition that was based on the stream's current partition count, `partitions`.
     pub const fn new(partitions: u32) -> Self {
-        Self { assumed_partitions: partitions, current_partitions: partitions, continues_sequence: false }
+        Self { assumed_partitions: partitions, current_partitions: partitions, may_continue_sequence: false }
     }
 
     /// Returns whether partitions were added after the client chose this one, so that the event keys may now map
@@ -78,7 +78,8 @@ pub struct Election {
     pub epoch: LeaderEpoch,
     /// The elected node.
     pub leader: NodeId,
-    /// The leader node's boot count at the election. If the node restarts, it may no longer lead in this epoch.
+    /// The leader node's boot count at the time of the election. After a restart, the node is not allowed to lead in
+    /// this epoch.
     pub boot: Boot,
     /// The replica set for this epoch.
     pub replica_set: ReplicaSet,
@@ -95,10 +96,10 @@ pub enum Input {
     },
     /// The replica's promise not to act below this epoch is now synced to the volume.
     Promised { epoch: LeaderEpoch },
-    /// The epoch of the shard's latest election, fetched from the placement group since this process started.
+    /// The epoch of the shard's latest election, fetched from the placement group after this process started.
     ///
-    /// A damaged replica may have lost its election promises. It waits for this epoch, because no lost promise can be
-    /// higher.
+    /// A damaged replica may have lost its record of the epochs that it promised to follow. The replica waits for this
+    /// input, because it cannot have promised an epoch higher than the latest.
     LatestEpoch {
         epoch: LeaderEpoch,
         /// Whether the shard has never had a leader, so that no frame was ever written.
@@ -106,7 +107,7 @@ pub enum Input {
     },
     /// The volume has synced a record stating that the log is complete again after damage.
     DoubtCleared,
-    /// The volume records that the log was applied up to this seq.
+    /// The seq up to which the log had been applied, as recovered from the volume.
     RecoveredAppliedMark(Seq),
     /// Placement has elected a leader, so the replica leads or follows.
     Elected(Election),
@@ -122,9 +123,9 @@ pub enum Input {
         /// The node that sent the message.
         node: NodeId,
         message: Message,
-        /// The result of the lookup that [`Replica::required_lookup`] requested.
+        /// The result of the lookup that [`Replica::required_index_lookup`] requested.
         ///
-        /// [`Replica::required_lookup`]: crate::Replica::required_lookup
+        /// [`Replica::required_index_lookup`]: crate::Replica::required_lookup
         applied_point: Option<LogPoint>,
     },
     /// A client's batch.
@@ -148,8 +149,8 @@ pub enum Input {
     },
     /// The index has applied all frames up to this seq.
     Applied(Seq),
-    /// A checkpoint is now in the volume and the index, in place of a run of frames that the sender had already
-    /// deleted.
+    /// A checkpoint has been stored in the volume and the index. It replaces a run of frames that the sending node had
+    /// already deleted.
     SkippedDroppedRun(DroppedRun),
 }
 
@@ -185,10 +186,10 @@ pub enum PublishRejection {
         /// The highest epoch seen for the producer.
         current: ProducerEpoch,
     },
-    /// The producer is unknown, but the batch is not its first.
+    /// The shard has no state for the producer, although the batch is not the producer's first.
     #[error("this producer's state has expired, so duplicates cannot be detected; initialise a new producer")]
     ProducerExpired,
-    /// The sequence is neither the next one nor that of a recent batch.
+    /// The batch's sequence number is not the producer's next one, and the batch is not a retry of a recent batch.
     #[error("sequence {received} is out of order: expected {expected}, or a retry of a recent batch")]
     OutOfSequence {
         /// The batch's first sequence.
@@ -239,7 +240,7 @@ pub enum ReplicationError {
         "the replica has diverged from its leader: frame {seq} is committed, but is missing from the leader's log"
     )]
     LeaderMissingFrame {
-        /// The committed frame.
+        /// The seq of the committed frame that the leader lacks.
         seq: Seq,
     },
 }
@@ -247,14 +248,15 @@ pub enum ReplicationError {
 /// A replica's response to a fence: an election's request to stop acting in lower epochs and report its log end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceResponse {
-    /// The promise is synced, and so is the log up to `end`.
+    /// The replica has promised to ignore leaders of earlier epochs. The promise and the log up to `end` are synced to
+    /// disk.
     Promised {
-        /// The promised epoch.
+        /// The epoch that the replica promised: it now ignores the leaders of all earlier epochs.
         epoch: LeaderEpoch,
         /// The end of the log. For a damaged log, the end of the part that is known to be intact.
         end: LogEnd,
-        /// The first seq that damage may have destroyed, if any. Such a replica cannot lead, and the election must not
-        /// assume that it never had those frames.
+        /// The first seq that damage may have destroyed, if the replica is in doubt. A replica in doubt cannot lead,
+        /// and the election must assume that the replica may once have had the frames from this seq onwards.
         doubt_from: Option<Seq>,
     },
     /// The replica has already promised a higher epoch, or has already led or followed in the requested epoch.
@@ -273,16 +275,18 @@ pub enum Effect {
     Append(Frame),
     /// Queue a truncation for the volume: every frame after this point is dropped, whether it is written yet or not.
     Truncate {
-        /// The last frame to keep. Syncing the truncation also syncs this frame.
+        /// The last frame to keep. Once the truncation is synced to disk, this frame is also on disk.
         after: LogPoint,
     },
-    /// Write an election promise (not to act in lower epochs) to the volume, and send [`Input::Promised`] once it is
-    /// synced.
+    /// Write to the volume the replica's promise to ignore the leaders of earlier epochs, and send [`Input::Promised`]
+    /// once the promise is synced.
     Promise(Promise),
-    /// Write to the volume that the log is in doubt: it may lack frames that it reported as flushed. If `from` is
-    /// `None`, clear the doubt instead, and send [`Input::DoubtCleared`] once that is synced.
+    /// Record in the volume that the log is in doubt, because it may lack frames that the replica reported as flushed.
+    ///
+    /// If `from` is `None`, record instead that the log is no longer in doubt, and send [`Input::DoubtCleared`] once
+    /// that record is synced.
     WriteDoubt {
-        /// The first seq that may be missing, or `None` to clear the doubt.
+        /// The first seq that may be missing, or `None` if the replica is no longer in doubt.
         from: Option<Seq>,
     },
     /// Respond to the pending fence requests.
@@ -292,11 +296,11 @@ pub enum Effect {
         /// The last frame to apply.
         through: Seq,
     },
-    /// Send a message to another replica. It may be lost, so a replica that awaits a response asks again on a new
-    /// connection.
+    /// Send a message to another replica. The message may be lost, so a replica that awaits a response repeats its
+    /// request after reconnecting.
     Send { to: NodeId, message: Message },
-    /// Start streaming the commit position and every frame after `after`, applied or not, to a follower. Replaces any
-    /// earlier stream to that node.
+    /// Start sending the follower `to` the commit position and every frame that follows seq `after`, including frames
+    /// not yet applied. Replaces any earlier `StartFeeding` for that follower.
     StartFeeding {
         to: NodeId,
         /// The leader epoch to send with the frames.
@@ -308,7 +312,7 @@ pub enum Effect {
     StopFeeding,
     /// Acknowledge a committed publish.
     Ack { request: RequestId, ack: Ack },
-    /// Reject a publish or a read, which had no effect.
+    /// Reject a publish or a read. The rejected request has changed nothing.
     Reject { request: RequestId, reason: PublishRejection },
     /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
     ReadConfirmed {

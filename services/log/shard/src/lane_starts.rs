@@ -43,7 +43,7 @@ impl OldestEventCache {
     }
 }
 
-/// Deletes the whole frames of a lane that end at or before `new_start`.
+/// Deletes the frames of a lane that end at or before `new_start`. A frame is never partly deleted.
 pub(crate) fn trim_lane_before(
     reader: &Reader,
     lane: Lane,

@@ -49,7 +49,7 @@ mod traced;
 pub use cleaner::{CleanerConfig, CleanupReport};
 pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
 pub use digest_worker::{DigestPriority, MAX_LANES_PER_PASS};
-pub use disk_pressure::{DiskFullPolicy, EarlyDrop};
+pub use disk_pressure::{DiskFullPolicy, EarlyDeletion};
 pub use effects::frame_effects;
 pub use handle::{QueuePermit, ShardHandle};
 pub use host::{HostConfig, OpenError, ShardHost, VolumeUsage};
@@ -57,7 +57,7 @@ pub use io::{
     Ack, Effect, Election, FenceResponse, Input, KeyPartitioning, Publish, PublishRejection,
     ReplicationError, RequestId, StoreRows,
 };
-pub use marks::Marks;
+pub use marks::LogPositions;
 pub use message::{LogPoint, Message};
 pub use open_plan::OpenPlan;
 pub use past_producers::find_past_producer;
@@ -65,13 +65,13 @@ pub use peers::{NoPeers, Peers};
 pub use pending_requests::{PublishError, PublishReply};
 pub use placement::{GroupPlacement, Placement, SingleNodePlacement};
 pub use producers::{ProducerCache, SequenceCheck};
-pub use progress::{Progress, ShardTotals};
+pub use progress::{ReplicaProgress, ShardTotals};
 pub use quarantine::Quarantine;
 pub use read::{LaneFrames, ReadError, Reader};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
 pub use replica::{RecoveredState, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
 pub use retention::{LaneRetention, RetentionLookup};
-pub use retention_holds::{MirroredThrough, RetentionHolds};
+pub use retention_holds::{MirroredSeqLookup, RetentionHolds};
 pub use tail::{LogTail, TailCache};
-pub use task::PartitionCounts;
+pub use task::PartitionCountLookup;

@@ -1,4 +1,5 @@
-//! Defines the marks that track a replica's progress, and checks their order.
+//! Defines the log positions (appended, flushed, committed and applied) that track a replica's progress, and checks
+//! their order.
 
 use meridian_types::Seq;
 
@@ -7,7 +8,7 @@ use crate::invariants;
 /// The positions up to which a replica's log has been appended, flushed, committed and applied. The index tracks the
 /// trimmed and checkpointed positions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct LogPositions {
     /// The last frame handed to the volume.
     pub appended: Seq,
     /// The last frame that is synced to this node's disk.
@@ -19,7 +20,7 @@ pub struct Marks {
     pub applied: Seq,
 }
 
-impl Marks {
+impl LogPositions {
     /// Returns the last frame that may be applied. It must be flushed locally, or a power loss could leave an index
     /// that points past the end of the volume.
     pub fn last_applicable_seq(&self) -> Seq {

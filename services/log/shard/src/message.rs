@@ -37,26 +37,28 @@ pub enum Message {
     Probe {
         /// The epoch of the leader that the sender follows.
         epoch: LeaderEpoch,
-        /// Matches the response to the probe. A response to an earlier probe must not cause a truncation.
+        /// The number of this probe, which the response repeats. The follower uses the number to ignore responses to
+        /// earlier probes, which must not cause a truncation.
         attempt: u32,
         point: LogPoint,
         /// Whether damage may have destroyed frames that the follower reported as flushed. If so, the leader must
         /// discard the follower's earlier flush reports.
         in_doubt: bool,
         /// Whether `point` is known to be committed or to come from this leader. If so, the leader accepts the point
-        /// even if it has since deleted that frame.
+        /// even if the leader has since deleted the frame at that point.
         is_known_to_match: bool,
     },
-    /// From the leader: it does not have the probed point. A common point may exist at or below `leader_point`.
+    /// From the leader: the leader's log does not contain the point that the follower probed. The two logs may still
+    /// share a point at or below `leader_point`.
     Mismatch {
         epoch: LeaderEpoch,
         /// The attempt number of the `Probe` that this message answers.
         attempt: u32,
-        /// The leader's newest frame whose seq and epoch do not exceed those of the probe.
+        /// The leader's newest frame whose seq and epoch are both at most those of the point in the follower's `Probe`.
         leader_point: LogPoint,
     },
-    /// From the leader: it has the probed point. The follower truncates its log after that point and appends the frames
-    /// that follow.
+    /// The leader confirms that its log contains the point from the follower's `Probe`. The follower truncates its own
+    /// log after that point and appends the frames that follow.
     Match {
         epoch: LeaderEpoch,
         /// The attempt number of the `Probe` that this message answers.
@@ -80,7 +82,7 @@ pub enum Message {
         /// The last committed frame.
         seq: Seq,
     },
-    /// From a follower: how much of the common log it has on stable storage.
+    /// From a follower: the seq up to which its log matches the leader's log and is on stable storage.
     Flushed {
         epoch: LeaderEpoch,
         /// The replica set version known to the follower. The leader ignores reports for other versions.
@@ -94,10 +96,11 @@ pub enum Message {
         /// A counter that matches `Confirmed` responses to this leadership check.
         round: u64,
     },
-    /// From a follower: confirms that the recipient still leads, because the follower has not promised a higher epoch.
+    /// From a follower: confirms that the recipient is still the leader, as the follower has not promised to follow a
+    /// higher epoch.
     Confirmed {
         epoch: LeaderEpoch,
-        /// The counter from the `Confirm` message that this message answers.
+        /// Identifies the leadership check that this message answers. Copied from the `Confirm` message.
         round: u64,
     },
     /// From any replica: it has promised a higher epoch, so the recipient's epoch is over.

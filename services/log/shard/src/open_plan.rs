@@ -1,7 +1,8 @@
-//! Plans how to open a shard, by comparing the frames recovered from the volume with the index's applied mark.
+//! Plans how to open a shard, by comparing the frames recovered from the volume with the last frame that the index
+//! records as applied.
 //!
-//! The plan says which frames are quarantined, in doubt, replayed or discarded. An applied frame is never treated as
-//! lost: it was committed, and its effects are in the index.
+//! The plan says which frames are quarantined (not served until repaired), in doubt, replayed or discarded. An applied
+//! frame is never treated as lost, because it was committed and its effects are in the index.
 
 use meridian_storage::{FrameLocation, RecoveredShard, SeqRanges};
 use meridian_types::{Incarnation, LeaderEpoch, Origin, Seq, ShardId};
@@ -11,14 +12,14 @@ use meridian_types::{Incarnation, LeaderEpoch, Origin, Seq, ShardId};
 pub struct OpenPlan {
     /// Applied frames that are damaged. They are not served until they are repaired.
     pub damaged_seqs: SeqRanges,
-    /// The first seq from which frames may be missing or stale. See [`crate::Replica::set_doubt`].
+    /// The first seq from which frames may be missing or stale. See [`crate::Replica::mark_in_doubt_from`].
     pub doubt_from: Option<Seq>,
     /// Whether damage may have destroyed the record of an election promise. See
     /// [`crate::Replica::set_promise_maybe_lost`].
     pub promise_maybe_lost: bool,
     /// The frames in the volume that are not yet applied to the index, in order.
     pub frames_to_replay: Vec<(Seq, FrameLocation)>,
-    /// The first seq to truncate from the volume.
+    /// The seq from which the shard's frames must be truncated, or `None` if all are kept.
     pub discard_from: Option<Seq>,
     /// A description of the damage, for log messages.
     pub damage_reason: Option<&'static str>,
@@ -40,13 +41,13 @@ impl OpenPlan {
             Some(recovered) => plan.add_recovered(recovered, applied, is_past_incarnation),
             None if applied > Seq::ZERO => {
                 plan.damaged_seqs.insert(Seq::ZERO.next()..=applied);
-                plan.add_doubt(
+                plan.mark_in_doubt_from(
                     applied.next(),
                     "this shard's data is missing from the disk, although the node's index lists the shard",
                 );
             }
             None if has_hidden_damage => {
-                plan.add_doubt(
+                plan.mark_in_doubt_from(
                     Seq::ZERO.next(),
                     "the volume is damaged, and this shard may have lost all of its data on this node",
                 );
@@ -56,11 +57,11 @@ impl OpenPlan {
         plan
     }
 
-    /// Returns whether the shard predates a restore of this region, and this disk has not been opened since that
-    /// restore.
+    /// Returns whether the shard belongs to an incarnation before a restore of this region, and this disk has not been
+    /// opened since that restore.
     ///
-    /// The promised epoch tells whether the disk was opened: a replica accepts frames only after a new promise. All
-    /// frames accepted since the restore were committed.
+    /// The replica's promised epoch shows whether the disk has been opened since, because a replica must promise a new
+    /// epoch before it accepts frames. All frames accepted since the restore were committed.
     pub fn is_past_incarnation(shard: ShardId, local_origin: Origin, first_epoch_of: LeaderEpoch) -> bool {
         let next_incarnation =
             Origin { incarnation: Incarnation(shard.origin.incarnation.0.saturating_add(1)), ..shard.origin };
@@ -76,31 +77,35 @@ impl OpenPlan {
         // from the gap on.
         if let Some(range) = recovered.missing_seqs.iter().find(|range| *range.end() > applied) {
             let from = (*range.start()).max(applied.next());
-            self.add_doubt(from, "the volume is damaged: frames of this shard are missing");
+            self.mark_in_doubt_from(from, "the volume is damaged: frames of this shard are missing");
         }
         if recovered_end_seq < applied {
             self.damaged_seqs.insert(recovered_end_seq.next()..=applied);
             for (seq, _) in &recovered.moved_frames {
                 self.damaged_seqs.remove(*seq..=*seq);
             }
-            self.add_doubt(
+            self.mark_in_doubt_from(
                 applied.next(),
                 "the end of the shard's log is lost: some indexed frames are missing from the disk",
             );
         }
-        if let Some(from) = recovered.unsure_from {
-            // The damage may hide acknowledged frames, so appending here could fork the log.
+        if let Some(from) = recovered.in_doubt_from {
+            // The damage may hide acknowledged frames, so mark the replica as in doubt. Appending to its log could
+            // make the log diverge from the other replicas.
             let from = from.max(applied.next());
-            self.add_doubt(from, "the volume is damaged, and this shard may have lost frames on this node");
+            self.mark_in_doubt_from(
+                from,
+                "the volume is damaged, and this shard may have lost frames on this node",
+            );
         }
-        if recovered.promise_hidden {
+        if recovered.promise_maybe_lost {
             self.promise_maybe_lost = true;
             self.damage_reason.get_or_insert(
                 "the volume is damaged, and this replica may have lost its leader election vote",
             );
         }
         if let Some(from) = recovered.doubt_from {
-            self.add_doubt(
+            self.mark_in_doubt_from(
                 from,
                 "this replica may have lost data before the node last stopped, and has not caught up \
                  with its leader yet",
@@ -108,8 +113,9 @@ impl OpenPlan {
         }
         if is_past_incarnation {
             // Discard the unapplied frames: after a restore they cannot be proven committed, so they must not reach
-            // another region (invariant 4). Frames that another region already has are mirrored back. Take the higher
-            // applied position of the volume and the index, because the index may lag.
+            // another region (invariant 4 in docs/internals/invariants.md). Any such frames that another region
+            // already has are mirrored back to this region. Take the higher of the applied positions in the volume and
+            // the index, because the index may lag.
             let highest_applied_seq = recovered.applied_seq.max(applied);
             self.frames_to_replay =
                 recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= highest_applied_seq).collect();
@@ -123,10 +129,13 @@ impl OpenPlan {
     /// Marks the log as untrustworthy from `seq` on, because the frame there is unreadable or does not follow its
     /// predecessor.
     pub fn mark_broken_at(&mut self, seq: Seq) {
-        self.add_doubt(seq, "the shard's log is damaged: all data after the damaged position is quarantined");
+        self.mark_in_doubt_from(
+            seq,
+            "the shard's log is damaged: all data after the damaged position is quarantined",
+        );
     }
 
-    fn add_doubt(&mut self, from: Seq, reason: &'static str) {
+    fn mark_in_doubt_from(&mut self, from: Seq, reason: &'static str) {
         self.doubt_from = Some(self.doubt_from.map_or(from, |existing_from| existing_from.min(from)));
         self.damage_reason.get_or_insert(reason);
     }
@@ -172,10 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn doubt_starts_at_lowest_affected_seq() {
+    fn in_doubt_range_starts_at_lowest_affected_seq() {
         let shard_damaged_twice = RecoveredShard {
             missing_seqs: vec![Seq(8)..=Seq(8)],
-            unsure_from: Some(Seq(4)),
+            in_doubt_from: Some(Seq(4)),
             ..recovered_shard(4..=9)
         };
         assert_eq!(OpenPlan::new(Some(&shard_damaged_twice), Seq(3), true, false).doubt_from, Some(Seq(4)));
@@ -186,7 +195,7 @@ mod tests {
         let origin = |incarnation| Origin { incarnation: Incarnation(incarnation), ..Origin::default() };
         let shard = ShardId { origin: origin(2), ..ShardId::default() };
         let first_epoch_of = |incarnation| origin(incarnation).epochs_after().next();
-        for (local_origin, first_epoch_of, is_past_incarnation) in [
+        for (local_origin, epoch, is_past_incarnation) in [
             (2, first_epoch_of(2), false),
             (3, first_epoch_of(2), true),
             (3, LeaderEpoch(0), true),
@@ -195,17 +204,20 @@ mod tests {
             (4, first_epoch_of(2), true),
         ] {
             assert_eq!(
-                OpenPlan::is_past_incarnation(shard, origin(local_origin), first_epoch_of),
+                OpenPlan::is_past_incarnation(shard, origin(local_origin), epoch),
                 is_past_incarnation,
-                "{local_origin} {first_epoch_of:?}"
+                "{local_origin} {epoch:?}"
             );
         }
     }
 
     #[test]
     fn hidden_damage_and_recorded_doubt_put_log_in_doubt() {
-        let maybe_damaged_shard =
-            RecoveredShard { unsure_from: Some(Seq(3)), doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
+        let maybe_damaged_shard = RecoveredShard {
+            in_doubt_from: Some(Seq(3)),
+            doubt_from: Some(Seq(7)),
+            ..recovered_shard(6..=9)
+        };
         assert_eq!(OpenPlan::new(Some(&maybe_damaged_shard), Seq(5), true, false).doubt_from, Some(Seq(6)));
         let shard_with_doubt = RecoveredShard { doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
         assert_eq!(OpenPlan::new(Some(&shard_with_doubt), Seq(5), false, false).doubt_from, Some(Seq(7)));
@@ -219,7 +231,8 @@ mod tests {
         assert_eq!(damaged_ranges(&OpenPlan::new(None, Seq(4), false, false)), [(1, 4)]);
     }
 
-    /// A frame lost to damage was rewritten, and the log was truncated after it, so no later frame can be missing.
+    /// A frame that was lost to damage has been rewritten, and the log was truncated after that frame. No later frame
+    /// can therefore be missing.
     #[test]
     fn truncated_log_is_not_in_doubt() {
         let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
@@ -243,12 +256,16 @@ mod tests {
         assert_eq!(OpenPlan::new(Some(&recovered_shard(4..=5)), Seq(5), false, true).discard_from, None);
         let with_applied_mark =
             |applied| RecoveredShard { applied_seq: Seq(applied), ..recovered_shard(6..=9) };
-        let past_plan = |applied| {
+        let plan_with_applied = |applied| {
             let plan = OpenPlan::new(Some(&with_applied_mark(applied)), Seq(5), false, true);
             (plan.frames_to_replay.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), plan.discard_from)
         };
-        assert_eq!(past_plan(8), (vec![6, 7, 8], Some(Seq(9))), "the volume knows what the index forgot");
-        assert_eq!(past_plan(9), (vec![6, 7, 8, 9], None));
-        assert_eq!(past_plan(4), (vec![], Some(Seq(6))));
+        assert_eq!(
+            plan_with_applied(8),
+            (vec![6, 7, 8], Some(Seq(9))),
+            "the volume knows what the index forgot"
+        );
+        assert_eq!(plan_with_applied(9), (vec![6, 7, 8, 9], None));
+        assert_eq!(plan_with_applied(4), (vec![], Some(Seq(6))));
     }
 }

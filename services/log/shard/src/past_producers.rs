@@ -5,8 +5,8 @@ use meridian_types::{Incarnation, Lane, Origin, ProducerId};
 
 /// Looks up a producer's state from before a region restore, searching the newest earlier incarnation first.
 ///
-/// A partition keeps its shard number across incarnations, so the earlier shard is on this node if both shards have the
-/// same replica set.
+/// Only this node's index is searched. A partition keeps its shard number across incarnations, so the index has the
+/// state if the earlier shard and the current shard have the same replica set.
 ///
 /// # Errors
 /// Fails if the index cannot be read.

@@ -4,14 +4,14 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::Message;
 
-/// Sends a replica's messages to other replicas. No method blocks: a message that cannot be sent now is lost, and the
-/// follower probes again once it reaches its leader.
+/// Sends a replica's messages to other replicas. No method blocks, so a message that cannot be sent immediately is
+/// dropped. To recover, a follower sends a new probe when its leader is reachable again.
 pub trait Peers: Send + Sync + 'static {
     /// Sends one message to another replica of the shard, without waiting.
     fn send(&self, shard: ShardId, to: NodeId, message: Message);
 
-    /// Streams the committed mark and the frames after `after` to a node, until `epoch` ends. Replaces any earlier feed
-    /// to that node.
+    /// Starts streaming the commit position and the frames that follow seq `after` to node `to`, until `epoch` ends.
+    /// Replaces any earlier feed to that node.
     fn start_feeding(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, after: Seq);
 
     /// Stops all feeds of the shard, because this node no longer leads it.

@@ -18,7 +18,7 @@ pub enum PublishError {
     Stopped,
 }
 
-/// Completed slots are removed once they outnumber the pending requests by more than this.
+/// The slots of completed requests are removed once they outnumber the pending requests by more than this number.
 const MAX_COMPLETED_SLOTS: usize = 1024;
 
 /// Receives the result of a publish. If it is dropped without a result, the node is stopping.
@@ -51,7 +51,8 @@ pub(crate) enum Responder {
 #[derive(Default)]
 pub(crate) struct PendingRequests {
     next_id: u64,
-    /// Sorted by request ID. `None` marks a request that completed before an earlier one.
+    /// The ID and responder of each request, sorted by ID. The responder is `None` if the request has completed while
+    /// an earlier request is still pending.
     slots: VecDeque<(RequestId, Option<Responder>)>,
     pending_count: usize,
 }
@@ -77,7 +78,8 @@ impl PendingRequests {
         let responder = responder.take()?;
         self.pending_count -= 1;
         while self.slots.pop_front_if(|(_, front)| front.is_none()).is_some() {}
-        // A slow request must not pin the slots of all the requests that completed after it.
+        // Remove the slots of completed requests once they accumulate, so that one slow request at the front of the
+        // queue does not keep them all allocated.
         if self.slots.len() > 2 * self.pending_count + MAX_COMPLETED_SLOTS {
             self.slots.retain(|(_, responder)| responder.is_some());
         }

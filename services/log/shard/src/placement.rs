@@ -6,14 +6,15 @@ use crate::{Election, ReplicaSet};
 
 /// Decides whether a starting shard elects itself or waits for the region's placement group.
 pub trait Placement: Send + Sync + 'static {
-    /// Returns an election that this node wins by itself, or `None` to wait for the placement group. The election's
-    /// epoch is higher than any that the shard has promised or written.
+    /// Returns an election result if this node can elect itself, or `None` if the placement group holds the election.
+    /// The result's epoch is higher than any epoch that the replica has promised or written.
     ///
     /// A restarted process must call this again, because an election is valid only until the leader restarts.
     fn start_election(&self, shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election>;
 }
 
-/// Placement by the region's placement group, which announces each result. A shard never starts an election itself.
+/// The `Placement` for shards whose leaders are elected by the region's placement group. The group announces each
+/// election result, so a shard never starts an election itself.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupPlacement;
 
@@ -38,9 +39,9 @@ impl Placement for SingleNodePlacement {
     fn start_election(&self, _shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election> {
         let highest_epoch = promised.max(LeaderEpoch(log_end.epoch.0));
         let replica_set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
-        let boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
+        let epoch_from_boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
         Some(Election {
-            epoch: highest_epoch.next().max(boot),
+            epoch: highest_epoch.next().max(epoch_from_boot),
             leader: self.node,
             boot: self.boot,
             replica_set,

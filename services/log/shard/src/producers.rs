@@ -15,15 +15,16 @@ pub(crate) type ProducerKey = (StreamId, Partition, ProducerId);
 pub enum SequenceCheck {
     /// The batch is the producer's next one.
     NextInSequence,
-    /// The batch is a retry of the given batch.
+    /// The batch is a retry of the earlier batch that this variant holds.
     Duplicate(RecentBatch),
     /// The batch is a retry of one that an earlier incarnation of the region wrote.
     DuplicateFromPastIncarnation(Origin, RecentBatch),
     /// The batch's epoch is older than the given current epoch.
     Fenced(ProducerEpoch),
-    /// The producer is unknown, and this is not its first batch.
+    /// The producer's state has expired: the shard does not know the producer, although the batch is not the producer's
+    /// first.
     Expired,
-    /// The batch does not have the given expected sequence.
+    /// The batch's sequence number is not the expected one. Holds the expected sequence number.
     OutOfSequence(i32),
 }
 
@@ -34,8 +35,8 @@ pub enum SequenceCheck {
 #[derive(Debug)]
 pub struct ProducerCache {
     entries: BTreeMap<ProducerKey, CachedProducer>,
-    use_counter: u64,
-    capacity: usize,
+    lru_clock: u64,
+    max_producers: usize,
     loads_since_eviction: usize,
 }
 
@@ -43,16 +44,17 @@ pub struct ProducerCache {
 #[derive(Debug, Default)]
 struct CachedProducer {
     /// The value of the cache's `use_counter` when this producer was last used.
-    last_used: u64,
+    last_use_counter: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
     past_incarnation_state: Option<(Origin, ProducerState)>,
 }
 
 impl ProducerCache {
-    /// Creates a cache for `capacity` producers, not counting those with unapplied frames.
-    pub fn new(capacity: usize) -> Self {
-        Self { entries: BTreeMap::new(), use_counter: 0, capacity, loads_since_eviction: 0 }
+    /// Creates a cache that holds `capacity` producers. Producers with unapplied frames are kept in addition to that
+    /// number.
+    pub fn new(max_producers: usize) -> Self {
+        Self { entries: BTreeMap::new(), lru_clock: 0, max_producers, loads_since_eviction: 0 }
     }
 
     /// Returns whether the producer has been loaded from the index.
@@ -69,8 +71,8 @@ impl ProducerCache {
         id: ProducerId,
         state: Option<ProducerState>,
     ) {
-        self.use_counter += 1;
-        let entry = CachedProducer { last_used: self.use_counter, state, past_incarnation_state: None };
+        self.lru_clock += 1;
+        let entry = CachedProducer { last_use_counter: self.lru_clock, state, past_incarnation_state: None };
         self.entries.entry((stream, partition, id)).or_insert(entry);
     }
 
@@ -87,11 +89,12 @@ impl ProducerCache {
         }
     }
 
-    /// Runs eviction once every few loads, so that producers whose batches are all rejected do not accumulate.
-    pub fn evict_periodically(&mut self, applied: Seq) {
+    /// Counts a producer load, and evicts producers after every `capacity / 4` loads. Otherwise, producers whose
+    /// batches are all rejected would accumulate in the cache.
+    pub fn evict_if_due(&mut self, applied: Seq) {
         self.loads_since_eviction += 1;
         // Eviction scans all entries, so do not run it on every load.
-        if self.loads_since_eviction > self.capacity / 4 {
+        if self.loads_since_eviction > self.max_producers / 4 {
             self.loads_since_eviction = 0;
             self.evict(applied);
         }
@@ -105,11 +108,11 @@ impl ProducerCache {
         producer: Producer,
         events: u32,
     ) -> SequenceCheck {
-        self.use_counter += 1;
+        self.lru_clock += 1;
         let Some(entry) = self.entries.get_mut(&(stream, partition, producer.id)) else {
             return SequenceCheck::Expired;
         };
-        entry.last_used = self.use_counter;
+        entry.last_use_counter = self.lru_clock;
         let first_sequence = producer.sequence.get();
         let past_state = entry.past_incarnation_state.as_ref();
         let Some(state) = entry.state.as_ref().or(past_state.map(|(_, state)| state)) else {
@@ -158,7 +161,7 @@ impl ProducerCache {
         events: u32,
         (base_offset, seq, hlc): (Offset, Seq, Hlc),
     ) {
-        self.use_counter += 1;
+        self.lru_clock += 1;
         let batch = RecentBatch {
             first_sequence: producer.sequence.get(),
             last_sequence: producer.sequence.plus(events.saturating_sub(1)).get(),
@@ -167,7 +170,7 @@ impl ProducerCache {
             hlc,
         };
         let entry = self.entries.entry((stream, partition, producer.id)).or_default();
-        entry.last_used = self.use_counter;
+        entry.last_use_counter = self.lru_clock;
         match &mut entry.state {
             Some(state) if state.epoch == producer.epoch => {
                 if state.batches.len() == MAX_RECENT_BATCHES {
@@ -182,7 +185,7 @@ impl ProducerCache {
     /// Evicts the least recently used producers beyond the capacity, except those with unapplied frames.
     pub fn evict(&mut self, applied: Seq) {
         // Allow 25% over capacity, to amortise the sort over many batches.
-        if self.entries.len() <= self.capacity + self.capacity / 4 {
+        if self.entries.len() <= self.max_producers + self.max_producers / 4 {
             return;
         }
         let mut evictable_producers: Vec<(u64, ProducerKey)> = self
@@ -191,10 +194,10 @@ impl ProducerCache {
             .filter(|(_, entry)| {
                 entry.state.as_ref().and_then(|s| s.batches.last()).is_none_or(|batch| batch.seq <= applied)
             })
-            .map(|(key, entry)| (entry.last_used, *key))
+            .map(|(key, entry)| (entry.last_use_counter, *key))
             .collect();
         evictable_producers.sort_unstable();
-        let excess_count = self.entries.len().saturating_sub(self.capacity);
+        let excess_count = self.entries.len().saturating_sub(self.max_producers);
         for (_, key) in evictable_producers.into_iter().take(excess_count) {
             self.entries.remove(&key);
         }
@@ -341,7 +344,7 @@ mod tests {
     fn rejected_producers_do_not_accumulate() {
         let mut producers = ProducerCache::new(16);
         for id in 0..10_000 {
-            producers.evict_periodically(Seq::ZERO);
+            producers.evict_if_due(Seq::ZERO);
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
             let batch_producer =
                 Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::new(9).unwrap() };

@@ -10,30 +10,31 @@ use crate::{Replica, ReplicationError};
 pub struct ShardTotals {
     pub events: u64,
     /// Payload bytes of Events frames.
-    pub bytes: u64,
+    pub payload_bytes: u64,
 }
 
-/// A snapshot of a shard's marks, role and health on this node.
+/// A snapshot of a shard's log positions (such as appended, committed and applied), role and health on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct ReplicaProgress {
     /// The last frame handed to the volume.
-    pub appended: Seq,
+    pub appended_seq: Seq,
     /// The last committed frame.
-    pub committed: Seq,
+    pub committed_seq: Seq,
     /// The last applied frame. Readers can read up to here.
     pub applied: Seq,
     /// On the leader, the last applied frame that a majority of the current replica set is known to have. On other
     /// nodes, the same as `applied`.
-    pub durable: Seq,
+    pub majority_durable_seq: Seq,
     /// The last applied seq that is recorded and synced in the volume, so that it survives a crash.
-    pub persisted_applied: Seq,
+    pub persisted_applied_seq: Seq,
     /// The chain hash of the last appended frame.
     pub chain_hash: ChainHash,
     /// The HLC timestamp of the last applied frame.
     pub hlc: Hlc,
-    /// Totals over the applied frames.
+    /// Total events and payload bytes in the applied frames.
     pub totals: ShardTotals,
-    /// The highest epoch that this replica has promised, in an election, not to act below.
+    /// The highest epoch that this replica has promised in an election. The replica ignores the leaders of all earlier
+    /// epochs.
     pub promised_epoch: LeaderEpoch,
     /// The epoch in which this node leads. `None` if it is not the leader.
     pub leader_epoch: Option<LeaderEpoch>,
@@ -43,10 +44,11 @@ pub struct Progress {
     pub is_settled: bool,
     /// Whether the replica accepts publishes (in the origin) or frames (in a mirror).
     pub is_ready: bool,
-    /// Whether the replica has every frame that was acknowledged before it took its role. True if it leads, or has
-    /// applied all frames that its leader had when their logs first matched.
+    /// Whether the replica has every frame that was acknowledged before it became leader or follower. Always true for a
+    /// leader. True for a follower once it has applied all frames that the leader had when their logs first matched.
     pub is_caught_up: bool,
-    /// Whether the end of the log may be lost on this node. It cannot lead until it has caught up with a leader.
+    /// Whether this replica may have lost the end of its log. Such a replica cannot lead until it has caught up with a
+    /// leader.
     pub is_damaged: bool,
     /// Whether the replica may have lost an election promise, and so must learn the latest epoch from placement before
     /// it can follow a leader.
@@ -55,30 +57,30 @@ pub struct Progress {
     pub fault: Option<ReplicationError>,
 }
 
-impl Progress {
-    /// Builds a snapshot from a replica and the state that its task tracks. `hlc` and `totals` refer to the applied
-    /// frames.
+impl ReplicaProgress {
+    /// Builds a progress snapshot from a replica and the state that the shard's task tracks. `hlc` is the HLC of the
+    /// last applied frame, and `totals` covers the applied frames.
     pub fn new(
         replica: &Replica,
         hlc: Hlc,
         totals: ShardTotals,
-        persisted_applied: Seq,
+        persisted_applied_seq: Seq,
         fault: Option<ReplicationError>,
     ) -> Self {
-        let marks = replica.marks();
+        let marks = replica.log_positions();
         Self {
-            appended: marks.appended,
-            committed: marks.committed,
+            appended_seq: marks.appended,
+            committed_seq: marks.committed,
             applied: marks.applied,
-            durable: replica.durable_seq(),
-            persisted_applied,
+            majority_durable_seq: replica.durable_seq(),
+            persisted_applied_seq,
             chain_hash: replica.chain_hash(),
             hlc,
             totals,
             promised_epoch: replica.promised_epoch(),
             leader_epoch: replica.leader_epoch(),
             followed_leader: replica.followed_leader(),
-            is_settled: replica.is_settled(),
+            is_settled: replica.is_replica_set_settled(),
             is_ready: replica.is_ready(),
             is_caught_up: replica.is_caught_up(),
             is_damaged: replica.doubt_from().is_some(),

@@ -45,7 +45,7 @@ impl Quarantine {
         shard_damage.damaged_seqs.remove(range);
     }
 
-    /// Removes a range of frames that turned out to be intact.
+    /// Releases a range of frames from quarantine, because the frames turned out to be intact.
     pub fn mark_intact(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         if let Some(shard_damage) = self.shards.lock().get_mut(&shard) {
             shard_damage.damaged_seqs.remove(range);

@@ -24,9 +24,9 @@ const MAX_LOOKUP_ROWS: usize = 1024;
 /// Number of index entries fetched in a read's first lookup. It is small because a few large frames already fill a
 /// read.
 const INITIAL_LOOKUP_ROWS: usize = 32;
-/// A span of a volume file is read in one piece only if at least 1/N of the bytes from the shard's first to its last
-/// frame there belong to the shard.
-const MIN_DENSITY_DIVISOR: u64 = 32;
+/// Avoids reading mostly other shards' data. A span of a volume file is read in one piece only if the shard's frames
+/// make up at least 1/`MAX_READ_AMPLIFICATION` of the bytes from its first to its last frame in the span.
+const MAX_READ_AMPLIFICATION: u64 = 32;
 
 /// An error from reading stored data.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +62,8 @@ pub struct Reader {
 pub struct LaneFrames {
     /// The frames, in offset order.
     pub frames: Vec<Frame>,
-    /// The lane's end offset at the time of the read, or earlier. A reader that has not reached it should read again.
+    /// A lower bound on the lane's end offset at the time of the read. A reader that has not reached this offset should
+    /// read again.
     pub end_offset: Offset,
 }
 
@@ -70,23 +71,23 @@ pub struct LaneFrames {
 /// readers can share one disk read.
 struct ReadSpan {
     file: u64,
-    index_in_file: u64,
+    span_index_in_file: u64,
     span_bytes: u64,
 }
 
 impl ReadSpan {
     fn contains(&self, location: FrameLocation) -> bool {
-        location.file_number == self.file && location.byte_offset / self.span_bytes == self.index_in_file
+        location.file_number == self.file && location.byte_offset / self.span_bytes == self.span_index_in_file
     }
 }
 
-/// Returns the aligned file span that contains the first frame, if the shard has enough frames there to justify reading
-/// it whole.
+/// Returns the aligned file span that contains the first frame of `locations`, or `None` if the span holds too few of
+/// the requested frames to be worth reading in one piece.
 fn find_dense_span(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadSpan> {
     let (_, _, first_location) = locations.first()?;
     let read_span = ReadSpan {
         file: first_location.file_number,
-        index_in_file: first_location.byte_offset / span_bytes,
+        span_index_in_file: first_location.byte_offset / span_bytes,
         span_bytes,
     };
     let locations_in_span = locations
@@ -98,8 +99,10 @@ fn find_dense_span(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64)
         (bytes + len, location.byte_offset + len)
     });
     let total_bytes = end.saturating_sub(first_location.byte_offset);
-    // Do not read the whole span for a single frame, or for a few small frames.
-    (bytes > u64::from(first_location.len) && bytes * MIN_DENSITY_DIVISOR >= total_bytes).then_some(read_span)
+    // Reading the whole span is worthwhile only if it holds several wanted frames, and those frames are close
+    // together.
+    (bytes > u64::from(first_location.len) && bytes * MAX_READ_AMPLIFICATION >= total_bytes)
+        .then_some(read_span)
 }
 
 impl Reader {
@@ -142,7 +145,7 @@ impl Reader {
     /// Stops serving the frames before a lane's start offset from memory.
     pub(crate) fn evict_trimmed(&self, state: &LaneState, lane: Lane) {
         if let Some(tail) = self.tail(state.shard) {
-            tail.trim(lane, state.start);
+            tail.trim(lane, state.start_offset);
         }
     }
 
@@ -188,12 +191,14 @@ impl Reader {
             Ok(rows.into_iter().map(|(seq, location)| (shard, seq, location)).collect())
         };
         let span_bytes = self.volume.span_bytes();
-        self.read_up_to(next_locations, max_bytes, |locations| find_dense_span(locations, span_bytes))
+        self.read_frames_within_limit(next_locations, max_bytes, |locations| {
+            find_dense_span(locations, span_bytes)
+        })
     }
 
     /// Prefetches the part of the volume that follows the most recent read.
     pub fn read_ahead(&self) {
-        self.volume.read_ahead();
+        self.volume.prefetch_next_span();
     }
 
     /// Returns a shard's frames starting at `from`, applied or not, for feeding followers. Reads up to `max_bytes`, but
@@ -201,25 +206,33 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
-    pub fn log_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Result<Vec<Frame>, ReadError> {
-        let Some(unapplied) = self.tail(shard).and_then(|tail| tail.unapplied_from(from, max_bytes)) else {
+    pub fn read_log_frames(
+        &self,
+        shard: ShardId,
+        from: Seq,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, ReadError> {
+        let Some(unapplied) = self.tail(shard).and_then(|tail| tail.unapplied_frames_from(from, max_bytes))
+        else {
             return self.frames(shard, from, max_bytes);
         };
         let mut frames = Vec::with_capacity(unapplied.len());
         for frame in unapplied {
             frames.push(match frame {
                 UnappliedFrame::InMemory(frame) => frame,
-                UnappliedFrame::OnDisk(seq, location) => self.volume.read_expecting(location, shard, seq)?,
+                UnappliedFrame::OnDisk(seq, location) => {
+                    self.volume.read_expected_frame(location, shard, seq)?
+                }
             });
         }
         Ok(frames)
     }
 
-    /// Like [`Reader::log_frames`], but from memory only. Returns `None` if the frames are not cached, and an empty
+    /// Like [`Reader::read_log_frames`], but from memory only. Returns `None` if the frames are not cached, and an empty
     /// list if the log ends before `from`.
     pub fn cached_log_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
-        let Some(unapplied) = tail.unapplied_from(from, max_bytes) else {
+        let Some(unapplied) = tail.unapplied_frames_from(from, max_bytes) else {
             return tail.frames_from(from, max_bytes);
         };
         let frame_if_in_memory = |frame| match frame {
@@ -240,8 +253,8 @@ impl Reader {
         seq: Seq,
         epoch: LogEpoch,
     ) -> Result<LogPoint, ReadError> {
-        // Use binary search, because epochs never decrease in a log. Of a run of deleted frames that a checkpoint
-        // replaces, only the last frame can be returned.
+        // Use binary search, because epochs never decrease in a log. Where a checkpoint replaces deleted frames, only
+        // the last of those frames can be the result.
         let (mut low, mut high) = (LogPoint::START, seq.0);
         while low.seq.0 < high {
             let middle_seq = Seq(low.seq.0 + (high - low.seq.0).div_ceil(2));
@@ -292,7 +305,8 @@ impl Reader {
         }
     }
 
-    /// Returns whether a frame was dropped on this node, so that its chain hash is no longer known.
+    /// Returns whether a checkpoint has replaced the frame on this node, so that the frame's chain hash is no longer
+    /// known. The last frame that a checkpoint replaces does not count, because the checkpoint keeps its hash.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
@@ -352,20 +366,20 @@ impl Reader {
             Ok(rows.into_iter().map(|row| (state.shard, row.seq, row.location)).collect())
         };
         Ok(LaneFrames {
-            frames: self.read_up_to(next_locations, max_bytes, |_| None)?,
+            frames: self.read_frames_within_limit(next_locations, max_bytes, |_| None)?,
             end_offset: state.end,
         })
     }
 
     /// Returns the lanes of a shard that have applied frames after `seq`, from memory only. `None` if the cache does
     /// not reach back that far.
-    pub fn lanes_after(&self, shard: ShardId, seq: Seq) -> Option<BTreeSet<Lane>> {
+    pub fn lanes_written_after(&self, shard: ShardId, seq: Seq) -> Option<BTreeSet<Lane>> {
         self.tail(shard)?.lanes_after(seq)
     }
 
-    /// Reads the frames that `next_locations` lists, up to `max_bytes`. If `choose_window` returns a file span to read
-    /// in one piece, stops at the end of that span.
-    fn read_up_to(
+    /// Reads the frames that `next_locations` lists, up to `max_bytes`. `choose_window` may select a span of a file to
+    /// fetch with a single read; no frames beyond that span are then returned.
+    fn read_frames_within_limit(
         &self,
         mut next_locations: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,
         max_bytes: usize,
@@ -393,9 +407,11 @@ impl Reader {
                     None if active_window.is_some() => {
                         self.quarantine_on_error(shard, seq, span_reader.read(location, shard, seq))
                     }
-                    None => {
-                        self.quarantine_on_error(shard, seq, self.volume.read_expecting(location, shard, seq))
-                    }
+                    None => self.quarantine_on_error(
+                        shard,
+                        seq,
+                        self.volume.read_expected_frame(location, shard, seq),
+                    ),
                 };
                 match frame {
                     Ok(frame) => frames.push(frame),
@@ -432,12 +448,16 @@ impl Reader {
         Ok(self.index.transaction_statuses(lane, from, to)?)
     }
 
-    /// Returns the offset before which a lane has no open transaction, clamped to the offsets in `state`.
+    /// Returns the first offset of the lane's oldest open transaction, clamped to the start and end offsets in `state`.
+    /// Returns the end offset if no transaction is open.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn last_stable_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
-        Ok(self.index.first_open_offset(lane)?.map_or(state.end, |first| first.clamp(state.start, state.end)))
+        Ok(self
+            .index
+            .first_open_offset(lane)?
+            .map_or(state.end, |first| first.clamp(state.start_offset, state.end)))
     }
 
     /// Returns the open transactions of all lanes.
@@ -452,7 +472,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn producers(
+    pub fn list_producers(
         &self,
         lane: Lane,
         from: ProducerId,
@@ -478,7 +498,7 @@ impl Reader {
         Ok(self.index.all_lanes()?)
     }
 
-    /// Returns the record of recent lane changes.
+    /// Returns the tracker of which lanes have recently grown or been trimmed.
     pub fn lane_changes(&self) -> &LaneChanges {
         self.index.lane_changes()
     }

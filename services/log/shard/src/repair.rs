@@ -25,15 +25,17 @@ pub struct DamagedRange {
     pub last_seq: Seq,
     /// The chain hash of the frame before the range.
     pub previous_chain_hash: ChainHash,
-    /// The known chain hash, or next frame, against which the last replacement frame is verified.
+    /// The data against which the last replacement frame is verified: a known chain hash, or the header of the next
+    /// frame.
     end_check: RangeEndCheck,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RangeEndCheck {
-    /// The range ends at the applied mark, whose chain hash is in the index.
+    /// The range ends at the last applied frame, whose chain hash is in the index.
     AppliedMark(ChainHash),
-    /// The header of the frame after the range, which continues its chain.
+    /// The header of the first frame after the repaired range. That frame must continue the hash chain of the
+    /// replacement frames.
     NextFrame(FrameHeader),
 }
 
@@ -101,7 +103,7 @@ impl RepairVerifier {
         if (shard, received) != (self.range.shard, expected) {
             return Err(RepairError::UnexpectedFrame { shard, received, expected });
         }
-        if received > self.range.last_seq || !frame.follows(self.chain_hash) {
+        if received > self.range.last_seq || !frame.directly_follows(self.chain_hash) {
             return Err(RepairError::ChainMismatch(received));
         }
         (self.chain_hash, self.next_seq) = (header.chain_hash, received.next());
@@ -126,7 +128,7 @@ impl RepairVerifier {
         let last_seq = self.range.last_seq;
         let chain_matches = match &self.range.end_check {
             RangeEndCheck::AppliedMark(chain) => *chain == self.chain_hash,
-            RangeEndCheck::NextFrame(header) => header.follows(self.chain_hash),
+            RangeEndCheck::NextFrame(header) => header.follows_chain_hash(self.chain_hash),
         };
         if self.next_seq != last_seq.next() || !chain_matches {
             return Err(RepairError::ChainMismatch(last_seq));
@@ -168,10 +170,11 @@ impl Reader {
         Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_check }))
     }
 
-    /// Rereads a range from the disk, and releases it from quarantine if it is intact. Returns whether it was.
+    /// Rereads a range from the disk, and releases the range from quarantine if it is intact. Returns whether the range
+    /// was intact.
     ///
-    /// Recovery quarantines everything that damage *may* have affected, using only the volume. The index knows the
-    /// exact location of each applied frame.
+    /// A quarantined range can be intact because recovery reads only the volume, and so quarantines everything that
+    /// damage *may* have affected. This check uses the index, which has the exact location of each applied frame.
     pub fn recheck_range(&self, range: &DamagedRange) -> bool {
         let DamagedRange { shard, first_seq, last_seq, .. } = *range;
         let mut verifier = RepairVerifier::new(range.clone());
@@ -190,8 +193,8 @@ impl Reader {
         is_intact
     }
 
-    /// Records the new locations of rewritten frames in the index. The index may lack them, if it was not flushed after
-    /// the rewrite.
+    /// Records the new locations of rewritten frames in the index. The index may still have the old locations if it was
+    /// not flushed after the rewrite.
     ///
     /// # Errors
     /// Fails if the index cannot be updated.
@@ -212,7 +215,7 @@ impl Reader {
                 Ok(header) if header.kind == FrameKind::Checkpoint => {
                     self.replay_checkpoint(shard, seq, location, indexed_location)?;
                 }
-                Ok(header) => self.index().relocate(shard, &[(header, location)])?,
+                Ok(header) => self.index().relocate_frames(shard, &[(header, location)])?,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a frame after repairing it");
                     self.quarantine().add(shard, seq..=seq);
@@ -231,8 +234,8 @@ impl Reader {
     /// Applies a checkpoint from the volume to the index. `old_location` is the former location of the first frame that
     /// the checkpoint replaces.
     ///
-    /// Otherwise those frames would later be replaced by a second checkpoint, and an index cannot be rebuilt from
-    /// overlapping checkpoints.
+    /// If the index did not record the checkpoint, the frames that it replaces would later be replaced by a second
+    /// checkpoint. An index cannot be rebuilt from overlapping checkpoints.
     fn replay_checkpoint(
         &self,
         shard: ShardId,
@@ -241,17 +244,17 @@ impl Reader {
         old_location: FrameLocation,
     ) -> Result<(), IndexError> {
         // A damaged checkpoint is not needed here, so skip it.
-        let frame = self.volume().read_expecting(location, shard, seq).ok();
+        let frame = self.volume().read_expected_frame(location, shard, seq).ok();
         let Some(run) = frame.and_then(|frame| DroppedRun::from_checkpoint(&frame).ok()) else {
             return Ok(());
         };
         let now = run.end().hlc.time();
-        let update = CompactionResult {
+        let compaction_result = CompactionResult {
             file_number: old_location.file_number,
             dropped_runs: vec![(run, location)],
             ..CompactionResult::default()
         };
-        self.index().apply_compaction(shard, &update, now)
+        self.index().apply_compaction(shard, &compaction_result, now)
     }
 
     /// Writes verified frames to the volume and, once they are synced, updates the index in one batch. Recovery handles
@@ -285,7 +288,7 @@ impl Reader {
     ) -> Result<u64, IndexError> {
         let VerifiedFrames { shard, frames } = verified;
         let (Some(first_frame), Some(last_frame)) = (frames.first(), frames.last()) else { return Ok(0) };
-        let range = first_frame.header.seq..=last_frame.header.seq;
+        let seq_range = first_frame.header.seq..=last_frame.header.seq;
         let frames_with_locations = frames.iter().zip(locations);
         let mut moved_frames: Vec<(FrameHeader, FrameLocation)> = Vec::new();
         for (frame, location) in frames_with_locations {
@@ -295,8 +298,8 @@ impl Reader {
                 moved_frames.push((frame.header, location));
             }
         }
-        self.index().relocate(*shard, &moved_frames)?;
-        self.quarantine().mark_repaired(*shard, range);
+        self.index().relocate_frames(*shard, &moved_frames)?;
+        self.quarantine().mark_repaired(*shard, seq_range);
         Ok(moved_frames.len() as u64)
     }
 }
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_only_frames_that_match_both_chain_ends() {
+    fn accepts_only_frames_whose_chain_hashes_match_both_ends_of_range() {
         let log = build_log(6);
         for last in [4, 6] {
             let mut verifier = RepairVerifier::new(damaged_range_in(&log, 3, last));

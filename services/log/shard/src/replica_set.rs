@@ -24,7 +24,7 @@ pub(crate) struct QuorumTracker {
 }
 
 impl QuorumTracker {
-    /// Creates a tracker in which only the leader's own log is matched.
+    /// Creates a tracker that counts only the leader's own log, because no follower's log is yet known to match it.
     pub fn new(local_node: NodeId, replica_set: ReplicaSet, flushed: Seq) -> Self {
         assert!(replica_set.members.contains(&local_node), "a leader is a member of its replica set");
         Self { replica_set, flushed_by_node: [(local_node, flushed)].into() }
@@ -45,7 +45,8 @@ impl QuorumTracker {
         self.flushed_by_node.remove(&node);
     }
 
-    /// Records a flush report, unless the node's log is not matched.
+    /// Records that `node` has flushed its log up to `seq`. Does nothing if the node's log has not yet been matched
+    /// with the leader's.
     pub fn record_flush(&mut self, node: NodeId, seq: Seq) {
         if let Some(flushed) = self.flushed_by_node.get_mut(&node) {
             *flushed = (*flushed).max(seq);
@@ -64,10 +65,11 @@ impl QuorumTracker {
 
     /// The highest value that a majority of the members has reached.
     pub fn majority_value<T: Ord + Copy>(&self, value_of_node: impl Fn(NodeId) -> T) -> T {
-        let mut values: Vec<T> = self.replica_set.members.iter().map(|&node| value_of_node(node)).collect();
-        values.sort_unstable();
+        let mut member_values: Vec<T> =
+            self.replica_set.members.iter().map(|&node| value_of_node(node)).collect();
+        member_values.sort_unstable();
         // The lower median is the highest value that more than half of the members have reached.
-        values[(values.len() - 1) / 2]
+        member_values[(member_values.len() - 1) / 2]
     }
 }
 

@@ -1,8 +1,8 @@
-//! Computes the first offset of a lane that its stream's retention settings keep.
+//! Computes the first offset that a lane retains under its stream's retention settings.
 //!
-//! Age is measured from when the bus received an event, never by a producer's clock. Retention never deletes events
-//! within the age limit, or so many that less than the byte limit remains. Expired events may still be
-//! [held](crate::RetentionHolds) for others, but trimmed or deleted events are not.
+//! Age is measured from when the bus received an event, never by a producer's clock. The age limit never deletes an
+//! event that is younger than the limit, and the byte limit never leaves fewer bytes than the limit. Expired events may
+//! still be [held](crate::RetentionHolds) for other regions or consumers, but trimmed or deleted events are not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub type RetentionLookup = Arc<dyn Fn(StreamId) -> Option<LaneRetention> + Send 
 const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 impl LaneRetention {
-    /// Returns the first offset of a lane that is retained.
+    /// Returns the first offset of `lane` that the retention settings keep.
     ///
     /// # Errors
     /// Fails if the index or a frame header cannot be read.
@@ -47,7 +47,7 @@ impl LaneRetention {
         if self.is_deleted {
             return Ok(state.end);
         }
-        let mut start_offset = state.start;
+        let mut start_offset = state.start_offset;
         if let Some(trim_point) = &self.trimmed_to {
             start_offset = trim_point.next(lane.origin, lane.partition).clamp(start_offset, state.end);
         }
@@ -58,7 +58,7 @@ impl LaneRetention {
         }
         if let Some(max_age) = self.max_age {
             let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-            let expired_end = start_for_age_limit(
+            let expired_end_offset = start_for_age_limit(
                 reader,
                 lane,
                 state,
@@ -68,11 +68,15 @@ impl LaneRetention {
             start_offset = reader.retention_holds().hold_for_readers(
                 reader.index(),
                 lane_key,
-                start_offset..expired_end,
+                start_offset..expired_end_offset,
                 (now, max_age),
             )?;
         }
-        Ok(reader.retention_holds().hold_for_mirrors(reader.index(), lane_key, trim_point..start_offset)?)
+        Ok(reader.retention_holds().first_offset_to_hold(
+            reader.index(),
+            lane_key,
+            trim_point..start_offset,
+        )?)
     }
 }
 
@@ -83,7 +87,8 @@ fn start_for_size_limit(
     state: &LaneState,
     retained_bytes: u64,
 ) -> Result<Offset, ReadError> {
-    let (mut start, mut stored_bytes) = (state.start, state.total_bytes.saturating_sub(state.dropped_bytes));
+    let (mut start, mut stored_bytes) =
+        (state.start_offset, state.total_bytes.saturating_sub(state.dropped_bytes));
     while stored_bytes > retained_bytes {
         let indexed_frames = index.read_lane(lane, start, INDEX_ENTRIES_PER_LOOKUP)?;
         if indexed_frames.is_empty() {
@@ -107,17 +112,19 @@ fn start_for_age_limit(
     reader: &Reader,
     lane: Lane,
     state: &LaneState,
-    start: Offset,
+    current_start_offset: Offset,
     cutoff: Timestamp,
 ) -> Result<Offset, ReadError> {
     if state.last_hlc.time() <= cutoff {
         return Ok(state.end);
     }
-    let (mut low, mut high) = (start, state.end);
+    let (mut low, mut high) = (current_start_offset, state.end);
     while low < high {
-        // Check the oldest frame first, because it has usually not expired.
-        let middle_offset = if low == start { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
-        // If a mirror never received this offset, the lookup returns the next stored frame, or none.
+        // Check the oldest frame first: usually that frame has not expired, and the search ends at once.
+        let middle_offset =
+            if low == current_start_offset { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
+        // A mirror may never have received `middle_offset`. The lookup then returns the next stored frame, if there is
+        // one.
         let Some(frame) = reader.index().read_lane(lane, middle_offset, 1)?.pop() else {
             high = middle_offset;
             continue;
@@ -125,7 +132,7 @@ fn start_for_age_limit(
         let received_at = reader.header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
         match received_at {
             Some(received_at) if received_at <= cutoff => low = frame.next_offset().max(Offset(low.0 + 1)),
-            _ if middle_offset == start => return Ok(start),
+            _ if middle_offset == current_start_offset => return Ok(current_start_offset),
             _ => high = frame.base_offset.min(middle_offset).max(low),
         }
     }

@@ -1,18 +1,19 @@
 //! Provides the time that retention uses, protected against clock jumps.
 //!
-//! If the system clock jumps ahead by more than a day, elapsed time is used instead for one day. After that the clock
-//! is trusted, whether it is right or was never corrected. The day counts running time and persists across restarts, so
-//! it also ends on a node that restarts daily.
+//! If the system clock jumps ahead by more than a day, retention ignores the clock for one day and advances its time by
+//! elapsed time instead. After that day the clock is trusted again, even if it is still wrong. The day is measured in
+//! node uptime, which is persisted, so the day also ends on a node that restarts daily.
 
 use std::time::{Duration, Instant};
 
 use meridian_storage::index::{CursorKind, Index, IndexError};
 use meridian_types::Timestamp;
 
-/// How far the clock may run ahead of elapsed time, and also how long it is distrusted after a larger jump.
+/// The largest forward jump of the system clock that retention accepts at once. After a larger jump, retention
+/// distrusts the system clock for this same duration.
 const MAX_CLOCK_JUMP: Duration = Duration::from_secs(24 * 3600);
-/// The index key that stores how long the system clock has been distrusted. The last retention time is stored under the
-/// empty key.
+/// The index key that stores how long the system clock has been distrusted after a large forward jump. The last time
+/// used for retention is stored under the empty key.
 const DISTRUST_DURATION_KEY: &[u8] = b"doubted";
 
 /// A clock for retention that ignores large forward jumps for a day.
@@ -24,7 +25,8 @@ pub(crate) struct RetentionClock {
 }
 
 impl RetentionClock {
-    /// Returns the time for retention, given that the system clock reads `system_time` at `instant`.
+    /// Returns the current time to use for expiring events, which guards against forward jumps of the system clock.
+    /// `system_time` is the system clock's reading at `instant`.
     pub fn now(
         &mut self,
         index: &Index,
@@ -42,32 +44,32 @@ impl RetentionClock {
                 (read_stored_u64(index, &[])?.map(Timestamp).or(newest_event_time(index)?), Duration::ZERO)
             }
         };
-        let previous_distrust = self.distrusted_for.take();
+        let previously_distrusted_for = self.distrusted_for.take();
         let mut now = system_time;
         if let Some(known) = known.filter(|known| system_time > add_duration(*known, MAX_CLOCK_JUMP)) {
-            if previous_distrust.is_none() {
+            if previously_distrusted_for.is_none() {
                 tracing::warn!(
                     clock = system_time.0,
                     known = known.0,
                     "the system clock jumped forward; retention ignores the jump for one day"
                 );
             }
-            let distrusted_for =
-                previous_distrust.map_or(Duration::ZERO, |previous_duration| previous_duration + elapsed);
-            if distrusted_for < MAX_CLOCK_JUMP {
-                (now, self.distrusted_for) = (known, Some(distrusted_for));
+            let distrust_duration = previously_distrusted_for
+                .map_or(Duration::ZERO, |previous_duration| previous_duration + elapsed);
+            if distrust_duration < MAX_CLOCK_JUMP {
+                (now, self.distrusted_for) = (known, Some(distrust_duration));
             }
         }
         self.last_reading = Some((now, instant));
         index.put_cursor(CursorKind::Clock, &[], &now.0.to_be_bytes())?;
-        if self.distrusted_for != previous_distrust {
-            let distrusted_for = self
+        if self.distrusted_for != previously_distrusted_for {
+            let distrust_duration = self
                 .distrusted_for
-                .map(|distrusted_for| duration_to_millis(distrusted_for).to_be_bytes().to_vec());
+                .map(|distrust_duration| duration_to_millis(distrust_duration).to_be_bytes().to_vec());
             index.put_cursor(
                 CursorKind::Clock,
                 DISTRUST_DURATION_KEY,
-                &distrusted_for.unwrap_or_default(),
+                &distrust_duration.unwrap_or_default(),
             )?;
         }
         Ok(now)
@@ -83,13 +85,13 @@ fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns when the newest stored event was received. On the cleaner's first run, there is no other reference for
-/// detecting a clock jump.
+/// Returns when the newest stored event was received. The cleaner's first run compares the clock with this time to
+/// detect a clock jump, because no earlier run has recorded a time.
 fn newest_event_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
     Ok(index.all_lanes()?.into_iter().map(|(_, state)| state.last_hlc.time()).max())
 }
 
-/// Reads a value that an earlier pass stored in the index, possibly before a restart.
+/// Reads a value that the retention clock stored in the index earlier, possibly before a restart.
 fn read_stored_u64(index: &Index, index_key: &[u8]) -> Result<Option<u64>, IndexError> {
     let bytes = index.cursor(CursorKind::Clock, index_key)?;
     Ok(bytes.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?))))
@@ -104,38 +106,40 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    const START: Timestamp = Timestamp(1_700_000_000_000);
+    const START_TIME: Timestamp = Timestamp(1_700_000_000_000);
     const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-    /// Simulates a node whose clock is ahead by `clock_error` from the first hour on, and which restarts periodically.
-    /// Returns the hours until it trusts its clock.
-    fn hours_until_trusted(clock_error: Duration, restart_interval_hours: u32) -> u32 {
+    /// Returns the number of hours until a node trusts its wrong wall clock. The simulated clock jumps ahead by
+    /// `clock_error` after the first hour, and the node restarts every `restart_interval_hours`.
+    fn hours_until_clock_trusted(clock_error: Duration, restart_interval_hours: u32) -> u32 {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
         let (start, mut retention_clock) = (Instant::now(), RetentionClock::default());
-        assert_eq!(retention_clock.now(&index, START, start).unwrap(), START);
+        assert_eq!(retention_clock.now(&index, START_TIME, start).unwrap(), START_TIME);
         for hour in 1..100 {
             if hour % restart_interval_hours == 0 {
                 retention_clock = RetentionClock::default();
             }
-            let true_time = add_duration(START, HOUR * hour);
+            let true_time = add_duration(START_TIME, HOUR * hour);
             let now = retention_clock
                 .now(&index, add_duration(true_time, clock_error), start + HOUR * hour)
                 .unwrap();
             if now > true_time {
                 return hour;
             }
-            // The time between the last check and a restart cannot be measured.
-            assert!(now >= add_duration(START, HOUR * (hour - hour / restart_interval_hours)), "{hour}");
+            // The clock may fall behind by one hour per restart, because the time between the last check and a restart
+            // cannot be measured.
+            assert!(now >= add_duration(START_TIME, HOUR * (hour - hour / restart_interval_hours)), "{hour}");
         }
         panic!("never");
     }
 
     #[test]
     fn trusts_jumped_clock_after_a_day_across_restarts() {
-        assert_eq!(hours_until_trusted(HOUR, 1_000), 1);
-        assert_eq!(hours_until_trusted(TEN_YEARS, 1_000), 25);
-        // Restarting every ten hours delays trust, because the hour before each restart is not counted.
-        assert_eq!(hours_until_trusted(TEN_YEARS, 10), 27);
+        assert_eq!(hours_until_clock_trusted(HOUR, 1_000), 1);
+        assert_eq!(hours_until_clock_trusted(TEN_YEARS, 1_000), 25);
+        // With a restart every ten hours, the jumped clock takes longer to be trusted, because the hour before each
+        // restart does not count towards the wait.
+        assert_eq!(hours_until_clock_trusted(TEN_YEARS, 10), 27);
     }
 
     #[test]
@@ -144,7 +148,7 @@ mod tests {
         let (start, mut retention_clock) = (Instant::now(), RetentionClock::default());
         for hour in 0..200 {
             // The clock is wrong for 20 hours, then right for the next 20.
-            let true_time = add_duration(START, HOUR * hour);
+            let true_time = add_duration(START_TIME, HOUR * hour);
             let is_clock_wrong = hour / 20 % 2 == 1;
             let clock = if is_clock_wrong { add_duration(true_time, TEN_YEARS) } else { true_time };
             assert_eq!(retention_clock.now(&index, clock, start + HOUR * hour).unwrap(), true_time, "{hour}");

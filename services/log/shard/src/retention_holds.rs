@@ -1,8 +1,8 @@
-//! Holds events past their retention: until every region has mirrored them, and, if they arrived late, until consumers
+//! Keeps expired events until every region has mirrored them. Events that arrived late are also kept until consumers
 //! have had time to read them.
 //!
-//! Data held for other regions exceeds the limit for at most one pass, and nothing is held on a full disk. Holds do not
-//! apply to explicit trims or deleted streams.
+//! The data held for other regions can exceed its size limit for at most one retention pass. Nothing is held on a full
+//! disk. Holds do not apply to explicit trims or deleted streams.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -13,13 +13,13 @@ use meridian_storage::index::{Index, IndexError};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use parking_lot::Mutex;
 
-/// Returns the last frame of a shard that all other regions have mirrored. `None` if this region only mirrors the
-/// shard, because only the origin retains data for other regions.
-pub type MirroredThrough = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
+/// A callback that returns the last seq of a shard that all other regions have mirrored. It returns `None` if this
+/// region only mirrors the shard, because only the origin retains data for other regions.
+pub type MirroredSeqLookup = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
 
-/// Events that arrive already expired, for example after a region outage, stay readable for this long, or for the
-/// retention period if that is shorter.
-const LATE_ARRIVAL_GRACE: Duration = Duration::from_secs(3600);
+/// Minimum time for which events stay readable if they have already expired when they arrive, for example after a
+/// region outage. If the retention period is shorter, the retention period applies instead.
+const LATE_ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 /// Interval between snapshots of each shard's last applied seq.
 const SNAPSHOT_INTERVAL_MS: u64 = 60_000;
 const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
@@ -27,21 +27,22 @@ const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 /// Tracks the expired events that are held for other regions or for late readers.
 #[derive(Default)]
 pub struct RetentionHolds {
-    policy: OnceLock<HoldPolicy>,
-    state: Mutex<HoldsState>,
+    policy: OnceLock<RetentionHoldPolicy>,
+    state: Mutex<RetentionHoldsState>,
 }
 
-struct HoldPolicy {
-    mirrored_through: MirroredThrough,
+struct RetentionHoldPolicy {
+    mirrored_through: MirroredSeqLookup,
     max_bytes: u64,
 }
 
 #[derive(Default)]
-struct HoldsState {
+struct RetentionHoldsState {
     /// Number of the current pass over all lanes.
     pass_number: u64,
     lanes: HashMap<Lane, HeldRange>,
-    /// Maximum bytes of expired events that one lane may keep for other regions in this cleaner pass.
+    /// Maximum bytes of expired events that one lane may keep until other regions have mirrored them. Applies to the
+    /// current pass of the cleaner.
     lane_limit_bytes: u64,
     is_disk_full: bool,
     /// Snapshots of each shard's last applied seq, taken during the last hour, plus the newest older snapshot.
@@ -60,8 +61,8 @@ struct HeldRange {
 impl RetentionHolds {
     /// Enables keeping up to `max_bytes` of expired events until other regions have mirrored them. Only the first call
     /// has an effect.
-    pub fn set_policy(&self, mirrored_through: MirroredThrough, max_bytes: u64) {
-        let _ = self.policy.set(HoldPolicy { mirrored_through, max_bytes });
+    pub fn set_policy(&self, mirrored_through: MirroredSeqLookup, max_bytes: u64) {
+        let _ = self.policy.set(RetentionHoldPolicy { mirrored_through, max_bytes });
     }
 
     /// Returns the bytes that are retained only because another region has not mirrored them.
@@ -74,12 +75,14 @@ impl RetentionHolds {
         self.policy.get().map_or(0, |policy| policy.max_bytes)
     }
 
-    /// Records each shard's last applied seq at startup. Frames up to that seq do not count as late arrivals.
-    pub(crate) fn init(&self, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
+    /// Records each shard's last applied seq at startup. Frames up to that seq were already stored, so they get no
+    /// retention hold for arriving late.
+    pub(crate) fn record_startup_seqs(&self, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
         self.state.lock().record_snapshot(Timestamp(0), shards);
     }
 
-    /// Starts a cleaner pass over all lanes. `shards` gives each shard's last applied seq.
+    /// Prepares the retention holds for the cleaner's next pass over all lanes. `shards` gives each shard's last
+    /// applied seq, and `is_full` is whether the disk is full.
     pub(crate) fn begin_pass(
         &self,
         now: Timestamp,
@@ -99,7 +102,7 @@ impl RetentionHolds {
     }
 
     /// Returns the first offset in `expired` that must be held because another region has not mirrored it.
-    pub(crate) fn hold_for_mirrors(
+    pub(crate) fn first_offset_to_hold(
         &self,
         index: &Index,
         (lane, shard): (Lane, ShardId),
@@ -107,14 +110,14 @@ impl RetentionHolds {
     ) -> Result<Offset, IndexError> {
         let end_offset = expired.end;
         let policy = self.policy.get().filter(|_| !expired.is_empty());
-        let Some(mirrored) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else {
+        let Some(mirrored_bytes) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else {
             return Ok(end_offset);
         };
         let (previous_range, run_pass, max_bytes) = {
             let state = self.state.lock();
             (state.lanes.get(&lane).copied(), state.pass_number, state.lane_limit_bytes)
         };
-        let first_unmirrored = first_offset_after_seq(index, lane, expired, mirrored)?;
+        let first_unmirrored = first_offset_after_seq(index, lane, expired, mirrored_bytes)?;
         if first_unmirrored >= end_offset {
             return Ok(end_offset);
         }
@@ -124,26 +127,32 @@ impl RetentionHolds {
                 && first_unmirrored <= previous_range.end_offset
                 && previous_range.end_offset <= end_offset
         });
-        let bytes = match previous_range {
+        let held_bytes = match previous_range {
             Some(previous_range) => {
-                let mirrored = bytes_within(index, lane, previous_range.start_offset..first_unmirrored)?;
-                previous_range.bytes.saturating_sub(mirrored)
+                let mirrored_bytes =
+                    bytes_within(index, lane, previous_range.start_offset..first_unmirrored)?;
+                previous_range.bytes.saturating_sub(mirrored_bytes)
                     + bytes_within(index, lane, previous_range.end_offset..end_offset)?
             }
             None => bytes_within(index, lane, first_unmirrored..end_offset)?,
         };
-        let held_range = trim_to_limit(
+        let held_range = shrink_held_range(
             index,
             lane,
-            HeldRange { start_offset: first_unmirrored, end_offset, bytes, pass_number: run_pass },
+            HeldRange {
+                start_offset: first_unmirrored,
+                end_offset,
+                bytes: held_bytes,
+                pass_number: run_pass,
+            },
             max_bytes,
         )?;
         self.state.lock().lanes.insert(lane, held_range);
         Ok(held_range.start_offset)
     }
 
-    /// Returns the first offset in `expired` that must be kept for consumers. Events are kept if they were mirrored to
-    /// this node too recently to have been read.
+    /// Returns the first offset in `expired` that must be kept, because the event was mirrored to this node too
+    /// recently for consumers to have read it. Returns `expired.end` if no event must be kept.
     pub(crate) fn hold_for_readers(
         &self,
         index: &Index,
@@ -153,7 +162,7 @@ impl RetentionHolds {
     ) -> Result<Offset, IndexError> {
         let policy = self.policy.get().filter(|_| !expired.is_empty());
         let is_mirror = policy.is_some_and(|policy| (policy.mirrored_through)(shard).is_none());
-        let grace_ms = u64::try_from(age.min(LATE_ARRIVAL_GRACE).as_millis()).unwrap_or(u64::MAX);
+        let grace_ms = u64::try_from(age.min(LATE_ARRIVAL_GRACE_PERIOD).as_millis()).unwrap_or(u64::MAX);
         let applied_before_grace = {
             let state = self.state.lock();
             if !is_mirror || state.is_disk_full {
@@ -165,21 +174,25 @@ impl RetentionHolds {
     }
 }
 
-impl HoldsState {
+impl RetentionHoldsState {
     fn record_snapshot(&mut self, now: Timestamp, shards: impl IntoIterator<Item = (ShardId, Seq)>) {
         // If the clock was set back, discard the snapshots that now lie in the future.
-        while self.applied_seq_snapshots.pop_back_if(|(timestamp, _)| *timestamp > now).is_some() {}
+        while self.applied_seq_snapshots.pop_back_if(|(snapshot_time, _)| *snapshot_time > now).is_some() {}
         if self
             .applied_seq_snapshots
             .back()
-            .is_none_or(|(timestamp, _)| now.0 >= timestamp.0 + SNAPSHOT_INTERVAL_MS)
+            .is_none_or(|(snapshot_time, _)| now.0 >= snapshot_time.0 + SNAPSHOT_INTERVAL_MS)
         {
-            // The first snapshot covers data that existed before startup.
-            let timestamp = if self.applied_seq_snapshots.is_empty() { Timestamp(0) } else { now };
-            self.applied_seq_snapshots.push_back((timestamp, shards.into_iter().collect()));
+            // Give the first snapshot the time 0, because it covers data that existed before startup.
+            let snapshot_time = if self.applied_seq_snapshots.is_empty() { Timestamp(0) } else { now };
+            self.applied_seq_snapshots.push_back((snapshot_time, shards.into_iter().collect()));
         }
-        let cutoff = Timestamp(now.0.saturating_sub(LATE_ARRIVAL_GRACE.as_secs() * 1000));
-        while self.applied_seq_snapshots.get(1).is_some_and(|(timestamp, _)| *timestamp <= cutoff) {
+        let grace_cutoff_time = Timestamp(now.0.saturating_sub(LATE_ARRIVAL_GRACE_PERIOD.as_secs() * 1000));
+        while self
+            .applied_seq_snapshots
+            .get(1)
+            .is_some_and(|(snapshot_time, _)| *snapshot_time <= grace_cutoff_time)
+        {
             self.applied_seq_snapshots.pop_front();
         }
     }
@@ -191,7 +204,8 @@ impl HoldsState {
     }
 }
 
-/// Returns the per-lane limit that keeps the total within `max_bytes`, without shrinking the small lanes.
+/// Returns the largest per-lane limit on held bytes that keeps the total within `max_bytes`. Lanes below the limit keep
+/// all their bytes, and the other lanes share the remainder equally.
 fn fair_share(held_bytes_per_lane: &mut [u64], max_bytes: u64) -> u64 {
     held_bytes_per_lane.sort_unstable();
     let mut remaining_bytes = max_bytes;
@@ -202,7 +216,8 @@ fn fair_share(held_bytes_per_lane: &mut [u64], max_bytes: u64) -> u64 {
         }
         remaining_bytes -= size;
     }
-    // Everything fits, so lanes are unlimited in this pass.
+    // The held bytes of all lanes fit in `max_bytes`, so no per-lane limit is needed. A `max_bytes` of 0 still allows
+    // nothing to be held.
     if max_bytes == 0 { 0 } else { u64::MAX }
 }
 
@@ -252,8 +267,8 @@ fn bytes_within(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, 
     Ok(bytes)
 }
 
-/// Shrinks a kept range of expired events from its oldest end, until at most `max_bytes` remain.
-fn trim_to_limit(
+/// Removes the oldest events from a retention hold's range until at most `max_bytes` remain.
+fn shrink_held_range(
     index: &Index,
     lane: Lane,
     mut held_range: HeldRange,
@@ -320,9 +335,10 @@ mod tests {
         let frames = index.read_lane(lane, Offset(0), 100).unwrap();
         for seq in 0..=31 {
             for (from, to) in [(0, 40), (0, 0), (4, 21), (7, 40), (38, 40)] {
-                let first_unread =
+                let first_unread_frame =
                     frames.iter().find(|frame| frame.next_offset().0 > from && frame.seq.0 > seq);
-                let expected_offset = first_unread.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
+                let expected_offset =
+                    first_unread_frame.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
                 let actual_offset =
                     first_offset_after_seq(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
                 assert_eq!(actual_offset.0, expected_offset, "after {seq} within {from}..{to}");
@@ -334,7 +350,7 @@ mod tests {
     fn holds_unmirrored_events_up_to_the_limit() {
         let ((index, lane_key), holds) = (indexed_lane(), RetentionHolds::default());
         assert_eq!(
-            holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS),
+            holds.first_offset_to_hold(&index, lane_key, ALL_OFFSETS),
             Ok(Offset(40)),
             "the readers are not known yet"
         );
@@ -343,14 +359,14 @@ mod tests {
         holds.set_policy(Arc::new(move |_| Some(Seq(shared_mirrored_seq.load(Ordering::Relaxed)))), 1_000);
         let run_pass = |is_full| {
             holds.begin_pass(NOW, [], is_full);
-            (holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS).unwrap().0, holds.held_bytes())
+            (holds.first_offset_to_hold(&index, lane_key, ALL_OFFSETS).unwrap().0, holds.held_bytes())
         };
         assert_eq!(run_pass(false), (6, 1_700));
         assert_eq!(run_pass(false), (20, 1_000), "the oldest go");
         mirrored_seq.store(23, Ordering::Relaxed);
         assert_eq!(run_pass(false), (32, 400), "it has read on");
         assert_eq!(
-            holds.hold_for_mirrors(&index, lane_key, Offset(36)..Offset(40)),
+            holds.first_offset_to_hold(&index, lane_key, Offset(36)..Offset(40)),
             Ok(Offset(36)),
             "the rest is trimmed"
         );
@@ -364,7 +380,7 @@ mod tests {
     #[test]
     fn holds_late_events_for_a_grace_period() {
         let ((index, lane_key), holds) = (indexed_lane(), RetentionHolds::default());
-        holds.init([(SHARD, Seq(4))]);
+        holds.record_startup_seqs([(SHARD, Seq(4))]);
         holds.set_policy(Arc::new(|_| None), 1_000);
         let hour = Duration::from_secs(3_600);
         let retained_start_at = |now, age| {
@@ -398,7 +414,7 @@ mod tests {
     #[test]
     fn retains_applied_seq_snapshots_for_an_hour() {
         let (hour, start) = (3_600_000, 10_000_000);
-        let mut state = HoldsState::default();
+        let mut state = RetentionHoldsState::default();
         for minute in 0..200 {
             state.record_snapshot(Timestamp(start + minute * 60_000), [(SHARD, Seq(100 + minute))]);
             assert!(state.applied_seq_snapshots.len() <= 62, "{}", state.applied_seq_snapshots.len());
@@ -408,7 +424,7 @@ mod tests {
         assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - 90_000)), Seq(297), "shortly before");
         assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - hour)), Seq(239));
 
-        let mut state = HoldsState::default();
+        let mut state = RetentionHoldsState::default();
         state.record_snapshot(Timestamp(start), [(SHARD, Seq(7))]);
         assert_eq!(
             state.applied_seq_at(SHARD, Timestamp(start - hour)),

@@ -9,8 +9,8 @@ use meridian_storage::{Frame, FrameKind, FrameLocation};
 use meridian_types::{Lane, Offset, Seq};
 use parking_lot::{Mutex, RwLock};
 
-/// Estimated memory overhead of a cached frame: its allocation, and its slots in three queues, doubled for queues that
-/// have just grown.
+/// Estimated memory overhead of a cached frame: the frame's allocation, and its slots in three queues. The slots count
+/// twice, because a queue that has just grown is half empty.
 const FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// The memory budget that all shards on a node share for caching the ends of their logs. It keeps the newest applied
@@ -40,7 +40,7 @@ pub struct LogTail {
 #[derive(Debug, Default)]
 struct TailState {
     applied_frames: VecDeque<Frame>,
-    /// The base offset and seq of each lane's frames in `applied_frames`.
+    /// For each lane, the base offset and seq of each of its frames in `applied_frames`.
     lanes: HashMap<Lane, VecDeque<(Offset, Seq)>>,
     unapplied_frames: VecDeque<UnappliedFrame>,
 }
@@ -78,8 +78,9 @@ impl TailCache {
         })
     }
 
-    /// Accounts for a tail's newly applied frames, and evicts the oldest frames of any shard that exceed the capacity.
-    fn track_and_evict(&self, tail: &Weak<LogTail>, frames: impl Iterator<Item = (Seq, usize)>) {
+    /// Adds a tail's newly applied frames to the cache's size. While the cache exceeds its capacity, evicts the oldest
+    /// frames, whichever shard they belong to.
+    fn track_frames_and_evict(&self, tail: &Weak<LogTail>, frames: impl Iterator<Item = (Seq, usize)>) {
         let mut evictions: Vec<(Weak<LogTail>, Seq)> = Vec::new();
         {
             let mut queue = self.eviction_queue.lock();
@@ -121,7 +122,7 @@ impl LogTail {
                 }
             }
         }
-        // Free the queue's spare capacity, because other shards now use this shard's share of the cache.
+        // Free the queue's spare capacity, because other shards now use the cache memory that this shard gave up.
         shrink_if_sparse(&mut state.applied_frames);
     }
 
@@ -138,22 +139,22 @@ impl LogTail {
 
     /// Marks the frames up to `through` as applied.
     pub(crate) fn mark_applied(&self, through: Seq) {
-        let mut newly_applied = Vec::new();
+        let mut newly_applied_frames = Vec::new();
         {
             let mut state = self.state.write();
             while let Some(frame) = state.unapplied_frames.pop_front_if(|frame| frame.seq() <= through) {
                 if let UnappliedFrame::InMemory(frame) = frame {
-                    newly_applied.push((frame.header.seq, frame.encoded_len() + FRAME_OVERHEAD_BYTES));
+                    newly_applied_frames.push((frame.header.seq, frame.encoded_len() + FRAME_OVERHEAD_BYTES));
                     state.push(frame);
                 }
             }
         }
-        self.cache.track_and_evict(&self.weak_self, newly_applied.into_iter());
+        self.cache.track_frames_and_evict(&self.weak_self, newly_applied_frames.into_iter());
     }
 
     /// Clears the cached applied frames. Called after installing a checkpoint, which leaves a gap between those frames
     /// and the log end.
-    pub(crate) fn clear_applied(&self) {
+    pub(crate) fn clear_applied_frames(&self) {
         let mut state = self.state.write();
         state.applied_frames.clear();
         state.lanes.clear();
@@ -193,12 +194,12 @@ impl LogTail {
     pub fn frames_from(&self, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
-        let position = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
+        let frame_index = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
         let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
         let frames: Vec<Frame> = state
             .applied_frames
             .iter()
-            .skip(position)
+            .skip(frame_index)
             .take_while(|frame| budget.consume(frame.encoded_len()))
             .cloned()
             .collect();
@@ -225,12 +226,12 @@ impl LogTail {
         Some((frames, end_offset))
     }
 
-    /// Returns the unapplied frames starting at `from`, up to `max_bytes` but at least one. `None` if `from` is applied
-    /// or beyond the log end.
-    pub(crate) fn unapplied_from(&self, from: Seq, max_bytes: usize) -> Option<Vec<UnappliedFrame>> {
+    /// Returns the unapplied frames starting at `from`, up to a total of `max_bytes`. The first frame is returned even
+    /// if it exceeds that limit. Returns `None` if `from` is already applied or beyond the log end.
+    pub(crate) fn unapplied_frames_from(&self, from: Seq, max_bytes: usize) -> Option<Vec<UnappliedFrame>> {
         let state = self.state.read();
         let first_seq = state.unapplied_frames.front()?.seq();
-        let position = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
+        let frame_index = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
         let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
         let encoded_len_of = |frame: &UnappliedFrame| match frame {
             UnappliedFrame::InMemory(frame) => frame.encoded_len(),
@@ -239,7 +240,7 @@ impl LogTail {
         let frames: Vec<UnappliedFrame> = state
             .unapplied_frames
             .iter()
-            .skip(position)
+            .skip(frame_index)
             .take_while(|frame| budget.consume(encoded_len_of(frame)))
             .cloned()
             .collect();
@@ -303,13 +304,13 @@ mod tests {
     }
 
     /// Returns the cache cost of one [`frame`].
-    fn frame_cost() -> usize {
+    fn cache_bytes_per_frame() -> usize {
         tick_frame(1).encoded_len() + FRAME_OVERHEAD_BYTES
     }
 
     #[test]
     fn caches_newest_frames_within_capacity() {
-        let frame_bytes = frame_cost();
+        let frame_bytes = cache_bytes_per_frame();
         let tail = TailCache::new(3 * frame_bytes).new_tail();
         for seq in 1..=5 {
             push(&tail, tick_frame(seq));
@@ -331,7 +332,7 @@ mod tests {
 
     #[test]
     fn evicts_oldest_frame_across_shards() {
-        let cache = TailCache::new(3 * frame_cost());
+        let cache = TailCache::new(3 * cache_bytes_per_frame());
         let (idle_tail, busy_tail) = (cache.new_tail(), cache.new_tail());
         push(&idle_tail, tick_frame(7));
         push(&busy_tail, tick_frame(1));
@@ -357,7 +358,7 @@ mod tests {
 
     #[test]
     fn shrinks_queue_after_eviction() {
-        let cache = TailCache::new(1000 * frame_cost());
+        let cache = TailCache::new(1000 * cache_bytes_per_frame());
         let (old_tail, new_tail) = (cache.new_tail(), cache.new_tail());
         (1..=1000).for_each(|seq| push(&old_tail, tick_frame(seq)));
         let capacity_before = old_tail.state.read().applied_frames.capacity();
@@ -378,19 +379,19 @@ mod tests {
             tail.append(UnappliedFrame::InMemory(tick_frame(seq)));
         }
         assert!(tail.get(Seq(2)).is_none() && tail.frames_from(Seq(2), 1 << 20).is_none());
-        assert_eq!(tail.unapplied_from(Seq(1), 1 << 20).unwrap().len(), 5);
-        assert_eq!(tail.unapplied_from(Seq(4), 1).unwrap().len(), 1);
+        assert_eq!(tail.unapplied_frames_from(Seq(1), 1 << 20).unwrap().len(), 5);
+        assert_eq!(tail.unapplied_frames_from(Seq(4), 1).unwrap().len(), 1);
         tail.truncate(Seq(3));
-        assert!(tail.unapplied_from(Seq(4), 1).is_none());
+        assert!(tail.unapplied_frames_from(Seq(4), 1).is_none());
         tail.mark_applied(Seq(2));
-        assert!(tail.unapplied_from(Seq(2), 1).is_none());
-        assert_eq!(tail.unapplied_from(Seq(3), 1).unwrap().len(), 1);
+        assert!(tail.unapplied_frames_from(Seq(2), 1).is_none());
+        assert_eq!(tail.unapplied_frames_from(Seq(3), 1).unwrap().len(), 1);
         assert_eq!(tail.get(Seq(2)).unwrap().header.seq, Seq(2));
     }
 
     #[test]
     fn returns_cached_frames_of_a_lane() {
-        let tail = TailCache::new(5 * frame_cost()).new_tail();
+        let tail = TailCache::new(5 * cache_bytes_per_frame()).new_tail();
         // Alternate between two lanes, with two events in each frame.
         for seq in 1..=6u64 {
             let mut frame = tick_frame(seq);
@@ -420,7 +421,7 @@ mod tests {
 
     #[test]
     fn lists_lanes_with_new_cached_frames() {
-        let tail = TailCache::new(3 * frame_cost()).new_tail();
+        let tail = TailCache::new(3 * cache_bytes_per_frame()).new_tail();
         for seq in 1..=5 {
             let mut frame = tick_frame(seq);
             // The fourth frame belongs to no lane.
@@ -429,12 +430,16 @@ mod tests {
             }
             push(&tail, frame);
         }
-        let partitions_after = |after| {
+        let list_partitions_changed_after = |after| {
             tail.lanes_after(Seq(after)).map(|lanes| lanes.iter().map(|lane| lane.partition.0).collect())
         };
-        assert_eq!(partitions_after(2), Some(vec![3, 5]));
-        assert_eq!(partitions_after(4), Some(vec![5]));
-        assert_eq!(partitions_after(5), Some(vec![]), "nothing has grown");
-        assert_eq!(partitions_after(1), None, "frame 2 is not held: what grew by it is not known");
+        assert_eq!(list_partitions_changed_after(2), Some(vec![3, 5]));
+        assert_eq!(list_partitions_changed_after(4), Some(vec![5]));
+        assert_eq!(list_partitions_changed_after(5), Some(vec![]), "nothing has grown");
+        assert_eq!(
+            list_partitions_changed_after(1),
+            None,
+            "frame 2 is not held: what grew by it is not known"
+        );
     }
 }

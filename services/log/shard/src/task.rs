@@ -14,15 +14,15 @@ use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, Stream
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::checkpoint_queue::{CheckpointQueue, FrameSource, QueueItem};
+use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{Request, ShardHandle};
 use crate::message::LogPoint;
 use crate::past_producers::find_past_producer;
 use crate::pending_requests::{PendingRequests, Responder};
 use crate::traced::TracedFrame;
 use crate::{
-    Ack, Effect, Election, FenceResponse, Input, LogTail, Message, Peers, Placement, Progress,
-    PublishRejection, Reader, Replica, ReplicationError, RequestId, ShardKind, ShardTotals, StoreRows,
+    Ack, Effect, Election, FenceResponse, Input, LogTail, Message, Peers, Placement, PublishRejection,
+    Reader, Replica, ReplicaProgress, ReplicationError, RequestId, ShardKind, ShardTotals, StoreRows,
     frame_effects, tail,
 };
 
@@ -33,16 +33,16 @@ const MAX_REQUESTS_PER_BURST: usize = 256;
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of frames applied in one index batch.
-const MAX_APPLY_FRAMES: usize = 4096;
+const MAX_APPLY_BATCH_FRAMES: usize = 4096;
 
 /// Returns a stream's current partition count as known to this node, or 0 if the stream is unknown.
-pub type PartitionCounts = Arc<dyn Fn(StreamId) -> u32 + Send + Sync>;
+pub type PartitionCountLookup = Arc<dyn Fn(StreamId) -> u32 + Send + Sync>;
 
 /// Maximum capacity of the effects buffer that is retained between steps.
-const MAX_EFFECTS_CAPACITY: usize = 1024;
+const MAX_RETAINED_EFFECTS_CAPACITY: usize = 1024;
 
 enum SyncReport {
-    /// The locations of the synced frames, and the last applied seq that the same write recorded.
+    /// Frames were synced. Holds the frames' locations, and the last applied seq that was recorded in the same write.
     Frames(Vec<(LogPoint, FrameLocation)>, Seq),
     Truncation(LogPoint),
     Promise(LeaderEpoch),
@@ -69,7 +69,7 @@ pub(crate) struct ShardTask {
     pub clock: Arc<dyn Clock>,
     pub placement: Arc<dyn Placement>,
     pub peers: Arc<dyn Peers>,
-    pub partition_counts: PartitionCounts,
+    pub partition_counts: PartitionCountLookup,
     pub reader: Reader,
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     pub traces: MaybeTraces,
@@ -85,30 +85,30 @@ pub(crate) struct ShardTask {
 struct TaskState {
     task: ShardTask,
     pending_requests: PendingRequests,
-    /// The last frame to apply before the next input is handled. Deferring it lets several flush reports share one
-    /// index batch.
+    /// The seq up to which frames must be applied before the next input is handled. Applying is deferred so that
+    /// several flush reports can share one index batch.
     apply_through: Option<Seq>,
     /// The buffer for the replica's effects, reused between steps.
     effects: Vec<Effect>,
     /// Entries for the next submission to the volume.
     unsubmitted_entries: Vec<Entry>,
-    /// The last applied seq that was submitted for writing to the volume. `synced_applied_mark` is the last such seq
-    /// that is on disk.
+    /// The highest applied seq that has been handed to the volume to record. `synced_applied_mark` reaches this value
+    /// once that record is on disk.
     submitted_applied_mark: Seq,
-    synced_applied_mark: Seq,
+    synced_applied_seq: Seq,
     /// The time at which to write the last applied seq to the volume, unless a write of frames records it sooner.
     applied_mark_deadline: Option<Instant>,
     applied_hlc: Hlc,
     fault: Option<ReplicationError>,
     sync_tx: mpsc::UnboundedSender<SyncReport>,
     /// Sends to the task's own inbox. It is weak, because the task must end when all handles are dropped.
-    weak_sender: mpsc::WeakSender<Request>,
+    weak_inbox_sender: mpsc::WeakSender<Request>,
     pending_fences: Vec<(LeaderEpoch, oneshot::Sender<FenceResponse>)>,
     /// An election that this node started itself, as the sole replica.
     self_election: Option<Election>,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<ReplicaProgress>,
     /// Whether the progress changed without its watchers being woken yet.
-    notify_pending: bool,
+    is_notification_pending: bool,
     /// Whether this node streams its log to followers, which must then be woken by each append.
     is_feeding: bool,
     /// Frames that wait for an earlier checkpoint to be installed.
@@ -120,10 +120,10 @@ impl ShardTask {
     pub fn spawn(self) -> (ShardHandle, tokio::task::JoinHandle<()>) {
         let (requests, inbox) = mpsc::channel(MAX_REQUESTS_PER_BURST);
         let (sync_tx, sync_rx) = mpsc::unbounded_channel();
-        let marks = self.replica.marks();
-        let applied_hlc = if marks.applied == marks.appended { self.replica.hlc() } else { Hlc::ZERO };
-        let (progress, watcher) = watch::channel(self.progress(Hlc::ZERO, marks.applied, None));
-        let weak_sender = requests.downgrade();
+        let marks = self.replica.log_positions();
+        let applied_hlc = if marks.applied == marks.appended { self.replica.last_hlc() } else { Hlc::ZERO };
+        let (progress, watcher) = watch::channel(self.build_progress(Hlc::ZERO, marks.applied, None));
+        let weak_inbox_sender = requests.downgrade();
         let quarantine = self.reader.quarantine().clone();
         let handle = ShardHandle { id: self.shard, requests, progress: watcher, quarantine };
         let mut state = TaskState {
@@ -134,28 +134,33 @@ impl ShardTask {
             effects: Vec::new(),
             unsubmitted_entries: Vec::new(),
             submitted_applied_mark: marks.applied,
-            synced_applied_mark: marks.applied,
+            synced_applied_seq: marks.applied,
             applied_mark_deadline: None,
             fault: None,
             sync_tx,
-            weak_sender,
+            weak_inbox_sender,
             pending_fences: Vec::new(),
             self_election: None,
             progress,
-            notify_pending: false,
+            is_notification_pending: false,
             is_feeding: false,
             checkpoint_queue: CheckpointQueue::default(),
         };
-        // Reapply the frames that were applied before the restart, before the shard becomes visible. If other replicas
-        // are lost, this shard's reported progress decides which frames survive.
+        // Before the shard becomes visible, reapply the frames that were applied before the restart. The reported
+        // progress must include those frames, because it decides which frames survive if the other replicas are lost.
         state.step(Input::RecoveredAppliedMark(state.task.recovered_applied_seq));
         state.apply_pending();
-        state.publish_progress(true);
+        state.broadcast_progress(true);
         (handle, tokio::spawn(state.run(inbox, sync_rx)))
     }
 
-    fn progress(&self, applied_hlc: Hlc, applied_mark: Seq, fault: Option<ReplicationError>) -> Progress {
-        Progress::new(&self.replica, applied_hlc, self.totals, applied_mark, fault)
+    fn build_progress(
+        &self,
+        applied_hlc: Hlc,
+        applied_mark: Seq,
+        fault: Option<ReplicationError>,
+    ) -> ReplicaProgress {
+        ReplicaProgress::new(&self.replica, applied_hlc, self.totals, applied_mark, fault)
     }
 }
 
@@ -170,16 +175,16 @@ impl TaskState {
         self.submit_to_volume();
         let mut request_burst = Vec::with_capacity(MAX_REQUESTS_PER_BURST);
         loop {
-            let mut flushed = false;
+            let mut has_flush_report = false;
             // Handle flush reports first, because they free memory and acknowledge clients.
             tokio::select! {
                 biased;
                 Some(report) = sync_rx.recv() => {
-                    flushed = true;
+                    has_flush_report = true;
                     self.on_synced(report);
                     while let Ok(report) = sync_rx.try_recv() {
-                        // Consecutive frame reports share one index batch. Any other report needs the index to be up
-                        // to date first.
+                        // Consecutive reports of synced frames are applied to the index in one batch. Apply the
+                        // pending frames before any other kind of report, which needs an up-to-date index.
                         if !matches!(report, SyncReport::Frames(..)) {
                             self.apply_pending();
                         }
@@ -203,7 +208,7 @@ impl TaskState {
             self.apply_pending();
             self.submit_to_volume();
             self.drain_checkpoint_queue().await;
-            self.publish_progress(flushed);
+            self.broadcast_progress(has_flush_report);
         }
     }
 
@@ -214,14 +219,14 @@ impl TaskState {
     async fn drain_checkpoint_queue(&mut self) {
         while let Some(next_seq) = self.checkpoint_queue.next_item() {
             match next_seq {
-                QueueItem::Frames(epoch, FrameSource::Link, frames) => {
+                CheckpointQueueItem::Frames(epoch, FrameSource::Link, frames) => {
                     frames.into_iter().for_each(|frame| self.step(Input::Mirror { epoch, frame }));
                 }
-                QueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
+                CheckpointQueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
                     let message = Message::Frames { epoch, frames, committed };
                     self.step(Input::PeerMessage { node, message, applied_point: None });
                 }
-                QueueItem::Checkpoint(epoch, frame) => {
+                CheckpointQueueItem::Checkpoint(epoch, frame) => {
                     let next_seq = self.task.replica.log_end().seq.next();
                     if self.task.replica.contains(frame.header.last_seq()) {
                         self.checkpoint_queue.pop_checkpoint();
@@ -262,9 +267,9 @@ impl TaskState {
         };
         // The checkpoint must not discard events that this replica already stores, even if the sender deleted later
         // events of the same lane.
-        let dropped_run = dropped_run.for_replica(next_seq, |stream, partition| {
+        let dropped_run = dropped_run.trim_for_replica(next_seq, |stream, partition| {
             let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
-            (lane.start < lane.end).then_some(lane.start)
+            (lane.start_offset < lane.end).then_some(lane.start_offset)
         });
         let (location_tx, location_rx) = oneshot::channel();
         self.task.writer.submit(Submission {
@@ -278,7 +283,7 @@ impl TaskState {
         match index.skip_dropped_run(shard, &dropped_run, location) {
             Ok(skipped) => {
                 self.task.totals.events += skipped.events;
-                self.task.totals.bytes += skipped.bytes;
+                self.task.totals.payload_bytes += skipped.skipped_bytes;
             }
             Err(error) => {
                 self.fail_fatally(format!("cannot write a checkpoint to the index: {error}"));
@@ -286,11 +291,11 @@ impl TaskState {
             }
         }
         self.applied_hlc = dropped_run.end().hlc;
-        (self.submitted_applied_mark, self.synced_applied_mark) = (
+        (self.submitted_applied_mark, self.synced_applied_seq) = (
             self.submitted_applied_mark.max(dropped_run.last_seq()),
-            self.synced_applied_mark.max(dropped_run.last_seq()),
+            self.synced_applied_seq.max(dropped_run.last_seq()),
         );
-        self.task.tail.clear_applied();
+        self.task.tail.clear_applied_frames();
         self.step(Input::SkippedDroppedRun(dropped_run));
         true
     }
@@ -305,7 +310,7 @@ impl TaskState {
         );
         if let Some(election) = self_election {
             let epoch = election.epoch;
-            // There is no other replica, so the local promise is the latest epoch.
+            // The shard has no other replica, so the latest epoch is the one that this replica has promised to follow.
             self.step(Input::LatestEpoch { epoch: promised_epoch, never_led: false });
             self.self_election = Some(election);
             self.step(Input::Fence { epoch });
@@ -356,9 +361,9 @@ impl TaskState {
             Request::LatestEpoch(epoch, never_led) => self.step(Input::LatestEpoch { epoch, never_led }),
             Request::Elected(election) => self.step(Input::Elected(election)),
             Request::Removed(epoch) => {
-                let end = self.task.replica.log_end();
+                let previous_log_end = self.task.replica.log_end();
                 self.step(Input::Removed { epoch });
-                if self.task.replica.log_end() != end {
+                if self.task.replica.log_end() != previous_log_end {
                     self.rewrite_last_frame();
                 }
             }
@@ -381,28 +386,31 @@ impl TaskState {
                     self.step(Input::Connected);
                 }
             }
-            Request::FlushedBy(node, reply) => drop(reply.send(self.task.replica.flushed_by(node))),
+            Request::FlushedBy(node, reply) => drop(reply.send(self.task.replica.flushed_seq_of(node))),
         }
     }
 
-    /// Looks up the applied frame that the replica needs to handle `message`, if any. If that frame is unreadable,
-    /// returns `None` and retries the message later, since the frame may be repaired by then.
+    /// Looks up the applied frame that the replica needs to handle `message`. Returns `Some(None)` if no frame is
+    /// needed.
+    ///
+    /// If the frame is unreadable, returns `None` and retries the message later, since the frame may be repaired by
+    /// then.
     fn lookup_for_probe(&self, node: NodeId, message: &Message) -> Option<Option<LogPoint>> {
-        let Some((seq, epoch)) = self.task.replica.required_lookup(message) else { return Some(None) };
+        let Some((seq, epoch)) = self.task.replica.required_index_lookup(message) else { return Some(None) };
         if let Message::Probe { point: probed_point, is_known_to_match, .. } = message
             && self.task.reader.is_dropped(self.task.shard, seq).unwrap_or(false)
         {
-            // The probed frame was deleted here, so it cannot be compared. Accept it as a match if it is known to be
-            // committed, which is true of every frame in a mirror.
-            let is_match = *is_known_to_match || self.task.kind == ShardKind::Mirror;
-            return Some(Some(if is_match { *probed_point } else { LogPoint::START }));
+            // This replica has deleted the probed frame, so the frame cannot be compared. Treat the probe as a match
+            // if the frame is known to be committed, as every frame in a mirror is.
+            let is_probe_match = *is_known_to_match || self.task.kind == ShardKind::Mirror;
+            return Some(Some(if is_probe_match { *probed_point } else { LogPoint::START }));
         }
         let error = match self.task.reader.newest_point_up_to(self.task.shard, seq, epoch) {
             Ok(point) => return Some(Some(point)),
             Err(error) => error,
         };
         tracing::error!(shard = %self.task.shard, %seq, %error, "cannot read a frame that a follower requested");
-        let (weak_sender, message) = (self.weak_sender.clone(), message.clone());
+        let (weak_sender, message) = (self.weak_inbox_sender.clone(), message.clone());
         tokio::spawn(async move {
             tokio::time::sleep(PROBE_RETRY_DELAY).await;
             if let Some(requests) = weak_sender.upgrade() {
@@ -438,8 +446,9 @@ impl TaskState {
             SyncReport::Promise(epoch) => self.step(Input::Promised { epoch }),
             SyncReport::DoubtCleared => self.step(Input::DoubtCleared),
             SyncReport::LastFrameMoved(header, location) => {
-                match self.task.index.relocate(self.task.shard, &[(header, location)]) {
-                    // `NotApplied` means that the frame was dropped in the meantime.
+                match self.task.index.relocate_frames(self.task.shard, &[(header, location)]) {
+                    // Ignore `NotApplied`, which means that the frame was dropped from the index while it was being
+                    // rewritten.
                     Ok(()) | Err(IndexError::NotApplied { .. }) => {}
                     Err(error) => self.fail_fatally(format!("cannot write to the index: {error}")),
                 }
@@ -448,7 +457,7 @@ impl TaskState {
                 self.step(Input::Flushed { seq, chain_hash })
             }
             SyncReport::Frames(locations, applied_mark) => {
-                self.synced_applied_mark = applied_mark;
+                self.synced_applied_seq = applied_mark;
                 let Some(first_unapplied_seq) =
                     self.task.unapplied_frames.front().map(|frame| frame.effects.header.seq)
                 else {
@@ -461,7 +470,8 @@ impl TaskState {
                         .0
                         .checked_sub(first_unapplied_seq.0)
                         .and_then(|position| usize::try_from(position).ok());
-                    // A frame that was truncated during the write is gone, or has been replaced by another.
+                    // Mark the frame as flushed only if it is still in the log. A truncation during the write may have
+                    // removed or replaced the frame.
                     if let Some(frame) =
                         position.and_then(|position| self.task.unapplied_frames.get_mut(position))
                         && frame.effects.header.chain_hash == point.chain_hash
@@ -479,18 +489,19 @@ impl TaskState {
     }
 
     fn applied_seq(&self) -> Seq {
-        self.task.replica.marks().applied
+        self.task.replica.log_positions().applied
     }
 
     fn step(&mut self, input: Input) {
-        // An effect may cause a nested step, which finds the buffer taken and allocates its own.
+        // Take the reusable buffer, because executing an effect may cause a nested step. A nested step allocates its
+        // own buffer.
         let mut effects = std::mem::take(&mut self.effects);
         self.task.replica.step(input, self.task.clock.now(), &mut effects);
         for effect in effects.drain(..) {
             self.execute(effect);
         }
         // A step with many acknowledgements must not leave a large buffer allocated permanently.
-        effects.shrink_to(MAX_EFFECTS_CAPACITY);
+        effects.shrink_to(MAX_RETAINED_EFFECTS_CAPACITY);
         self.effects = effects;
     }
 
@@ -511,7 +522,8 @@ impl TaskState {
             }
             Effect::Truncate { after } => self.truncate(after),
             Effect::Promise(promise) => {
-                // Submit the earlier frames first, then the promise on its own.
+                // Submit the pending frames first. The promise (to ignore leaders of earlier epochs) follows in its
+                // own submission.
                 self.submit_to_volume();
                 let sync_tx = self.sync_tx.clone();
                 self.task.writer.submit(Submission {
@@ -522,7 +534,7 @@ impl TaskState {
                     }),
                 });
             }
-            Effect::WriteDoubt { from } => self.write_doubt(from),
+            Effect::WriteDoubt { from } => self.persist_in_doubt_state(from),
             Effect::RespondToFence(response) => self.respond_to_fence(response),
             Effect::Send { to, message } => self.task.peers.send(self.task.shard, to, message),
             Effect::StartFeeding { to, epoch, after } => {
@@ -548,7 +560,8 @@ impl TaskState {
         }
     }
 
-    /// Completes a request. If the caller has gone, the result is dropped but its events stay stored.
+    /// Completes a request. If the caller has stopped waiting, the result is dropped, but the request's events stay
+    /// stored.
     fn respond(&mut self, request: RequestId, result: Result<Ack, PublishRejection>) {
         match (self.pending_requests.take(request), result) {
             (Some(Responder::Publish(reply)), result) => reply.complete(result),
@@ -578,7 +591,7 @@ impl TaskState {
         }
     }
 
-    fn write_doubt(&mut self, from: Option<Seq>) {
+    fn persist_in_doubt_state(&mut self, from: Option<Seq>) {
         self.submit_to_volume();
         let (sync_tx, shard) = (self.sync_tx.clone(), self.task.shard);
         match from {
@@ -624,8 +637,8 @@ impl TaskState {
         if end_seq == Seq::ZERO || end_seq != self.applied_seq() {
             return;
         }
-        // Skip an unreadable frame, because it will be repaired from other replicas and recovery can still search for
-        // it.
+        // If the last frame is unreadable, do not rewrite it. The frame will be repaired from other replicas, and
+        // recovery can still find it by searching all files.
         let frames = self.task.reader.frames(shard, end_seq, 1).unwrap_or_default();
         let Some(last_frame) = frames.into_iter().next() else { return };
         let (sync_tx, header) = (self.sync_tx.clone(), last_frame.header);
@@ -643,18 +656,18 @@ impl TaskState {
     /// Applies frames to the index until the replica requests no more.
     fn apply_pending(&mut self) {
         while let Some(through) = self.apply_through.take() {
-            self.apply(through);
+            self.apply_frames_through(through);
         }
     }
 
-    fn apply(&mut self, through: Seq) {
+    fn apply_frames_through(&mut self, through: Seq) {
         let frame_count = usize::try_from(through.0 - self.applied_seq().0)
             .unwrap_or(usize::MAX)
             .min(self.task.unapplied_frames.len());
         // Apply in bounded batches, because rebuilding an index in one batch would use too much memory.
         let mut remaining_frames = frame_count;
         while remaining_frames > 0 {
-            remaining_frames -= self.apply_batch(remaining_frames.min(MAX_APPLY_FRAMES));
+            remaining_frames -= self.apply_batch(remaining_frames.min(MAX_APPLY_BATCH_FRAMES));
         }
     }
 
@@ -685,7 +698,7 @@ impl TaskState {
             let header = frame.effects.header;
             if header.kind == FrameKind::Events {
                 self.task.totals.events += u64::from(header.events);
-                self.task.totals.bytes += u64::from(header.payload_len);
+                self.task.totals.payload_bytes += u64::from(header.payload_len);
             }
             self.applied_hlc = header.hlc;
         }
@@ -694,7 +707,7 @@ impl TaskState {
         count
     }
 
-    /// Queues the applied mark for the volume, if it has advanced.
+    /// Queues a volume entry that records the last applied seq, if that seq has advanced since the previous such entry.
     fn queue_applied_mark(&mut self) {
         let (shard, through) = (self.task.shard, self.applied_seq());
         if through > self.submitted_applied_mark {
@@ -730,25 +743,26 @@ impl TaskState {
         });
     }
 
-    /// Publishes the current progress, and wakes the watchers if it changed.
+    /// Publishes the current progress, and wakes the watchers if the progress changed.
     ///
-    /// If the only change is an append, watchers are woken only while this node streams to followers. Other watchers
-    /// can wait for the following flush.
-    fn publish_progress(&mut self, flushed: bool) {
-        let new_progress = self.task.progress(self.applied_hlc, self.synced_applied_mark, self.fault.clone());
+    /// If the only change is an append, the watchers are woken only while this node streams frames to followers.
+    /// Otherwise no watcher needs the change before the next flush.
+    fn broadcast_progress(&mut self, flushed: bool) {
+        let new_progress =
+            self.task.build_progress(self.applied_hlc, self.synced_applied_seq, self.fault.clone());
         let notify_on_append = flushed || self.is_feeding;
-        let notify_pending = &mut self.notify_pending;
+        let has_pending_notification = &mut self.is_notification_pending;
         self.progress.send_if_modified(|old_progress| {
-            let is_append_only_change = Progress {
-                appended: new_progress.appended,
+            let is_append_only_change = ReplicaProgress {
+                appended_seq: new_progress.appended_seq,
                 chain_hash: new_progress.chain_hash,
                 ..old_progress.clone()
             } == new_progress;
             let has_changed = *old_progress != new_progress;
             *old_progress = new_progress;
-            *notify_pending |= has_changed;
-            let should_notify = *notify_pending && (notify_on_append || !is_append_only_change);
-            *notify_pending &= !should_notify;
+            *has_pending_notification |= has_changed;
+            let should_notify = *has_pending_notification && (notify_on_append || !is_append_only_change);
+            *has_pending_notification &= !should_notify;
             should_notify
         });
     }

@@ -36,7 +36,7 @@ pub fn tick_frame(seq: u64) -> Frame {
     )
 }
 
-/// A publish of `events` events to partition 0 of stream 1.
+/// Builds a publish of `event_count` events to partition 0 of stream 1.
 pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)>) -> Publish {
     let producer = producer.map(|(id, sequence)| Producer {
         id: ProducerId(id),

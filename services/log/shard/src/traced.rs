@@ -1,8 +1,9 @@
-//! Emits trace steps for the batches that this node stores as leader.
+//! Times the batches that this node stores as leader, from append to commit, and reports the timings for distributed
+//! tracing.
 
 use std::time::SystemTime;
 
-use meridian_batch::{CompletedStep, Step, Traces};
+use meridian_batch::{CompletedStep, StepTracer, TraceStep};
 use meridian_storage::{Frame, FrameKind};
 
 use crate::ShardKind;
@@ -20,11 +21,12 @@ impl TracedFrame {
         is_batch.then(|| Box::new(Self { frame: frame.clone(), appended_at: SystemTime::now() }))
     }
 
-    /// Emits the trace step for the frame, which was committed and on disk at `now`.
-    pub fn emit(self, kind: ShardKind, now: SystemTime, traces: &dyn Traces) {
+    /// Records the frame's commit (or, on a mirror, its mirroring) as a completed step in `traces`. `now` is when the
+    /// frame was both committed and on disk.
+    pub fn emit(self, kind: ShardKind, now: SystemTime, traces: &dyn StepTracer) {
         let header = self.frame.header;
         traces.record(CompletedStep {
-            step: if kind == ShardKind::Origin { Step::Commit } else { Step::Mirror },
+            step: if kind == ShardKind::Origin { TraceStep::Commit } else { TraceStep::Mirror },
             lane: header.lane(),
             base_offset: header.base_offset,
             event_count: header.events,

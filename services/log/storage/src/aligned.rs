@@ -56,10 +56,10 @@ impl AlignedBuf {
 
     /// Appends zeros up to the next block boundary.
     pub fn pad_to_block(&mut self) {
-        let end = align_up(self.len as u64) as usize;
-        self.ensure_capacity(end);
-        self.allocation[self.aligned_start + self.len..self.aligned_start + end].fill(0);
-        self.len = end;
+        let padded_len = align_up(self.len as u64) as usize;
+        self.ensure_capacity(padded_len);
+        self.allocation[self.aligned_start + self.len..self.aligned_start + padded_len].fill(0);
+        self.len = padded_len;
     }
 
     pub fn bytes(&self) -> &[u8] {

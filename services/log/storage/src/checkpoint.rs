@@ -29,15 +29,16 @@ use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
 const CHECKPOINT_VERSION: u8 = 1;
 const ENCODED_LANE_BYTES: usize = 64;
 const PRODUCER_HEADER_BYTES: usize = 23;
-const ENCODED_BATCH_BYTES: usize = 32;
+const ENCODED_RECENT_BATCH_BYTES: usize = 32;
 /// Maximum number of lanes in one checkpoint.
-pub const CHECKPOINT_LANES_MAX: usize = 200_000;
+pub const MAX_CHECKPOINT_LANES: usize = 200_000;
 /// Maximum number of producers in one checkpoint. Those that wrote most recently are kept.
 pub const CHECKPOINT_PRODUCERS_MAX: usize = 20_000;
 
-const PRODUCER_BYTES_MAX: usize = PRODUCER_HEADER_BYTES + MAX_RECENT_BATCHES * ENCODED_BATCH_BYTES;
+const MAX_ENCODED_PRODUCER_BYTES: usize =
+    PRODUCER_HEADER_BYTES + MAX_RECENT_BATCHES * ENCODED_RECENT_BATCH_BYTES;
 const _: () = assert!(
-    9 + CHECKPOINT_LANES_MAX * ENCODED_LANE_BYTES + CHECKPOINT_PRODUCERS_MAX * PRODUCER_BYTES_MAX
+    9 + MAX_CHECKPOINT_LANES * ENCODED_LANE_BYTES + CHECKPOINT_PRODUCERS_MAX * MAX_ENCODED_PRODUCER_BYTES
         <= FRAME_PAYLOAD_BYTES_MAX
 );
 
@@ -85,7 +86,8 @@ pub struct DroppedRun {
 }
 
 impl DroppedRun {
-    /// Starts a run of dropped frames with one frame. `timestamp` is the highest timestamp of that frame's events.
+    /// Creates a run of dropped frames that contains only the frame with `header`. `timestamp` is the highest timestamp
+    /// of that frame's events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
         let (lanes, producers) = Default::default();
         let mut run = Self { first_seq: header.seq, last_header: *header, lanes, producers };
@@ -129,7 +131,7 @@ impl DroppedRun {
         self.lanes.iter().map(|((stream, partition), lane)| (*stream, *partition, lane))
     }
 
-    /// Returns the state of the producers that have recent batches in the run.
+    /// Returns the state of each producer that has recent batches among these dropped frames.
     pub fn producers(&self) -> impl Iterator<Item = (StreamId, Partition, ProducerId, &ProducerState)> {
         self.producers.iter().map(|((stream, partition, id), state)| (*stream, *partition, *id, state))
     }
@@ -145,7 +147,8 @@ impl DroppedRun {
         producer_entry.or_insert_with(|| ProducerState::new(epoch)).add(epoch, batch);
     }
 
-    /// Returns the encoded size of the checkpoint frame. This is an upper bound if producers are omitted.
+    /// Returns the encoded size of the checkpoint frame, including all producer state. A frame that omits producer
+    /// state is smaller.
     pub(crate) fn frame_len(&self) -> usize {
         let batch_count: usize = self.producers.values().map(|state| state.batches.len()).sum();
         let lane_bytes = self.lanes.len() * ENCODED_LANE_BYTES;
@@ -153,10 +156,10 @@ impl DroppedRun {
             + 9
             + lane_bytes
             + self.producers.len() * PRODUCER_HEADER_BYTES
-            + batch_count * ENCODED_BATCH_BYTES
+            + batch_count * ENCODED_RECENT_BATCH_BYTES
     }
 
-    /// Extends the run with the next frame.
+    /// Extends this run of deleted frames with the frame that follows it in the log.
     pub fn add(&mut self, header: &FrameHeader, timestamp: Timestamp) {
         debug_assert_eq!(header.seq, self.last_seq().next(), "a run has no gap");
         self.add_to_lane_summary(header, timestamp);
@@ -166,7 +169,7 @@ impl DroppedRun {
     /// Appends `next_run` if it is adjacent and both runs fit in one checkpoint. Returns whether it was appended.
     pub fn try_append(&mut self, next_run: &Self) -> bool {
         if next_run.first_seq != self.last_seq().next()
-            || self.lanes.len() + next_run.lanes.len() > CHECKPOINT_LANES_MAX
+            || self.lanes.len() + next_run.lanes.len() > MAX_CHECKPOINT_LANES
         {
             return false;
         }
@@ -189,10 +192,10 @@ impl DroppedRun {
         true
     }
 
-    /// Narrows the run of deleted frames to those that a replica lacks, given that its next frame is `first_seq`.
-    /// `retained_start` returns a lane's start offset on that replica, so that the replica keeps the events that it
-    /// already has.
-    pub fn for_replica(
+    /// Narrows this run of deleted frames to the frames that a replica lacks. `first_seq` is the next frame that the
+    /// replica needs. `retained_start` returns a lane's start offset on the replica, which lets the replica keep the
+    /// events that it already has.
+    pub fn trim_for_replica(
         mut self,
         first_seq: Seq,
         mut retained_start: impl FnMut(StreamId, Partition) -> Option<Offset>,
@@ -226,9 +229,10 @@ impl DroppedRun {
             payload.put_u64_le(lane.last_timestamp.0);
         }
         let min_seq = self.min_included_seq();
-        let included_producers = || self.producers.iter().filter(|(_, state)| state.last_seq() >= min_seq);
-        payload.put_u32_le(included_producers().count() as u32);
-        for ((stream, partition, id), ProducerState { epoch, batches }) in included_producers() {
+        let iter_included_producers =
+            || self.producers.iter().filter(|(_, state)| state.last_seq() >= min_seq);
+        payload.put_u32_le(iter_included_producers().count() as u32);
+        for ((stream, partition, id), ProducerState { epoch, batches }) in iter_included_producers() {
             payload.put_u64_le(stream.0);
             payload.put_u32_le(partition.0);
             payload.put_i64_le(id.0);
@@ -257,8 +261,8 @@ impl DroppedRun {
         frame
     }
 
-    /// Returns the cutoff for including a producer in the checkpoint: its last batch must be at or after this seq.
-    /// `None` if all producers fit.
+    /// Returns the lowest seq that a producer's last batch may have for the producer to be included in the checkpoint.
+    /// Returns `None` if the checkpoint has room for all producers.
     fn min_included_seq(&self) -> Option<Seq> {
         let excess_producers =
             self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
@@ -295,16 +299,17 @@ impl DroppedRun {
     }
 }
 
-type DecodedPayload = (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<ProducerKey, ProducerState>);
+type DecodedCheckpointPayload =
+    (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<ProducerKey, ProducerState>);
 
 /// Decodes a checkpoint payload. Returns `None` if it is malformed or has another version.
-fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
+fn decode_payload(mut payload: &[u8]) -> Option<DecodedCheckpointPayload> {
     let bytes = &mut payload;
     if bytes.try_get_u8().ok()? != CHECKPOINT_VERSION {
         return None;
     }
-    let (mut lanes, mut producers) = DecodedPayload::default();
-    for _ in 0..read_count(bytes, ENCODED_LANE_BYTES, CHECKPOINT_LANES_MAX)? {
+    let (mut lanes, mut producers) = DecodedCheckpointPayload::default();
+    for _ in 0..decode_item_count(bytes, ENCODED_LANE_BYTES, MAX_CHECKPOINT_LANES)? {
         let map_key = (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let lane = DroppedLane {
             tenant: TenantId(bytes.try_get_u32_le().ok()?),
@@ -317,7 +322,7 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
         };
         lanes.insert(map_key, lane);
     }
-    for _ in 0..read_count(bytes, PRODUCER_HEADER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
+    for _ in 0..decode_item_count(bytes, PRODUCER_HEADER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
         let (stream, partition) =
             (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let (id, epoch) =
@@ -333,7 +338,7 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
 }
 
 /// Reads an item count, and checks it against `max_count` and the remaining bytes.
-fn read_count(bytes: &mut &[u8], min_item_bytes: usize, max_count: usize) -> Option<usize> {
+fn decode_item_count(bytes: &mut &[u8], min_item_bytes: usize, max_count: usize) -> Option<usize> {
     let item_count = bytes.try_get_u32_le().ok()? as usize;
     (item_count <= max_count && item_count * min_item_bytes <= bytes.len()).then_some(item_count)
 }
@@ -392,7 +397,7 @@ mod tests {
             (frame.header.seq, frame.header.last_seq(), frame.header.log_epoch),
             (Seq(1), Seq(3), LogEpoch(1))
         );
-        assert!(fourth_frame.follows(frame.header.chain_hash));
+        assert!(fourth_frame.directly_follows(frame.header.chain_hash));
         let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
         let lanes: Vec<_> = decoded
             .lanes()
@@ -400,11 +405,12 @@ mod tests {
             .collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
         assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
-        let remaining_run = decoded.for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
-        let start_offsets: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start.0).collect();
-        let remaining_run = remaining_run.to_checkpoint().header;
+        let remaining_header =
+            decoded.trim_for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
+        let start_offsets: Vec<_> = remaining_header.lanes().map(|(_, _, lane)| lane.start.0).collect();
+        let remaining_header = remaining_header.to_checkpoint().header;
         assert_eq!(
-            (remaining_run.seq, remaining_run.last_seq(), start_offsets),
+            (remaining_header.seq, remaining_header.last_seq(), start_offsets),
             (Seq(2), Seq(3), vec![3, 1])
         );
         assert!(DroppedRun::from_checkpoint(&first_frame).is_err());
@@ -418,9 +424,9 @@ mod tests {
 
     /// Returns a run of frames `first` to `last` in one lane. Each frame's producer ID equals its seq.
     fn dropped_run(first: u64, last: u64) -> DroppedRun {
-        let header = |seq| events_frame(seq, 7, seq, 1, ChainHash::GENESIS).header;
-        let mut run = DroppedRun::new(&header(first), Timestamp(1));
-        (first + 1..=last).for_each(|seq| run.add(&header(seq), Timestamp(1)));
+        let header_at = |seq| events_frame(seq, 7, seq, 1, ChainHash::GENESIS).header;
+        let mut run = DroppedRun::new(&header_at(first), Timestamp(1));
+        (first + 1..=last).for_each(|seq| run.add(&header_at(seq), Timestamp(1)));
         for seq in first..=last {
             run.record_batch(
                 (StreamId(7), Partition(0), ProducerId(seq as i64)),
@@ -447,7 +453,7 @@ mod tests {
             run.producers().map(|(_, _, id, state)| (id.0, seqs_of(state))).collect::<Vec<(i64, Vec<u64>)>>()
         };
         assert_eq!(batch_seqs(&decoded), [(1, vec![1, 4]), (2, vec![2]), (3, vec![3]), (4, vec![4])]);
-        let remaining_run = decoded.for_replica(Seq(3), |_, _| None);
+        let remaining_run = decoded.trim_for_replica(Seq(3), |_, _| None);
         assert_eq!(
             batch_seqs(&remaining_run),
             [(1, vec![4]), (3, vec![3]), (4, vec![4])],
@@ -458,9 +464,9 @@ mod tests {
     #[test]
     fn checkpoint_keeps_most_recent_producers_when_over_limit() {
         let producer_count = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
-        let included_producers =
+        let decoded_run =
             DroppedRun::from_checkpoint(&dropped_run(1, producer_count).to_checkpoint()).unwrap();
-        assert!(included_producers.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=producer_count));
+        assert!(decoded_run.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=producer_count));
     }
 
     #[test]

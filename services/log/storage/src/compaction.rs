@@ -9,18 +9,19 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId};
 
 use crate::index::{CompactionResult, Index, IndexError};
-use crate::record::{Entry, RECORD_BYTES};
+use crate::record::{Entry, FIXED_RECORD_BYTES};
 use crate::volume::{ReadError, ScannedEntry, ScannedFile, ScannedRound, VolumeReader};
 use crate::{DroppedRun, FrameHeader, FrameKind, FrameLocation, invariants};
 
 /// Maximum number of frames rewritten in one step.
 const MAX_FRAMES_PER_STEP: usize = 1024;
 /// Number of producers read from the index at a time.
-const PRODUCER_BATCH_SIZE: usize = 1024;
-/// A checkpoint up to this size is always merged with its neighbours; a larger one only if it is at most
-/// `MAX_MERGE_RATIO` times the neighbour's size. This keeps checkpoints few without repeatedly rewriting large ones.
+const PRODUCERS_PER_READ: usize = 1024;
+/// Size up to which a checkpoint is always merged with its neighbours. A larger checkpoint is merged only if it is at
+/// most `MAX_MERGE_SIZE_RATIO` times the neighbour's size. This rule keeps the number of checkpoints low without repeatedly
+/// rewriting large checkpoints.
 const SMALL_CHECKPOINT_BYTES: usize = 64 * 1024;
-const MAX_MERGE_RATIO: usize = 8;
+const MAX_MERGE_SIZE_RATIO: usize = 8;
 
 /// An error from compacting a file.
 #[derive(Debug, thiserror::Error)]
@@ -63,13 +64,13 @@ pub struct CompactionStep {
 }
 
 impl Compaction {
-    /// Plans the compaction of a scanned file, or returns `None` if it cannot be compacted now.
+    /// Plans the compaction of a scanned file, or returns `None` if the file cannot be compacted now.
     ///
-    /// `log_ends` has each shard's last seq, read after the scan; 0 if the log was fully truncated. A shard missing
-    /// from `log_ends` has an unknown end and pins the file.
+    /// `log_ends` has each shard's last seq, read after the scan, or 0 if the log was fully truncated. A shard that is
+    /// missing from `log_ends` has an unknown end, which prevents the compaction.
     ///
     /// # Errors
-    /// See [`CompactionError`].
+    /// Fails if a frame or the index cannot be read, or if a checkpoint frame cannot be decoded.
     pub fn plan(
         scanned_file: &ScannedFile,
         log_ends: &BTreeMap<ShardId, Seq>,
@@ -78,7 +79,7 @@ impl Compaction {
     ) -> Result<Option<Self>, CompactionError> {
         let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
             BTreeMap::new();
-        let mut location_cache = LocationCache { index, prefetched: HashMap::new() };
+        let mut location_cache = LocationCache { index, prefetched_locations: HashMap::new() };
         // Do not compact a file that has any damage, because the scan may have missed live frames in the damaged part.
         let Ok(file_header) = &scanned_file.header else { return Ok(None) };
         let is_intact = |(round, number): (&ScannedRound, u64)| {
@@ -91,8 +92,8 @@ impl Compaction {
             let ScannedEntry::Frame { header, location, .. } = entry else { continue };
             let shard = header.shard_id();
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
-                // A frame beyond the log end was truncated and never replaced. It stays dead, because new appends go
-                // to other files.
+                // A frame beyond the log end was truncated and never replaced. This copy can never become live again,
+                // because new appends go to other files.
                 if log_ends.get(&shard).is_some_and(|end| *end < header.seq) {
                     continue;
                 }
@@ -113,14 +114,14 @@ impl Compaction {
                         let lane = header.lane();
                         let lane_start = match lane_starts.get(&lane) {
                             Some(lane_start) => *lane_start,
-                            None => index.lane(lane)?.map_or(Offset(u64::MAX), |state| state.start),
+                            None => index.lane(lane)?.map_or(Offset(u64::MAX), |state| state.start_offset),
                         };
                         lane_starts.insert(lane, lane_start);
                         header.next_offset() > lane_start
                     }
                     // A damaged frame is retained until it is repaired.
                     FrameKind::CursorCommit => {
-                        let frame = volume.read_expecting(location, shard, header.seq);
+                        let frame = volume.read_expected_frame(location, shard, header.seq);
                         invariants::must_retain_frame(
                             frame.map_or(Ok(true), |frame| index.has_live_rows(&frame))?,
                         )
@@ -130,7 +131,7 @@ impl Compaction {
                 if is_live {
                     compaction.live_frames.push_back((header, location));
                 } else {
-                    compaction.push_dropped(dropped_run_for_frame(&header, location, volume)?);
+                    compaction.push_dropped_run(dropped_run_for_frame(&header, location, volume)?);
                     if header.kind == FrameKind::Events {
                         trimmed_lanes.insert(header.lane());
                     }
@@ -139,14 +140,14 @@ impl Compaction {
             for lane in trimmed_lanes {
                 compaction.attach_producer_batches(lane, index)?;
             }
-            compaction.merge_adjacent_checkpoints(shard, file_header.number, index, volume)?;
+            compaction.merge_adjacent_checkpoints(shard, file_header.file_number, index, volume)?;
             shards.push_back((shard, compaction));
         }
         let last_round_number = scanned_file
             .rounds
             .last()
             .map_or(file_header.first_round.saturating_sub(1), |last| last.header.round_number);
-        Ok(Some(Self { file_number: file_header.number, last_round_number, shards }))
+        Ok(Some(Self { file_number: file_header.file_number, last_round_number, shards }))
     }
 
     /// Returns the number of the file's last write round (one write and fsync).
@@ -162,14 +163,14 @@ impl Compaction {
         let frames = live_frames
             .map(|(_, location)| u64::from(location.len))
             .chain(dropped_runs.map(|run| run.frame_len() as u64));
-        frames.map(|bytes| RECORD_BYTES as u64 + bytes).sum()
+        frames.map(|bytes| FIXED_RECORD_BYTES as u64 + bytes).sum()
     }
 
     /// Returns the next entries to write (about `max_bytes`, at least one frame), or `None` when the compaction is
     /// complete.
     ///
     /// # Errors
-    /// See [`CompactionError`].
+    /// [`CompactionError`] if the file cannot be compacted, for example because a live frame is unreadable.
     pub fn next_step(
         &mut self,
         volume: &VolumeReader,
@@ -205,8 +206,9 @@ impl Compaction {
 }
 
 impl ShardCompaction {
-    /// Appends a dropped range, in log order, merging it with the previous one if they are adjacent.
-    fn push_dropped(&mut self, run: DroppedRun) {
+    /// Appends a run of dropped frames, and merges it into the previous run if the two are adjacent. Runs must be
+    /// pushed in log order.
+    fn push_dropped_run(&mut self, run: DroppedRun) {
         if self.dropped_runs.back_mut().is_none_or(|last_run| !last_run.try_append(&run)) {
             self.dropped_runs.push_back(run);
         }
@@ -217,7 +219,7 @@ impl ShardCompaction {
     fn attach_producer_batches(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
         let mut next_producer_id = Some(ProducerId(0));
         while let Some(first_id) = next_producer_id {
-            let producers = index.producers_of(lane, first_id, PRODUCER_BATCH_SIZE)?;
+            let producers = index.producers_of(lane, first_id, PRODUCERS_PER_READ)?;
             for (id, state) in &producers {
                 for batch in &state.batches {
                     let run_index = self.dropped_runs.partition_point(|run| run.last_seq() < batch.seq);
@@ -228,7 +230,7 @@ impl ShardCompaction {
                     }
                 }
             }
-            let last_producer = producers.last().filter(|_| producers.len() == PRODUCER_BATCH_SIZE);
+            let last_producer = producers.last().filter(|_| producers.len() == PRODUCERS_PER_READ);
             next_producer_id =
                 last_producer.and_then(|(last_producer, _)| last_producer.0.checked_add(1)).map(ProducerId);
         }
@@ -246,33 +248,36 @@ impl ShardCompaction {
     ) -> Result<(), CompactionError> {
         let load_neighbour =
             |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
-                let Some((first, last, location)) = index.dropped_range(shard, seq)? else { return Ok(None) };
-                // Skip a checkpoint that is not yet durable in the index. After a crash, recovery would replay it and
-                // duplicate the merged range.
-                if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
+                let Some((first, previous_run, location)) = index.dropped_range(shard, seq)? else {
+                    return Ok(None);
+                };
+                // Do not merge with a checkpoint that is not yet durable in the index. After a crash, recovery would
+                // replay that checkpoint as well as the merged one, and so duplicate its range.
+                if index.durable_mark(shard).is_none_or(|mark| mark.seq < previous_run) {
                     return Ok(None);
                 }
                 let is_worth_merging = location.len as usize
-                    <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
-                // Do not load a checkpoint from the file being compacted, because it is already among the dropped
-                // runs.
+                    <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_SIZE_RATIO * merged_with.frame_len());
+                // Skip a checkpoint that is in the file being compacted, because `dropped_runs` already includes that
+                // checkpoint's frames.
                 if location.file_number == file || !is_worth_merging {
                     return Ok(None);
                 }
                 // Leave a damaged checkpoint as it is.
-                let Ok(frame) = volume.read_expecting(location, shard, first) else { return Ok(None) };
+                let Ok(frame) = volume.read_expected_frame(location, shard, first) else { return Ok(None) };
                 DroppedRun::from_checkpoint(&frame)
                     .map(Some)
                     .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
             };
         for run in std::mem::take(&mut self.dropped_runs) {
-            // First try to join the previous run of dropped frames, which may have become adjacent by merging with
-            // another file's checkpoint.
-            let mut last = self.dropped_runs.pop_back();
-            let joined_previous = last.as_mut().is_some_and(|last| last.try_append(&run));
-            let mut merged_run = if joined_previous { last.take().unwrap_or(run) } else { run };
-            self.dropped_runs.extend(last);
-            while !joined_previous
+            // First try to append `run` to the previous run of dropped frames. That previous run may now be adjacent
+            // to `run`, if it was extended by merging with a checkpoint from another file.
+            let mut previous_run = self.dropped_runs.pop_back();
+            let merged_with_previous =
+                previous_run.as_mut().is_some_and(|previous_run| previous_run.try_append(&run));
+            let mut merged_run = if merged_with_previous { previous_run.take().unwrap_or(run) } else { run };
+            self.dropped_runs.extend(previous_run);
+            while !merged_with_previous
                 && let Some(mut preceding_run) = load_neighbour(merged_run.first_seq().prev(), &merged_run)?
                 && preceding_run.try_append(&merged_run)
             {
@@ -291,8 +296,8 @@ impl CompactionStep {
     /// Returns the index update to apply once the entries are synced at `locations`.
     pub fn into_result(self, locations: &[Option<FrameLocation>]) -> CompactionResult {
         let mut locations = locations.iter().copied().flatten();
-        let live = self.live_frames.into_iter().zip(locations.by_ref());
-        let moved_frames = live.map(|((header, from), to)| (header, from, to)).collect();
+        let frames_with_new_locations = self.live_frames.into_iter().zip(locations.by_ref());
+        let moved_frames = frames_with_new_locations.map(|((header, from), to)| (header, from, to)).collect();
         CompactionResult {
             file_number: self.file_number,
             moved_frames,
@@ -307,30 +312,31 @@ fn dropped_run_for_frame(
     volume: &VolumeReader,
 ) -> Result<DroppedRun, CompactionError> {
     if header.kind != FrameKind::Checkpoint {
-        // Use the frame's HLC as its timestamp, to avoid reading the payload for the producer's timestamp.
+        // Use the frame's HLC time in place of the producer's timestamp, which could only be found by reading the
+        // payload.
         return Ok(DroppedRun::new(header, header.hlc.time()));
     }
     let (shard, seq) = (header.shard_id(), header.seq);
-    let frame = volume.read_expecting(location, shard, seq)?;
+    let frame = volume.read_expected_frame(location, shard, seq)?;
     DroppedRun::from_checkpoint(&frame).map_err(|reason| CompactionError::Checkpoint(shard, seq, reason))
 }
 
 /// Prefetches frame locations in seq order, so that each index entry is read once.
 struct LocationCache<'a> {
     index: &'a Index,
-    prefetched: HashMap<ShardId, VecDeque<(Seq, FrameLocation)>>,
+    prefetched_locations: HashMap<ShardId, VecDeque<(Seq, FrameLocation)>>,
 }
 
 impl LocationCache<'_> {
     fn location(&mut self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
-        let queue = self.prefetched.entry(shard).or_default();
+        let queue = self.prefetched_locations.entry(shard).or_default();
         while queue.pop_front_if(|(buffered_seq, _)| *buffered_seq < seq).is_some() {}
         if queue.is_empty() {
             queue.extend(self.index.locations(shard, seq, MAX_FRAMES_PER_STEP)?);
         }
         if queue.front().is_some_and(|(buffered_seq, _)| *buffered_seq > seq) {
-            // Query the index directly, because `seq` precedes the prefetched range. Rewritten frames are out of seq
-            // order.
+            // Query the index directly, because `seq` precedes the prefetched range. This happens because rewritten
+            // frames are not stored in seq order.
             return self.index.location(shard, seq);
         }
         Ok(queue.front().filter(|(buffered_seq, _)| *buffered_seq == seq).map(|(_, location)| *location))

@@ -236,7 +236,7 @@ impl FrameHeader {
 
     /// Returns whether this header's chain hash follows from `prev_chain_hash`. Always true for a checkpoint, which
     /// carries the hash of the last frame it replaces and so cannot be checked.
-    pub fn follows(&self, prev_chain_hash: ChainHash) -> bool {
+    pub fn follows_chain_hash(&self, prev_chain_hash: ChainHash) -> bool {
         self.kind == FrameKind::Checkpoint || self.chain_hash_after(prev_chain_hash) == self.chain_hash
     }
 
@@ -311,8 +311,8 @@ impl Frame {
     }
 
     /// Returns whether this frame directly follows the frame whose chain hash is `prev_chain_hash`.
-    pub fn follows(&self, prev_chain_hash: ChainHash) -> bool {
-        self.header.follows(prev_chain_hash)
+    pub fn directly_follows(&self, prev_chain_hash: ChainHash) -> bool {
+        self.header.follows_chain_hash(prev_chain_hash)
     }
 
     /// The length of header and payload.

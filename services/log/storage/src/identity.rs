@@ -3,8 +3,8 @@
 //! A directory that belongs to another node, or was written by a newer version, is rejected without any write.
 //!
 //! `volume.meta` is written once; `volume.boot` holds the boot counter. Each file contains the same block twice, so a
-//! single bit flip neither loses the volume's secret nor prevents a start. A block is [`BLOCK`] bytes, little endian,
-//! with zeros between the fields and the CRC:
+//! single bit flip neither loses the volume's secret nor prevents a start. A block is [`BLOCK_BYTES`] bytes, little
+//! endian, with zeros between the fields and the CRC:
 //!
 //! | offset | bytes | volume.meta | volume.boot |
 //! | --- | --- | --- | --- |
@@ -141,7 +141,7 @@ impl DiskIdentity {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn format_with(
+    pub fn format_with_secret(
         disk: &dyn Disk,
         cluster: ClusterUuid,
         node: NodeId,
@@ -209,11 +209,12 @@ impl DiskIdentity {
         })
     }
 
-    /// Returns the number of process starts on this disk. Writes nothing.
+    /// Returns the boot counter: the number of process starts on this disk. Writes nothing.
     ///
     /// # Errors
-    /// Fails if the counter is too new, corrupt or missing, or on an I/O error. A missing counter is accepted only if
-    /// the volume was never used, because restarting from one would reuse boot numbers and the ids derived from them.
+    /// Fails if the counter file has too new a format, is corrupt or is missing, or on an I/O error. A missing counter
+    /// is accepted only if the volume was never used, because counting from 1 again would reuse boot numbers and the
+    /// ids derived from them.
     pub fn last_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
         match read_file(disk, BOOT_FILE)? {
             None if disk
@@ -238,12 +239,12 @@ impl DiskIdentity {
     pub fn increment_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
         let last_boot = Self::last_boot(disk)?;
         free_space_for_startup(disk).map_err(io_error("free space for", BOOT_FILE))?;
-        let boot = Boot(last_boot.0 + 1);
-        let mut block = new_block(BOOT_MAGIC);
-        block[16..24].copy_from_slice(&boot.0.to_le_bytes());
+        let boot_number = Boot(last_boot.0 + 1);
+        let mut block = new_block_with_header(BOOT_MAGIC);
+        block[16..24].copy_from_slice(&boot_number.0.to_le_bytes());
         write_crc(&mut block);
         replace_file(disk, BOOT_FILE, "volume.boot.part", &block.repeat(2))?;
-        Ok(boot)
+        Ok(boot_number)
     }
 
     fn store(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
@@ -251,7 +252,7 @@ impl DiskIdentity {
     }
 
     fn encode(&self) -> [u8; BLOCK_BYTES] {
-        let mut block = new_block(META_MAGIC);
+        let mut block = new_block_with_header(META_MAGIC);
         block[12..16].copy_from_slice(&self.node.0.to_le_bytes());
         block[16..32].copy_from_slice(self.cluster.0.as_bytes());
         block[32..48].copy_from_slice(self.disk.0.as_bytes());
@@ -286,7 +287,7 @@ fn find_node_file(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
     Ok(file_names.into_iter().find(is_node_file))
 }
 
-fn new_block(magic: &[u8; 8]) -> [u8; BLOCK_BYTES] {
+fn new_block_with_header(magic: &[u8; 8]) -> [u8; BLOCK_BYTES] {
     let mut block = [0u8; BLOCK_BYTES];
     block[..8].copy_from_slice(magic);
     block[8..12].copy_from_slice(&DISK_FORMAT.to_le_bytes());
@@ -310,7 +311,7 @@ fn first_valid_block<'a>(
         .ok_or(IdentityError::Damaged(name))?
 }
 
-/// Returns the block if its CRC matches, or `None` if it is corrupt.
+/// Returns the block, or `None` if it is too short or has the wrong magic bytes or CRC.
 fn verify_block<'a>(
     block: &'a [u8],
     magic: &[u8; 8],
@@ -367,7 +368,7 @@ fn io_error(action: &'static str, name: &'static str) -> impl FnOnce(io::Error) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{PowerLoss, SimDisk};
+    use crate::disk::{PowerLossMode, SimDisk};
 
     const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(7));
 
@@ -377,7 +378,7 @@ mod tests {
         assert!(matches!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)), Err(IdentityError::NotFormatted)));
         let identity = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
         assert!(matches!(DiskIdentity::format(&disk, CLUSTER, NodeId(1)), Err(IdentityError::NotEmpty(_))));
-        disk.lose_power(PowerLoss::KeepNone);
+        disk.lose_power(PowerLossMode::KeepNone);
         assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), identity);
         let other_cluster = ClusterUuid(Uuid::from_u128(8));
         assert!(matches!(
@@ -464,11 +465,11 @@ mod tests {
                 for _ in 0..2 {
                     last_boot = DiskIdentity::increment_boot(&disk).unwrap();
                 }
-                disk.crash_at(disk.op_count() + ops_until_crash + 1);
+                disk.crash_at_operation(disk.op_count() + ops_until_crash + 1);
                 while let Ok(boot) = DiskIdentity::increment_boot(&disk) {
                     last_boot = boot;
                 }
-                disk.lose_power(PowerLoss::KeepRandom);
+                disk.lose_power(PowerLossMode::KeepRandom);
                 let next_boot = DiskIdentity::increment_boot(&disk).unwrap();
                 assert!(
                     next_boot > last_boot,
@@ -496,7 +497,7 @@ mod tests {
                 let next_boot = DiskIdentity::increment_boot(&disk).unwrap();
                 assert!(next_boot > last_boot, "seed {seed}: {next_boot} after {last_boot}");
                 last_boot = next_boot;
-                disk.lose_power(PowerLoss::KeepNone);
+                disk.lose_power(PowerLossMode::KeepNone);
                 assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), identity);
             }
         }

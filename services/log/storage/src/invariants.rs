@@ -5,8 +5,9 @@
 
 use meridian_types::mutant::{self, Mutant};
 
-/// The end of each shard's log must be recorded again before a volume file is released. Otherwise truncated frames
-/// would reappear once the file with their truncation record is gone.
+/// Returns whether the end of each shard's log must be recorded again before a volume file is released. This is always
+/// true, except in a mutation test: otherwise truncated frames would reappear once the file with their truncation
+/// record is gone.
 pub(crate) fn must_rewrite_log_ends() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }

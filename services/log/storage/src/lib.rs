@@ -26,7 +26,7 @@ mod writer;
 
 pub use aligned::BLOCK_BYTES;
 pub use checkpoint::{DroppedLane, DroppedRun};
-pub use disk::{Disk, DiskFile, PowerLoss, ReadOnlyDisk, RealDisk, SimDisk};
+pub use disk::{Disk, DiskFile, PowerLossMode, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
     ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
 };
@@ -40,8 +40,8 @@ pub use record::{Entry, Promise};
 pub use seq_ranges::SeqRanges;
 pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
 pub use volume::{
-    Damage, DamageKind, Extent, PendingReplayPoints, ReadError, Recovered, RecoveredShard, ReplayPoint,
+    Damage, DamageKind, Extent, PendingReplayPoints, ReadError, RecoveredShard, RecoveredVolume, ReplayPoint,
     RoundTiming, ScannedEntry, ScannedFile, ScannedRound, SpanReader, TornTail, Volume, VolumeConfig,
     VolumeError, VolumeReader, WriteError,
 };
-pub use writer::{Flushed, Submission, VolumeWriter, WriterConfig, WriterHandle};
+pub use writer::{FlushedSubmission, Submission, VolumeWriter, WriterConfig, WriterHandle};

@@ -25,7 +25,7 @@ pub struct RecentBatch {
 pub struct ProducerState {
     /// The highest epoch in which the producer has written.
     pub epoch: ProducerEpoch,
-    /// The latest batches in that epoch, oldest first; at most [`MAX_RECENT_BATCHES`].
+    /// The producer's latest batches in `epoch`, oldest first; at most [`MAX_RECENT_BATCHES`].
     pub batches: Vec<RecentBatch>,
 }
 
@@ -34,8 +34,11 @@ impl ProducerState {
         Self { epoch, batches: Vec::new() }
     }
 
-    /// Inserts a batch in seq order. A checkpoint may supply duplicate or out-of-order batches. A higher epoch resets
-    /// the state; a lower one is ignored, since the leader rejects it.
+    /// Records one of the producer's batches, keeping the batches in seq order. A checkpoint may supply duplicate or
+    /// out-of-order batches.
+    ///
+    /// A higher producer epoch resets the state. A batch with a lower epoch is ignored, since the leader rejects such
+    /// batches.
     pub(crate) fn add(&mut self, epoch: ProducerEpoch, batch: RecentBatch) {
         if epoch > self.epoch {
             *self = Self::new(epoch);

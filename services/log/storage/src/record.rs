@@ -1,6 +1,6 @@
 //! Encodes volume records: node-local metadata stored in rounds next to frames.
 //!
-//! Records are never replicated and never part of a shard's log. Each is [`RECORD_BYTES`] bytes, little endian, with
+//! Records are never replicated and never part of a shard's log. Each is [`FIXED_RECORD_BYTES`] bytes, little endian, with
 //! its own CRC:
 //!
 //! | offset | bytes | field |
@@ -38,8 +38,8 @@ use meridian_types::{Boot, LeaderEpoch, Origin, Seq, ShardId, ShardNo};
 use crate::frame::Frame;
 
 /// Kind bytes from this value up are records; lower ones are frames.
-pub const RECORD_KIND_MIN: u8 = 0x80;
-pub const RECORD_BYTES: usize = 32;
+pub const MIN_RECORD_KIND_BYTE: u8 = 0x80;
+pub const FIXED_RECORD_BYTES: usize = 32;
 /// The only record version that this build reads and writes.
 pub const RECORD_VERSION: u8 = 1;
 /// Kind byte of a [`Promise`].
@@ -48,7 +48,7 @@ pub const PROMISE_RECORD_KIND: u8 = 0x81;
 pub const TRUNCATION_RECORD_KIND: u8 = 0x82;
 /// Kind byte of the record that precedes a rewritten frame.
 pub const MOVED_RECORD_KIND: u8 = 0x83;
-/// Reserved kind byte for a range that a replica lacks.
+/// Kind byte reserved for a record that marks a range of frames missing from a replica.
 pub const GAP_RECORD_KIND: u8 = 0x84;
 /// Kind byte of a record that marks, or unmarks, the end of a shard's log as possibly lost to damage.
 pub const DOUBT_RECORD_KIND: u8 = 0x85;
@@ -61,7 +61,7 @@ pub struct Promise {
     pub shard: ShardId,
     /// The promised epoch. The replica rejects all lower epochs.
     pub epoch: LeaderEpoch,
-    /// Boot number of the process that made the promise.
+    /// Identifies the run of the node's process that promised the epoch.
     pub boot: Boot,
 }
 
@@ -72,7 +72,8 @@ pub enum Entry {
     Frame(Frame),
     /// A promise to reject lower leader epochs. The latest one for a shard wins.
     Promise(Promise),
-    /// Drops the shard's earlier-written frames from `from` on, whatever their epochs.
+    /// Truncates the shard's log: drops every previously written frame with a seq of at least `from`, whatever its
+    /// epoch.
     Truncation {
         shard: ShardId,
         /// The first seq that is dropped.
@@ -99,9 +100,9 @@ impl Entry {
     pub fn encoded_len(&self) -> usize {
         match self {
             Self::Frame(frame) => frame.encoded_len(),
-            Self::Moved(frame) => RECORD_BYTES + frame.encoded_len(),
+            Self::Moved(frame) => FIXED_RECORD_BYTES + frame.encoded_len(),
             Self::Promise(_) | Self::Truncation { .. } | Self::Doubt { .. } | Self::Applied { .. } => {
-                RECORD_BYTES
+                FIXED_RECORD_BYTES
             }
         }
     }
@@ -128,7 +129,7 @@ pub enum VolumeRecord {
         /// The first seq that is dropped.
         from: Seq,
     },
-    /// The frame of this shard and seq follows. See [`Entry::Moved`].
+    /// Announces that the next frame is a copy of a stored frame whose old location is damaged. See [`Entry::Moved`].
     Moved { shard: ShardId, seq: Seq },
     /// See [`Entry::Doubt`].
     Doubt {
@@ -148,7 +149,7 @@ pub enum VolumeRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The input ends in the middle of the record.
-    #[error("the record is truncated: {0} of {RECORD_BYTES} bytes")]
+    #[error("the record is truncated: {0} of {FIXED_RECORD_BYTES} bytes")]
     Short(usize),
     /// CRC mismatch: the record is corrupt.
     #[error("the record fails its CRC")]
@@ -159,7 +160,7 @@ pub enum RecordError {
 }
 
 impl VolumeRecord {
-    pub fn encode(&self) -> [u8; RECORD_BYTES] {
+    pub fn encode(&self) -> [u8; FIXED_RECORD_BYTES] {
         let (kind, shard, epoch_or_seq, boot_number) = match *self {
             Self::Promise(promise) => {
                 (PROMISE_RECORD_KIND, promise.shard, u64::from(promise.epoch.0), promise.boot.0)
@@ -169,7 +170,7 @@ impl VolumeRecord {
             Self::Doubt { shard, from } => (DOUBT_RECORD_KIND, shard, from.map_or(0, |from| from.0), 0),
             Self::Applied { shard, through } => (APPLIED_RECORD_KIND, shard, through.0, 0),
         };
-        let mut out = [0u8; RECORD_BYTES];
+        let mut out = [0u8; FIXED_RECORD_BYTES];
         out[0] = kind;
         out[1] = RECORD_VERSION;
         out[2..4].copy_from_slice(&shard.no.0.to_le_bytes());
@@ -186,7 +187,7 @@ impl VolumeRecord {
     /// # Errors
     /// Fails if the record is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let Some(record_bytes) = bytes.first_chunk::<RECORD_BYTES>() else {
+        let Some(record_bytes) = bytes.first_chunk::<FIXED_RECORD_BYTES>() else {
             return Err(RecordError::Short(bytes.len()));
         };
         if crc32c::crc32c(&record_bytes[..28])
@@ -223,13 +224,13 @@ impl VolumeRecord {
             record_bytes[22],
             record_bytes[23],
         ]);
-        let unknown_error = RecordError::Unknown { kind: record_bytes[0], version: record_bytes[1] };
+        let unknown_record_error = RecordError::Unknown { kind: record_bytes[0], version: record_bytes[1] };
         if record_bytes[1] != RECORD_VERSION || record_bytes[24..28] != [0; 4] {
-            return Err(unknown_error);
+            return Err(unknown_record_error);
         }
         match record_bytes[0] {
             PROMISE_RECORD_KIND => {
-                let epoch = LeaderEpoch(u32::try_from(epoch_or_seq).map_err(|_| unknown_error)?);
+                let epoch = LeaderEpoch(u32::try_from(epoch_or_seq).map_err(|_| unknown_record_error)?);
                 Ok(Self::Promise(Promise { shard, epoch, boot: Boot(boot_number) }))
             }
             TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, from: Seq(epoch_or_seq) }),
@@ -238,7 +239,7 @@ impl VolumeRecord {
                 Ok(Self::Doubt { shard, from: (epoch_or_seq > 0).then_some(Seq(epoch_or_seq)) })
             }
             APPLIED_RECORD_KIND => Ok(Self::Applied { shard, through: Seq(epoch_or_seq) }),
-            _ => Err(unknown_error),
+            _ => Err(unknown_record_error),
         }
     }
 }

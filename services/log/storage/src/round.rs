@@ -45,7 +45,7 @@ impl CrcSeed {
         Self(crc32c::crc32c_append(crc32c::crc32c(&secret.0), &generation.to_le_bytes()))
     }
 
-    /// The seeded CRC of some bytes.
+    /// Returns the CRC-32C of `bytes`, starting from this seed.
     pub fn crc(self, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(self.0, bytes)
     }
@@ -63,7 +63,7 @@ pub struct RoundHeader {
     pub body_len: u32,
     /// Number of entries.
     pub entry_count: u32,
-    /// The entries' CRC.
+    /// The CRC of the round's body, which holds the entries.
     pub body_crc: u32,
 }
 
@@ -101,17 +101,19 @@ impl RoundHeader {
         out
     }
 
-    /// Decodes the header at the start of `bytes`, which must be of `generation` and at `byte_offset` in its file.
+    /// Decodes the round header at the start of `bytes`. The header must match the file's `generation` and its own
+    /// position in the file, `byte_offset`.
     ///
     /// # Errors
-    /// Fails if no such round starts here, or if it is from a newer version.
+    /// Fails if no matching round starts here, or if the round was written by a newer version.
     pub fn decode(
         bytes: &[u8],
         secret: &VolumeSecret,
         generation: u64,
         byte_offset: u64,
     ) -> Result<Self, RoundError> {
-        // Data from a recycled file's earlier generation counts as free space, whichever version wrote it.
+        // A round from before the file was recycled has an earlier generation. Treat such a round as free space, even
+        // if a newer version wrote it.
         let is_same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
         if is_same_generation {
             Self::decode_any_generation(bytes, secret, byte_offset)
@@ -175,7 +177,7 @@ pub struct RoundBuilder {
     body_len: usize,
     entry_count: u32,
     /// Buffer position at which the last frame payload ends. Only records and frame headers follow it.
-    payload_end: usize,
+    last_payload_end: usize,
     /// Whether at least one whole sector contains no payload bytes.
     has_sector_without_payload: bool,
 }
@@ -187,7 +189,7 @@ impl RoundBuilder {
             buf: AlignedBuf::with_capacity(align_up((ROUND_HEADER_BYTES + capacity) as u64) as usize),
             body_len: 0,
             entry_count: 0,
-            payload_end: ROUND_HEADER_BYTES,
+            last_payload_end: ROUND_HEADER_BYTES,
             has_sector_without_payload: false,
         };
         builder.clear();
@@ -199,10 +201,11 @@ impl RoundBuilder {
         self.buf.extend(&[0; ROUND_HEADER_BYTES]);
         self.body_len = 0;
         self.entry_count = 0;
-        (self.payload_end, self.has_sector_without_payload) = (ROUND_HEADER_BYTES, false);
+        (self.last_payload_end, self.has_sector_without_payload) = (ROUND_HEADER_BYTES, false);
     }
 
-    /// Appends an entry and returns its offset in the round. For a moved frame, returns the offset of the frame itself.
+    /// Appends an entry and returns the entry's byte offset in the round. A moved frame is preceded by a record, and
+    /// the returned offset is that of the frame, after the record.
     pub fn push(&mut self, entry: &Entry) -> u64 {
         // Strip any padding left by an earlier `seal`. That happens after an empty write round, or after a write that
         // failed on a full disk.
@@ -230,9 +233,9 @@ impl RoundBuilder {
             self.buf.extend(&frame.header.encode());
             if !frame.payload.is_empty() {
                 self.has_sector_without_payload |=
-                    self.payload_end.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES <= self.buf.len();
+                    self.last_payload_end.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES <= self.buf.len();
                 self.buf.extend(&frame.payload);
-                self.payload_end = self.buf.len();
+                self.last_payload_end = self.buf.len();
             }
         }
         self.body_len = self.buf.len() - ROUND_HEADER_BYTES;
@@ -247,7 +250,7 @@ impl RoundBuilder {
     /// way. The round's CRC therefore cannot detect a stale sector that holds only records and headers.
     pub fn needs_zeroed_space(&self) -> bool {
         self.has_sector_without_payload
-            || self.payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
+            || self.last_payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
     }
 
     /// Returns the size in bytes of the entries added so far.
@@ -265,8 +268,8 @@ impl RoundBuilder {
         align_up((ROUND_HEADER_BYTES + self.body_len) as u64)
     }
 
-    /// Writes the header and padding, and returns whole blocks in aligned memory. May be called again with another
-    /// offset and number.
+    /// Writes the round's header and padding, and returns the round as whole blocks in aligned memory. May be called
+    /// again with a different `byte_offset` and `round_number`.
     pub fn seal(
         &mut self,
         secret: &VolumeSecret,

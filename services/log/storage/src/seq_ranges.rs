@@ -1,4 +1,5 @@
-//! A set of seqs stored as ranges, since damage is contiguous and can span a whole file.
+//! A set of seqs, stored as ranges. The set tracks damaged frames, which are usually consecutive and can fill a whole
+//! volume file.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -87,13 +88,13 @@ mod tests {
         fn matches_btree_set_model(steps in proptest::collection::vec((any::<bool>(), 1u64..40, 0u64..8), 0..60)) {
             let (mut ranges, mut model) = (SeqRanges::default(), BTreeSet::new());
             for (add, first, len) in steps {
-                let last = first + len;
+                let last_seq = first + len;
                 if add {
-                    ranges.insert(Seq(first)..=Seq(last));
-                    model.extend(first..=last);
+                    ranges.insert(Seq(first)..=Seq(last_seq));
+                    model.extend(first..=last_seq);
                 } else {
-                    ranges.remove(Seq(first)..=Seq(last));
-                    model.retain(|seq| !(first..=last).contains(seq));
+                    ranges.remove(Seq(first)..=Seq(last_seq));
+                    model.retain(|seq| !(first..=last_seq).contains(seq));
                 }
                 let listed_seqs: Vec<u64> = ranges.iter().flat_map(|r| r.start().0..=r.end().0).collect();
                 prop_assert!(listed_seqs.iter().eq(model.iter()), "{listed_seqs:?}");

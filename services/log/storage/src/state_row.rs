@@ -15,7 +15,7 @@ const PAYLOAD_VERSION: u8 = 1;
 /// Maximum number of rows in a frame.
 pub const MAX_STATE_ROWS: usize = u16::MAX as usize;
 pub const MAX_STATE_KEY_BYTES: usize = 1024;
-/// Key of the purge marker. No other key starts with this byte.
+/// Key of the row that [`StateRow::purge_marker`] creates. No other key starts with this byte.
 const PURGE_KEY: &[u8] = &[u8::MAX];
 
 /// A key-value pair of replicated state, stored in a shard's log.
@@ -36,10 +36,11 @@ impl StateRow {
         Self { key: Bytes::from_static(PURGE_KEY), value: Bytes::copy_from_slice(&through.0.to_le_bytes()) }
     }
 
-    /// Returns the seq up to which this marker purges rows, or `None` for an ordinary row.
+    /// If this row is a purge marker, returns the seq up to which it purges rows. Returns `None` for an ordinary row.
     pub fn purges_through(&self) -> Option<Seq> {
-        let through = <[u8; 8]>::try_from(&self.value[..]).ok().filter(|_| self.key[..] == *PURGE_KEY);
-        through.map(|through| Seq(u64::from_le_bytes(through)))
+        let purge_seq_bytes =
+            <[u8; 8]>::try_from(&self.value[..]).ok().filter(|_| self.key[..] == *PURGE_KEY);
+        purge_seq_bytes.map(|purge_seq_bytes| Seq(u64::from_le_bytes(purge_seq_bytes)))
     }
 
     pub fn encoded_len(&self) -> usize {
@@ -72,15 +73,15 @@ impl StateRow {
             return None;
         }
         let row_count = remaining_bytes.try_get_u16_le().ok()?;
-        let take_bytes = |len: usize, remaining_bytes: &mut Bytes| {
-            (len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(len))
+        let take_bytes = |value_len: usize, remaining_bytes: &mut Bytes| {
+            (value_len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(value_len))
         };
         let mut rows = Vec::with_capacity(usize::from(row_count).min(remaining_bytes.len() / 6));
         for _ in 0..row_count {
-            let len = usize::from(remaining_bytes.try_get_u16_le().ok()?);
-            let key = take_bytes(len, &mut remaining_bytes)?;
-            let len = usize::try_from(remaining_bytes.try_get_u32_le().ok()?).ok()?;
-            rows.push(Self { key, value: take_bytes(len, &mut remaining_bytes)? });
+            let value_len = usize::from(remaining_bytes.try_get_u16_le().ok()?);
+            let key = take_bytes(value_len, &mut remaining_bytes)?;
+            let value_len = usize::try_from(remaining_bytes.try_get_u32_le().ok()?).ok()?;
+            rows.push(Self { key, value: take_bytes(value_len, &mut remaining_bytes)? });
         }
         remaining_bytes.is_empty().then_some(rows)
     }

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-const MAX_ENVIRONMENT_CHARS: usize = 40;
+const MAX_ENVIRONMENT_NAME_CHARS: usize = 40;
 
 /// `[console]`: the console for browsers, which the admin listener serves at `/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -29,21 +29,23 @@ impl ConsoleSection {
     /// Returns the name of the first invalid `[console]` setting, and the reason.
     pub(super) fn find_invalid_setting(&self) -> Option<(&'static str, String)> {
         let Self { environment, colour, hosts } = self;
-        if environment.chars().count() > MAX_ENVIRONMENT_CHARS || environment.chars().any(char::is_control) {
+        if environment.chars().count() > MAX_ENVIRONMENT_NAME_CHARS
+            || environment.chars().any(char::is_control)
+        {
             return Some((
                 "environment",
-                format!("must be a single line of at most {MAX_ENVIRONMENT_CHARS} characters"),
+                format!("must be a single line of at most {MAX_ENVIRONMENT_NAME_CHARS} characters"),
             ));
         }
         let hex_digits = colour.strip_prefix('#').filter(|hex_digits| hex_digits.len() == 6);
         if !hex_digits.is_some_and(|hex_digits| hex_digits.bytes().all(|byte| byte.is_ascii_hexdigit())) {
             return Some(("colour", format!("invalid colour {colour:?}: expected #rrggbb, such as #b3261e")));
         }
-        let is_host_name = |host: &String| {
+        let is_host_name = |invalid_host: &String| {
             let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-            !host.is_empty() && host.bytes().all(is_host_byte)
+            !invalid_host.is_empty() && invalid_host.bytes().all(is_host_byte)
         };
-        let host = hosts.iter().find(|host| !is_host_name(host))?;
-        Some(("hosts", format!("invalid host name {host:?}: omit the scheme (http://) and the port")))
+        let invalid_host = hosts.iter().find(|invalid_host| !is_host_name(invalid_host))?;
+        Some(("hosts", format!("invalid host name {invalid_host:?}: omit the scheme (http://) and the port")))
     }
 }

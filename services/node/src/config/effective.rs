@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::{
     AuthSection, ClusterSection, ConsoleSection, KafkaSection, LimitsSection, ListenSection, LogSection,
     NodeConfig, NodeSection, PlacementSection, RaftSection, RuntimeSection, StorageSection, TelemetrySection,
-    TlsSection, WanTable,
+    TlsSection, WanRoundTripTable,
 };
 
 /// Like [`NodeConfig`], but also serialises the sections that have only default values.
@@ -22,7 +22,7 @@ struct EffectiveConfig<'a> {
     storage: &'a StorageSection,
     raft: &'a RaftSection,
     placement: &'a PlacementSection,
-    wan: &'a WanTable,
+    wan: &'a WanRoundTripTable,
     log: &'a LogSection,
     telemetry: &'a TelemetrySection,
     runtime: &'a RuntimeSection,
@@ -82,7 +82,7 @@ mod tests {
     use crate::config::tests_support::node_config;
 
     #[test]
-    fn includes_defaults_and_round_trips() {
+    fn effective_toml_includes_defaults_and_round_trips() {
         let config = node_config(1, Path::new("x"));
         let rendered_toml = config.effective_toml().unwrap();
         for line in ["publish_bytes_in_flight = \"64MiB\"", "dead_after = \"1s\"", "[runtime]"] {

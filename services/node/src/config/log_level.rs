@@ -3,7 +3,8 @@
 use tracing_subscriber::EnvFilter;
 
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-/// Log targets without an underscore, which could otherwise be mistaken for misspelt levels.
+/// The known log targets whose names have no underscore. They are listed so that they are not mistaken for misspelt log
+/// levels.
 const SINGLE_WORD_LOG_TARGETS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
 
 /// The `tracing` targets of the node's crates and of its dependencies.
@@ -43,7 +44,8 @@ const CRATE_LOG_TARGETS: &[&str] = &[
 
 /// Returns the targets in `level` that match no known crate. A misspelt target would silently log nothing.
 pub fn unknown_targets(level: &str) -> Vec<&str> {
-    // Skip filters with span fields, because these contain commas of their own.
+    // Do not check a filter that has span fields (`{...}`). The fields can contain commas, so the filter cannot be
+    // split into directives at commas.
     let directives = level.split(',').filter(|_| !level.contains('{')).map(str::trim);
     let targets = directives.filter_map(|directive| {
         let target = directive.split(['=', '[']).next()?;
@@ -64,16 +66,16 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
 }
 
 /// A comma-separated list of the known log targets, for messages.
-pub fn known_targets() -> String {
+pub fn format_known_log_targets() -> String {
     [CRATE_LOG_TARGETS, &SINGLE_WORD_LOG_TARGETS[..]].concat().join(", ")
 }
 
-/// Checks that `level` is a log level or a list of `tracing` directives. `tracing` would treat a misspelt level as a
-/// target and disable all other logging.
+/// Checks that `level` is a log level or a list of `tracing` directives. Without this check, `tracing` would treat a
+/// misspelt level as a target and disable all other logging.
 ///
 /// # Errors
-/// A message that names the invalid part and the accepted values.
-pub fn check_level(level: &str) -> Result<(), String> {
+/// Returns a message that names the invalid part and the accepted values.
+pub fn check_log_filter(level: &str) -> Result<(), String> {
     let is_known_name = |word: &str| {
         let is_level = LOG_LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
         is_level
@@ -84,9 +86,9 @@ pub fn check_level(level: &str) -> Result<(), String> {
     let mut directives = level.split(',').map(str::trim);
     let unknown_level = directives.find(|directive| is_bare_word(directive) && !is_known_name(directive));
     let format_error = |value: &str, detail: &str| {
-        let levels = LOG_LEVELS.join(", ");
+        let valid_levels = LOG_LEVELS.join(", ");
         format!(
-            "{value:?} is not a log level{detail}; expected one of {levels}, or directives such as \
+            "{value:?} is not a log level{detail}; expected one of {valid_levels}, or directives such as \
              info,meridian_mirror=debug"
         )
     };
@@ -98,16 +100,19 @@ pub fn check_level(level: &str) -> Result<(), String> {
 }
 
 /// Crates that were part of `meridian_gateway` in release 0.2.0.
-const FORMER_GATEWAY_CRATES: [&str; 6] = ["admin", "groups", "metering", "reads", "sessions", "transport"];
+const CRATES_SPLIT_FROM_GATEWAY: [&str; 6] =
+    ["admin", "groups", "metering", "reads", "sessions", "transport"];
 
-/// Applies a `meridian_gateway` directive to the crates that were split from the gateway, unless they have their own.
+/// Copies each log filter directive for `meridian_gateway` to the crates in `CRATES_SPLIT_FROM_GATEWAY`. A crate's own
+/// directive takes precedence.
 pub fn expand_gateway_target(level: &str) -> String {
     let level_suffixes =
         level.split(',').filter_map(|directive| directive.trim().strip_prefix("meridian_gateway"));
     let inherited_directives = level_suffixes
         .filter(|suffix| suffix.is_empty() || suffix.starts_with('='))
-        .flat_map(|suffix| FORMER_GATEWAY_CRATES.map(|name| format!("meridian_{name}{suffix},")));
-    // The last directive for a target wins.
+        .flat_map(|suffix| CRATES_SPLIT_FROM_GATEWAY.map(|name| format!("meridian_{name}{suffix},")));
+    // Put the inherited directives first, so that a crate's own directive overrides them: the last directive for a
+    // target wins.
     inherited_directives.collect::<String>() + level
 }
 
@@ -116,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_directive_covers_the_crates_split_from_it() {
+    fn gateway_log_level_also_applies_to_related_crates() {
         let filter = expand_gateway_target("info,meridian_gateway=debug,meridian_admin=off");
         let filter = EnvFilter::try_new(filter).unwrap().to_string().to_lowercase();
         assert!(
@@ -183,12 +188,12 @@ mod tests {
             "meridian_shard",
             "h2=off",
         ] {
-            assert!(check_level(valid_level).is_ok(), "{valid_level}");
+            assert!(check_log_filter(valid_level).is_ok(), "{valid_level}");
         }
         for invalid_level in
             ["inof", "warning", "verbose", "info,debgu", "meridian_mirror=debgu", "6", "info debug"]
         {
-            let error = check_level(invalid_level).unwrap_err();
+            let error = check_log_filter(invalid_level).unwrap_err();
             assert!(
                 error.contains("not a log level") && error.contains("expected one of off, error"),
                 "{invalid_level}: {error}"

@@ -4,11 +4,11 @@ use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
 use meridian_gateway::gateway::budgets::{
     CURSOR_BUDGET_BYTES, DECODED_EVENTS_BUDGET_BYTES, UNPACK_BUDGET_BYTES, USAGE_METERING_BUDGET_BYTES,
 };
-use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BYTES;
+use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BUDGET_BYTES;
 use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
 use meridian_reads::reads::DIGEST_MEMORY_BYTES;
-use meridian_transport::connections::MAX_REJECTED_CONNECTIONS;
+use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 
 use super::telemetry::MAX_TRACE_QUEUE_BYTES;
 use super::{ByteSize, NodeConfig};
@@ -17,19 +17,19 @@ use super::{ByteSize, NodeConfig};
 const BASE_MEMORY_BYTES: u64 = 192 << 20;
 /// Memory for the shard placement Raft group: two memtables, its log cache, threads and channels.
 const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
-/// Memory per other node in the region, excluding outbound replication. Covers the flow-control windows of the
-/// connections to and from that node, plus two copies of the data that it is reading from this node.
+/// Memory needed for each of the region's other nodes, excluding outbound replication. Covers the flow-control windows
+/// of the connections to and from that peer, plus two copies of the data that the peer is reading from this node.
 const REGION_PEER_MEMORY_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
-/// Memory per subscription on another node of the region that watches this node's lanes.
+/// Memory for each lane watch, through which a subscription on another node of the region follows this node's lanes.
 const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
 /// Memory per shard for idempotent producer state.
-const SHARD_MEMORY_BYTES: u64 = 4 << 20;
+const PRODUCER_MEMORY_PER_SHARD: u64 = 4 << 20;
 /// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.
 const CONNECTION_MEMORY_BYTES: u64 = 192 << 10;
 /// TLS overhead per connection: two incoming records, one decrypted record and the encrypted send buffer.
 const TLS_OVERHEAD_BYTES: u64 = 160 << 10;
-/// Memory per request: its headers, a small decoded message, a frame waiting for capacity, and the unread response that
-/// HTTP/2 buffers.
+/// Memory per request. It covers the headers, a small decoded message, a frame that is waiting for capacity, and the
+/// response that HTTP/2 buffers until the client reads it.
 const REQUEST_MEMORY_BYTES: u64 = 768 << 10;
 /// Memory per subscription, excluding its request. Covers its cursor, the state of each lane of a maximum-size stream
 /// in three regions, and the lanes reported by other nodes.
@@ -37,11 +37,12 @@ const SUBSCRIPTION_MEMORY_BYTES: u64 = 768 << 10;
 /// Memory per inter-region link, in addition to `link_credit_bytes`: 8 MiB of flow-control window for each of the
 /// outbound and the inbound connection.
 const LINK_MEMORY_BYTES: u64 = (8 + 8) << 20;
-/// Memory for reading volume files for inter-region links: the cached file parts and an equal number of buffers.
+/// Memory for the volume reads that serve inter-region links. It covers the cached parts of volume files, and one
+/// buffer per cached part.
 const LINK_READ_MEMORY_BYTES: u64 = 24 << 20;
-/// Memory for serving each node in another region: two concurrent reads (a contiguous range or the largest frame) and
-/// the send buffer.
-const REMOTE_NODE_MEMORY_BYTES: u64 = (2 * 16 + 4) << 20;
+/// Memory for serving one node of another region: two concurrent reads of up to 16 MiB each (a contiguous range of
+/// frames, or one maximum-size frame), plus a 4 MiB send buffer.
+const BYTES_PER_REMOTE_NODE: u64 = (2 * 16 + 4) << 20;
 /// Memory per additional connection of an inter-region link, beyond its share of `link_credit_bytes`: the outbound and
 /// inbound flow-control windows, plus one maximum-size frame.
 const EXTRA_CONNECTION_MEMORY_BYTES: u64 = (8 + 8 + 16) << 20;
@@ -79,21 +80,21 @@ impl NodeConfig {
     pub fn memory_bound(&self) -> ByteSize {
         let remote_node_count =
             self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
-        self.memory_bound_with(self.region_peer_count(), remote_node_count)
+        self.memory_bound_for_peers(self.region_peer_count(), remote_node_count)
     }
 
     /// Like [`Self::memory_bound`], for the given numbers of other nodes in this region and in other regions.
-    pub fn memory_bound_with(&self, region_peer_count: usize, remote_node_count: usize) -> ByteSize {
+    pub fn memory_bound_for_peers(&self, region_peer_count: usize, remote_node_count: usize) -> ByteSize {
         let limits = &self.limits;
         let shard_count: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();
         let link_count = self.cluster.regions.len().saturating_sub(1) as u64;
-        let extra_connections = (remote_node_count as u64).saturating_sub(link_count);
+        let extra_link_connections = (remote_node_count as u64).saturating_sub(link_count);
         let region_peer_count = region_peer_count as u64;
         let bytes_per_connection = match self.tls.effective_client_mode() {
             Some(_) => CONNECTION_MEMORY_BYTES + TLS_OVERHEAD_BYTES,
             None => CONNECTION_MEMORY_BYTES,
         };
-        let component_bytes = [
+        let memory_bytes_by_component = [
             BASE_MEMORY_BYTES,
             PLACEMENT_MEMORY_BYTES,
             region_peer_count
@@ -103,13 +104,13 @@ impl NodeConfig {
                 .saturating_mul(LANE_WATCH_MEMORY_BYTES),
             limits.index_memory_bytes.0,
             limits.tail_bytes.0,
-            shard_count.saturating_mul(SHARD_MEMORY_BYTES),
+            shard_count.saturating_mul(PRODUCER_MEMORY_PER_SHARD),
             limits.publish_bytes_in_flight.0.saturating_mul(if self.listen.kafka.is_some() { 4 } else { 3 }),
             DECODED_EVENTS_BUDGET_BYTES,
             CURSOR_BUDGET_BYTES,
             DIGEST_MEMORY_BYTES,
             UNPACK_BUDGET_BYTES,
-            THROTTLED_BATCH_BYTES,
+            THROTTLED_BATCH_BUDGET_BYTES,
             RESPONSE_CACHE_BYTES,
             USAGE_METERING_BUDGET_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
@@ -117,22 +118,22 @@ impl NodeConfig {
             self.listen.kafka.map_or(0, |_| KAFKA_GROUP_MEMORY_BYTES),
             limits.group_bytes.0.saturating_add(MAX_GROUP_OVERSHOOT_BYTES),
             (limits.connections as u64)
-                .saturating_add(MAX_REJECTED_CONNECTIONS as u64)
+                .saturating_add(MAX_OPEN_REJECTED_CONNECTIONS as u64)
                 .saturating_mul(limits.connection_window_bytes.0.saturating_add(bytes_per_connection)),
             (limits.requests as u64).saturating_mul(REQUEST_MEMORY_BYTES),
             (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_MEMORY_BYTES),
             link_count.saturating_mul(
                 limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_MEMORY_BYTES),
             ),
-            extra_connections
+            extra_link_connections
                 .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
             LINK_READ_MEMORY_BYTES,
-            (remote_node_count as u64).saturating_mul(REMOTE_NODE_MEMORY_BYTES),
+            (remote_node_count as u64).saturating_mul(BYTES_PER_REMOTE_NODE),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,
             if self.telemetry.traces { TRACING_MEMORY_BYTES } else { 0 },
         ];
-        ByteSize(component_bytes.into_iter().fold(0, u64::saturating_add))
+        ByteSize(memory_bytes_by_component.into_iter().fold(0, u64::saturating_add))
     }
 }
 
@@ -147,59 +148,66 @@ mod tests {
     fn every_limit_adds_to_memory_bound() {
         let config = node_config(1, Path::new("x"));
         let baseline_bytes = config.memory_bound().0;
-        let bound_increase = |change: &dyn Fn(&mut NodeConfig)| {
+        let memory_bound_increase = |change: &dyn Fn(&mut NodeConfig)| {
             let mut config = config.clone();
             change(&mut config);
             config.memory_bound().0 - baseline_bytes
         };
-        assert_eq!(bound_increase(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
-        assert_eq!(bound_increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
-        assert_eq!(bound_increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
-        assert_eq!(bound_increase(&|c| c.limits.group_bytes.0 += 10), 10);
-        assert_eq!(bound_increase(&|c| c.limits.tail_bytes.0 += 10), 10);
-        assert_eq!(bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
-        assert_eq!(bound_increase(&|c| c.limits.connections += 1), CONNECTION_MEMORY_BYTES + (1 << 20));
+        assert_eq!(memory_bound_increase(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
+        assert_eq!(memory_bound_increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
+        assert_eq!(memory_bound_increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
+        assert_eq!(memory_bound_increase(&|c| c.limits.group_bytes.0 += 10), 10);
+        assert_eq!(memory_bound_increase(&|c| c.limits.tail_bytes.0 += 10), 10);
+        assert_eq!(memory_bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
         assert_eq!(
-            bound_increase(&|c| c.limits.connection_window_bytes.0 += 1),
-            1024 + MAX_REJECTED_CONNECTIONS as u64
+            memory_bound_increase(&|c| c.limits.connections += 1),
+            CONNECTION_MEMORY_BYTES + (1 << 20)
         );
-        let connection_count = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
         assert_eq!(
-            bound_increase(&|c| c.tls.client_cert = Some("x".into())),
+            memory_bound_increase(&|c| c.limits.connection_window_bytes.0 += 1),
+            1024 + MAX_OPEN_REJECTED_CONNECTIONS as u64
+        );
+        let connection_count = (config.limits.connections + MAX_OPEN_REJECTED_CONNECTIONS) as u64;
+        assert_eq!(
+            memory_bound_increase(&|c| c.tls.client_cert = Some("x".into())),
             connection_count * TLS_OVERHEAD_BYTES
         );
         let kafka_address = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
         assert_eq!(
-            bound_increase(&|c| c.listen.kafka = kafka_address),
+            memory_bound_increase(&|c| c.listen.kafka = kafka_address),
             config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_MEMORY_BYTES
         );
-        assert_eq!(bound_increase(&|c| c.limits.requests += 1), REQUEST_MEMORY_BYTES);
-        assert_eq!(bound_increase(&|c| c.telemetry.traces = true), TRACING_MEMORY_BYTES);
-        assert_eq!(bound_increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_MEMORY_BYTES);
-        assert_eq!(bound_increase(&|c| c.limits.link_credit_bytes.0 += 10), 30);
-        assert_eq!(bound_increase(&|c| c.cluster.regions[0].shards += 1), SHARD_MEMORY_BYTES);
-        assert_eq!(bound_increase(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
-        let mut three_nodes = config.clone();
+        assert_eq!(memory_bound_increase(&|c| c.limits.requests += 1), REQUEST_MEMORY_BYTES);
+        assert_eq!(memory_bound_increase(&|c| c.telemetry.traces = true), TRACING_MEMORY_BYTES);
+        assert_eq!(memory_bound_increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_MEMORY_BYTES);
+        assert_eq!(memory_bound_increase(&|c| c.limits.link_credit_bytes.0 += 10), 30);
+        assert_eq!(memory_bound_increase(&|c| c.cluster.regions[0].shards += 1), PRODUCER_MEMORY_PER_SHARD);
+        assert_eq!(memory_bound_increase(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
+        let mut three_node_config = config.clone();
         for id in [3, 4] {
-            three_nodes.cluster.nodes.push(node_entry(id, "us"));
+            three_node_config.cluster.nodes.push(node_entry(id, "us"));
         }
-        three_nodes.check().unwrap();
-        let watch_bytes = three_nodes.limits.subscribers as u64 * LANE_WATCH_MEMORY_BYTES;
+        three_node_config.validate().unwrap();
+        let lane_watch_bytes = three_node_config.limits.subscribers as u64 * LANE_WATCH_MEMORY_BYTES;
         let peer_bytes =
-            2 * (three_nodes.limits.replication_bytes.0 + REGION_PEER_MEMORY_BYTES + watch_bytes);
-        assert_eq!(three_nodes.memory_bound().0 - baseline_bytes, peer_bytes, "only those of its own region");
-        three_nodes.cluster.nodes.push(node_entry(5, "eu"));
-        three_nodes.check().unwrap();
+            2 * (three_node_config.limits.replication_bytes.0 + REGION_PEER_MEMORY_BYTES + lane_watch_bytes);
         assert_eq!(
-            three_nodes.memory_bound().0 - baseline_bytes,
+            three_node_config.memory_bound().0 - baseline_bytes,
+            peer_bytes,
+            "only those of its own region"
+        );
+        three_node_config.cluster.nodes.push(node_entry(5, "eu"));
+        three_node_config.validate().unwrap();
+        assert_eq!(
+            three_node_config.memory_bound().0 - baseline_bytes,
             peer_bytes
-                + three_nodes.limits.link_credit_bytes.0
+                + three_node_config.limits.link_credit_bytes.0
                 + EXTRA_CONNECTION_MEMORY_BYTES
-                + REMOTE_NODE_MEMORY_BYTES,
+                + BYTES_PER_REMOTE_NODE,
             "a second one elsewhere may get a connection"
         );
-        let mut huge_config = config;
-        huge_config.limits.requests = usize::MAX;
-        assert_eq!(huge_config.memory_bound(), ByteSize(u64::MAX), "no overflow");
+        let mut max_requests_config = config;
+        max_requests_config.limits.requests = usize::MAX;
+        assert_eq!(max_requests_config.memory_bound(), ByteSize(u64::MAX), "no overflow");
     }
 }

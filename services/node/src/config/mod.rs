@@ -26,12 +26,12 @@ use serde::{Deserialize, Serialize};
 pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use host_port::{HostPort, HostPortError};
-pub use log_level::{check_level, expand_gateway_target, known_targets, unknown_targets};
+pub use log_level::{check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets};
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
-pub use tls::{ClientMode, PeerMode, TlsSection};
+pub use tls::{ClientMode, PeerTlsMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};
 pub use validate::MAX_FOUNDERS;
-pub use wan_table::{WanError, WanTable};
+pub use wan_table::{WanError, WanRoundTripTable};
 
 /// A node's configuration, as in its `node.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -72,7 +72,7 @@ pub struct NodeConfig {
     pub placement: PlacementSection,
     /// Simulated round-trip times between regions, for a local cluster on one machine: `us-eu = "80ms"`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub wan: WanTable,
+    pub wan: WanRoundTripTable,
     /// Log level and format.
     #[serde(default, skip_serializing_if = "is_default")]
     pub log: LogSection,
@@ -196,7 +196,8 @@ pub struct NodeEntry {
     pub client: String,
 }
 
-/// `[listen]`: loopback unless set; the ports of clients and peers as the node's own addresses say, where these are on this machine.
+/// The `[listen]` section: the addresses on which the node listens. By default, the node listens on loopback. The
+/// client and peer ports default to the ports in the node's own addresses, if those addresses are on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ListenSection {
@@ -235,7 +236,7 @@ impl ListenSection {
     }
 }
 
-/// `[auth]`: to be the same on all nodes.
+/// The `[auth]` section, which should be the same on all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuthSection {
@@ -245,7 +246,7 @@ pub struct AuthSection {
     pub required: bool,
 }
 
-/// `[kafka]`: to be the same on all nodes.
+/// The `[kafka]` section: settings of the Kafka listener. Use the same values on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct KafkaSection {
@@ -294,8 +295,8 @@ pub struct LimitsSection {
     /// Memory limit for the consumer groups and work queues that this node coordinates. Each leased or delayed event
     /// uses 230 bytes. At the limit, queues deliver no more events until some are acknowledged.
     pub group_bytes: ByteSize,
-    /// Flow-control window of a link: the number of bytes that a peer may have in flight, across all shards, before
-    /// this node has stored them. On a network with packet loss, a link transfers half of this per round trip.
+    /// Flow-control window of a link: the maximum bytes, across all shards, that the other region may have sent and
+    /// this node has not yet stored. On a network with packet loss, a link transfers half of the window per round trip.
     pub link_credit_bytes: ByteSize,
     /// Maximum replication data in flight to each other node in the region, across all shards. At the limit, that
     /// node's replicas fall behind and catch up later.
@@ -309,27 +310,27 @@ pub struct LimitsSection {
 impl Default for LimitsSection {
     fn default() -> Self {
         Self {
-            publish_bytes_in_flight: ByteSize::mib(64),
+            publish_bytes_in_flight: ByteSize::from_mib(64),
             connections: 1024,
-            connection_window_bytes: ByteSize::mib(1),
+            connection_window_bytes: ByteSize::from_mib(1),
             requests: 2048,
             subscribers: 1024,
-            delivery_bytes_in_flight: ByteSize::mib(64),
+            delivery_bytes_in_flight: ByteSize::from_mib(64),
             slow_reader: Span::millis(30_000),
             subscriber_buffer_bytes: ByteSize(256 << 10),
-            latest_by_key_bytes: ByteSize::mib(128),
-            group_bytes: ByteSize::mib(256),
-            link_credit_bytes: ByteSize::mib(64),
-            replication_bytes: ByteSize::mib(16),
-            tail_bytes: ByteSize::mib(32),
-            index_memory_bytes: ByteSize::mib(64),
+            latest_by_key_bytes: ByteSize::from_mib(128),
+            group_bytes: ByteSize::from_mib(256),
+            link_credit_bytes: ByteSize::from_mib(64),
+            replication_bytes: ByteSize::from_mib(16),
+            tail_bytes: ByteSize::from_mib(32),
+            index_memory_bytes: ByteSize::from_mib(64),
         }
     }
 }
 
 impl LimitsSection {
     /// `link_credit_bytes` as a `usize`, for sizing windows and buffers.
-    pub fn link_credit_usize(&self) -> usize {
+    pub fn link_credit_bytes_usize(&self) -> usize {
         usize::try_from(self.link_credit_bytes.0).unwrap_or(usize::MAX)
     }
 }
@@ -353,13 +354,13 @@ pub struct StorageSection {
     pub held_for_regions: ByteSize,
     /// Behaviour when the disk is full. `refuse` rejects publishes until space is available. `drop-oldest` frees space
     /// by deleting the oldest events early, from streams that have a retention limit.
-    pub when_full: WhenFull,
+    pub when_full: WhenDiskFull,
 }
 
 /// Behaviour when the disk is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum WhenFull {
+pub enum WhenDiskFull {
     /// Reject publishes until space is available.
     #[default]
     Refuse,
@@ -370,13 +371,13 @@ pub enum WhenFull {
 impl Default for StorageSection {
     fn default() -> Self {
         Self {
-            file_bytes: ByteSize::mib(64),
-            max_round_bytes: ByteSize::mib(4),
+            file_bytes: ByteSize::from_mib(64),
+            max_round_bytes: ByteSize::from_mib(4),
             stock: 2,
             retention_check_every: Span::millis(10_000),
             dropped_leaves_within: Span::millis(24 * 3_600_000),
-            held_for_regions: ByteSize::mib(10 << 10),
-            when_full: WhenFull::Refuse,
+            held_for_regions: ByteSize::from_mib(10 << 10),
+            when_full: WhenDiskFull::Refuse,
         }
     }
 }
@@ -430,8 +431,8 @@ impl Default for RaftSection {
     }
 }
 
-/// `[placement]`: the Raft group of the region's nodes, and what it decides about their shards. To be the same on all of
-/// them.
+/// `[placement]`: settings for the region's placement Raft group and for its decisions about shards. Use the same
+/// values on all nodes of a region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PlacementSection {
@@ -522,7 +523,7 @@ impl NodeConfig {
     /// Parses and validates `toml_text`. `file` is used in error messages and to resolve relative paths.
     ///
     /// # Errors
-    /// See [`NodeConfig::load`].
+    /// [`ConfigError`] if the text is not valid TOML or a setting is invalid.
     pub fn parse(file: &Path, toml_text: &str) -> Result<Self, ConfigError> {
         let mut config: Self = toml::from_str(toml_text)
             .map_err(|source| ConfigError::Parse { file: file.to_owned(), source: Box::new(source) })?;
@@ -530,16 +531,16 @@ impl NodeConfig {
         let raw_toml: toml::Table = toml_text.parse().unwrap_or_default();
         config.apply_default_ports(&raw_toml);
         config.apply_default_auth(&raw_toml);
-        // Raise the election timeouts, because they may be too short for the simulated latencies in a file written by
-        // release 0.1.0.
+        // Raise the election timeouts to suit the simulated latencies, because release 0.1.0 wrote configuration files
+        // whose timeouts may be too short.
         config.raft = config.raft.adjusted_for_rtt(config.wan.max_round_trip());
-        config.check()?;
+        config.validate()?;
         Ok(config)
     }
 
-    /// Defaults each port that `[listen]` omits to the port of the node's advertised loopback address. Non-loopback
-    /// addresses are ignored, because they may be proxies. A single-node cluster keeps the default ports, for
-    /// compatibility.
+    /// Gives each listener that `[listen]` omits the port of the node's corresponding advertised address, if that is a
+    /// loopback address. Any other advertised address may belong to a proxy, whose port can differ. A single-node
+    /// cluster keeps the standard default ports, for compatibility.
     fn apply_default_ports(&mut self, raw_toml: &toml::Table) {
         if self.cluster.nodes.len() < 2 {
             return;
@@ -559,13 +560,15 @@ impl NodeConfig {
         }
     }
 
-    /// Defaults `auth.required` to true if a listener other than the admin listener has a non-loopback address. Files
-    /// that set `insecure_non_loopback` are exempt, because they may predate authentication.
+    /// Defaults `auth.required` to true if a listener other than the admin listener has a non-loopback address. This
+    /// default does not apply to a configuration file that sets `insecure_non_loopback`, because such a file may have
+    /// been written before Meridian had authentication.
     fn apply_default_auth(&mut self, raw_toml: &toml::Table) {
-        let is_configured = raw_toml.get("auth").is_some_and(|auth| auth.get("required").is_some());
-        let is_exposed = |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
-        let is_exposed = self.listen.named_addresses().into_iter().any(is_exposed);
-        if !is_configured && is_exposed && !self.listen.insecure_non_loopback {
+        let is_auth_configured = raw_toml.get("auth").is_some_and(|auth| auth.get("required").is_some());
+        let is_exposed_listener =
+            |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
+        let is_exposed = self.listen.named_addresses().into_iter().any(is_exposed_listener);
+        if !is_auth_configured && is_exposed && !self.listen.insecure_non_loopback {
             self.auth.required = true;
         }
     }
@@ -573,7 +576,7 @@ impl NodeConfig {
     /// Serialises the configuration, omitting sections that have only default values.
     ///
     /// # Errors
-    /// A path is not valid UTF-8.
+    /// Fails if a path in the configuration is not valid UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string_pretty(self)
     }
@@ -621,17 +624,18 @@ impl NodeConfig {
             return Some(advertised.clone());
         }
         // Avoid `localhost`, for which some clients try ::1 first.
-        let host = meridian_wire::endpoint_host(&self.advertised_addresses().1)
+        let client_host = meridian_wire::endpoint_host(&self.advertised_addresses().1)
             .ok()
-            .filter(|host| host != "localhost");
+            .filter(|client_host| client_host != "localhost");
         let (kafka_ip, client_ip) = (listener.ip(), self.listen.client.ip());
         let is_wildcard = kafka_ip.is_unspecified();
-        // Advertise the client host name only if it also reaches the Kafka listener, which may be on another network.
+        // Advertise the client listener's host name to Kafka clients only if that name also reaches the Kafka
+        // listener. The two listeners may be on different networks.
         let shares_client_host =
             is_wildcard || kafka_ip == client_ip || client_ip.is_unspecified() && !kafka_ip.is_loopback();
-        let host = host.filter(|_| shares_client_host);
-        let listener_host = || if is_wildcard { "127.0.0.1".to_owned() } else { kafka_ip.to_string() };
-        Some(HostPort { host: host.unwrap_or_else(listener_host), port: listener.port() })
+        let client_host = client_host.filter(|_| shares_client_host);
+        let format_listener_host = || if is_wildcard { "127.0.0.1".to_owned() } else { kafka_ip.to_string() };
+        Some(HostPort { host: client_host.unwrap_or_else(format_listener_host), port: listener.port() })
     }
 
     /// Number of other founders in this node's region.

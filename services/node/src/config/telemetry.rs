@@ -50,7 +50,7 @@ pub enum OtlpProtocol {
     Http,
 }
 
-/// Text that is in the file and nowhere else.
+/// A secret value from the configuration file, which must not be shown anywhere else. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -170,8 +170,8 @@ impl TelemetrySection {
             match overridden_section.collector_url() {
                 Ok(_) => self = overridden_section,
                 Err(reason) => {
-                    // Do not fall back to another collector, which would receive spans and headers that were not meant
-                    // for it.
+                    // The endpoint is invalid, so disable tracing. Falling back to another collector would send it
+                    // spans and headers that were not meant for it.
                     self.traces = false;
                     warnings.push(format!("{name}: {reason}; no spans are sent"));
                 }
@@ -284,9 +284,9 @@ mod tests {
 
     #[test]
     fn invalid_endpoint_variable_disables_tracing() {
-        let tracing_on = TelemetrySection { traces: true, ..Default::default() };
+        let section_with_tracing = TelemetrySection { traces: true, ..Default::default() };
         let (section, warnings) = with_env_overrides(
-            tracing_on,
+            section_with_tracing,
             &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")],
         );
         assert!(!section.traces && warnings[0].ends_with("no spans are sent"), "{warnings:?}");
@@ -295,12 +295,12 @@ mod tests {
 
     #[test]
     fn rejects_invalid_endpoints_and_headers() {
-        let with_endpoint =
+        let section_with_endpoint =
             |endpoint: &str| TelemetrySection { endpoint: Some(endpoint.to_owned()), ..Default::default() };
         for invalid_url in
             ["", "c:4317", "ftp://c", "http://me:secret@c:1", "http://c:1/?key=secret", "http://c:1/path"]
         {
-            let (key, reason) = with_endpoint(invalid_url).find_invalid_setting().expect(invalid_url);
+            let (key, reason) = section_with_endpoint(invalid_url).find_invalid_setting().expect(invalid_url);
             assert!(key == "endpoint" && !reason.contains("secret\""), "{invalid_url}: {reason}");
         }
         let headers = |name: &str, value: &str| TelemetrySection {

@@ -44,13 +44,13 @@ fn parse(text: &str) -> Result<NodeConfig, ConfigError> {
 }
 
 /// The error message for `VALID_CONFIG` with `from` replaced by `to`.
-fn error_after_replace(from: &str, to: &str) -> String {
+fn error_for_edited_config(from: &str, to: &str) -> String {
     assert!(VALID_CONFIG.contains(from), "{from}");
     parse(&VALID_CONFIG.replace(from, to)).expect_err(to).to_string()
 }
 
 /// The error message for `VALID_CONFIG` with extra sections appended.
-fn error_with(extra_toml: &str) -> String {
+fn error_with_extra_toml(extra_toml: &str) -> String {
     parse(&format!("{VALID_CONFIG}\n{extra_toml}")).expect_err(extra_toml).to_string()
 }
 
@@ -61,7 +61,7 @@ fn parses_config_and_applies_defaults() {
     assert_eq!(config.region().id, RegionId(2));
     assert_eq!(config.region().shards, DEFAULT_SHARDS);
     assert_eq!(config.data_dir(), Path::new("world/eu-1"));
-    assert_eq!(config.limits.publish_bytes_in_flight, ByteSize::mib(64));
+    assert_eq!(config.limits.publish_bytes_in_flight, ByteSize::from_mib(64));
     assert_eq!(config.log.format, LogFormat::Text);
     let modified_toml =
         VALID_CONFIG.replace("region = \"eu\"\n\n[cluster]", "region = \"eu\"\ndata = \"disk\"\n\n[cluster]");
@@ -73,8 +73,8 @@ fn round_trips_through_toml() {
     let mut config = parse(VALID_CONFIG).unwrap();
     config.wan = "us-eu=80ms".parse().unwrap();
     config.limits.subscribers = 3;
-    config.storage.file_bytes = ByteSize::mib(32);
-    config.storage.when_full = WhenFull::DropOldest;
+    config.storage.file_bytes = ByteSize::from_mib(32);
+    config.storage.when_full = WhenDiskFull::DropOldest;
     config.log = LogSection { level: "debug".into(), format: LogFormat::Json };
     let serialised_toml = config.to_toml().unwrap();
     assert_eq!(parse(&serialised_toml).unwrap(), config, "{serialised_toml}");
@@ -96,30 +96,31 @@ fn reports_unknown_setting_with_line_number() {
         ("[log]\nlevels = \"info\"", "levels"),
         ("[runtime]\nthreads = 1", "threads"),
     ] {
-        let message = error_with(extra_toml);
+        let message = error_with_extra_toml(extra_toml);
         assert!(message.starts_with("world/eu-1/node.toml: "), "{message}");
         assert!(message.contains(&format!("unknown field `{key}`")), "{message}");
         assert!(message.contains("line "), "{message}");
     }
-    assert!(error_after_replace("[listen]", "[listen]\nhttp = 1").contains("unknown field `http`"));
-    assert!(error_after_replace("shards = 16", "shard = 16").contains("unknown field `shard`"));
+    assert!(error_for_edited_config("[listen]", "[listen]\nhttp = 1").contains("unknown field `http`"));
+    assert!(error_for_edited_config("shards = 16", "shard = 16").contains("unknown field `shard`"));
 }
 
 #[test]
 fn reports_missing_keys_and_wrong_types() {
-    assert!(error_after_replace("[node]\nid = 2", "[node]").contains("missing field `id`"));
+    assert!(error_for_edited_config("[node]\nid = 2", "[node]").contains("missing field `id`"));
     assert!(
-        error_after_replace("uuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"", "uuid = \"x\"")
+        error_for_edited_config("uuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"", "uuid = \"x\"")
             .contains("uuid = \"x\"")
     );
     assert!(
-        error_after_replace("client = \"127.0.0.1:7402\"", "client = \"7402\"").contains("client = \"7402\"")
+        error_for_edited_config("client = \"127.0.0.1:7402\"", "client = \"7402\"")
+            .contains("client = \"7402\"")
     );
-    let message = error_with("[limits]\nlink_credit_bytes = \"32 megabytes\"");
+    let message = error_with_extra_toml("[limits]\nlink_credit_bytes = \"32 megabytes\"");
     assert!(message.contains("is not a size") && message.contains("link_credit_bytes"), "{message}");
-    let message = error_with("[storage]\nwhen_full = \"drop\"");
+    let message = error_with_extra_toml("[storage]\nwhen_full = \"drop\"");
     assert!(message.contains("`refuse`") && message.contains("`drop-oldest`"), "{message}");
-    assert!(error_after_replace("name = \"us\"", "name = \"u s\"").contains("invalid character ' '"));
+    assert!(error_for_edited_config("name = \"us\"", "name = \"u s\"").contains("invalid character ' '"));
 }
 
 #[test]
@@ -135,7 +136,7 @@ fn parses_and_validates_console_section() {
         ("hosts = [\"console.example.com\", \"http://eu-1:7601\"]", "hosts"),
         ("environment = \"two\\nlines\"", "environment"),
     ] {
-        let message = error_with(&format!("[console]\n{line}"));
+        let message = error_with_extra_toml(&format!("[console]\n{line}"));
         assert!(message.contains(&format!("console.{key}: ")), "{message}");
     }
 }
@@ -149,7 +150,7 @@ fn listener_with_certificate_requires_tls_by_default() {
     let tls_section = parse_tls_section(&format!("{PEER_TLS_SETTINGS}\n{CLIENT_TLS_SETTINGS}"));
     assert_eq!(
         (tls_section.effective_peer_mode(), tls_section.effective_client_mode()),
-        (Some(PeerMode::Require), Some(ClientMode::Require))
+        (Some(PeerTlsMode::Require), Some(ClientMode::Require))
     );
     assert!(
         tls_section.requires_tls("peer")
@@ -161,7 +162,7 @@ fn listener_with_certificate_requires_tls_by_default() {
     ));
     assert_eq!(
         (tls_section.effective_peer_mode(), tls_section.effective_client_mode()),
-        (Some(PeerMode::Prefer), Some(ClientMode::Allow))
+        (Some(PeerTlsMode::Prefer), Some(ClientMode::Allow))
     );
     assert!(!tls_section.requires_tls("peer") && !tls_section.requires_tls("client"));
     assert_eq!(
@@ -191,11 +192,11 @@ fn rejects_incomplete_tls_settings() {
         ),
         (format!("{PEER_TLS_SETTINGS}\nconnection_age = \"10ms\""), "connection_age", "minimum is 1s"),
     ] {
-        let message = error_with(&format!("[tls]\n{text}"));
+        let message = error_with_extra_toml(&format!("[tls]\n{text}"));
         assert!(message.contains(&format!("tls.{key}: ")) && message.contains(expected), "{message}");
     }
     assert!(
-        error_with(&format!("[tls]\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"prefer\""))
+        error_with_extra_toml(&format!("[tls]\n{CLIENT_TLS_SETTINGS}\nclient_mode = \"prefer\""))
             .contains("`allow` or `require`")
     );
 }
@@ -257,7 +258,7 @@ fn rejects_inconsistent_cluster_section() {
         ("[node]\nid = 2", "[node]\nid = 3", "node.id", "3 is not listed in cluster.nodes (1, 2)"),
         ("[node]\nid = 2", "[node]\nid = 1", "node.region", "node 1 in region us"),
     ] {
-        let message = error_after_replace(from, to);
+        let message = error_for_edited_config(from, to);
         assert!(message.contains(&format!("{key}: ")) && message.contains(expected), "{message}");
     }
 }
@@ -281,7 +282,7 @@ fn joining_node_must_advertise_addresses() {
     let founder_config = parse(VALID_CONFIG).unwrap();
     assert!(founder_config.is_founder());
     assert_eq!(founder_config.advertised_addresses().0, "http://127.0.0.1:7502");
-    // A joining node need not list a founder of every region.
+    // A joining node is accepted even if the founders in its file do not cover every region.
     let one_region_toml =
         joining_node_config(ADVERTISE_SETTINGS).replace("id = 1\nregion = \"us\"", "id = 1\nregion = \"eu\"");
     assert_eq!(parse(&one_region_toml).unwrap().region_peer_count(), 2);
@@ -306,7 +307,7 @@ fn joining_node_must_advertise_addresses() {
         assert!(message.contains(&format!("{key}: ")) && message.contains(expected), "{message}");
     }
     let founder_config =
-        error_after_replace("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISE_SETTINGS}"));
+        error_for_edited_config("[node]\nid = 2", &format!("[node]\nid = 2\n{ADVERTISE_SETTINGS}"));
     assert!(founder_config.contains("node.advertise_peer: node 2 is a founder"), "{founder_config}");
     let modified_toml =
         joining_node_config(ADVERTISE_SETTINGS).replacen("region = \"eu\"", "region = \"ap\"", 1);
@@ -355,7 +356,7 @@ fn accepts_multiple_nodes_per_region() {
 #[test]
 fn parses_placement_section_with_defaults() {
     let default_config = parse(VALID_CONFIG).unwrap();
-    assert_eq!(default_config.limits.replication_bytes, ByteSize::mib(16));
+    assert_eq!(default_config.limits.replication_bytes, ByteSize::from_mib(16));
     let text = "heartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\ndead_after = \"1s\"\n\
                 grace = \"5m\"\nreplication = 3";
     assert_eq!(parse(&format!("{VALID_CONFIG}\n[placement]\n{text}")).unwrap(), default_config);
@@ -371,9 +372,9 @@ fn parses_placement_section_with_defaults() {
 
 #[test]
 fn rejects_duplicate_and_insecure_listeners() {
-    let message = error_after_replace("admin = \"127.0.0.1:7602\"", "admin = \"127.0.0.1:7402\"");
+    let message = error_for_edited_config("admin = \"127.0.0.1:7602\"", "admin = \"127.0.0.1:7402\"");
     assert!(message.contains("listen.admin: 127.0.0.1:7402 is already used by listen.client"), "{message}");
-    let message = error_after_replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"");
+    let message = error_for_edited_config("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"");
     assert!(message.contains("listen.admin") && message.contains("insecure_non_loopback"), "{message}");
     let insecure_toml = VALID_CONFIG
         .replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"\ninsecure_non_loopback = true");
@@ -393,7 +394,8 @@ fn listen_ports_default_to_advertised_ports() {
         listen_ports_of(&format!("{toml_without_listen}[listen]\nclient = \"127.0.0.1:9000\"")),
         [9000, 7502, 7601]
     );
-    // A non-loopback address does not set the listen port, because it may be a proxy.
+    // The listen port is not taken from an advertised address that is not a loopback address, because such an address
+    // may belong to a proxy.
     let modified_toml = toml_without_listen.replace("http://127.0.0.1:7402", "http://eu.example:443");
     assert_eq!(listen_ports_of(&modified_toml), [7401, 7502, 7601]);
     let joining_node_toml = toml_without_listen.replace("id = 2\nregion = \"eu\"\n\n[cluster]", "id = 3\nregion = \"eu\"\n\
@@ -403,22 +405,24 @@ fn listen_ports_default_to_advertised_ports() {
 
 #[test]
 fn derives_advertised_kafka_address() {
-    let parse_with = |listen: &str, node: &str| {
+    let parse_with_settings = |listen: &str, node: &str| {
         let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{listen}"));
         parse(&text.replace("[node]", &format!("[node]\n{node}")))
     };
-    let advertised_address =
-        |listen: &str, node: &str| parse_with(listen, node).unwrap().kafka_address().map(String::from);
-    assert_eq!(advertised_address("", ""), None);
-    let loopback_listener = "kafka = \"127.0.0.1:9092\"";
-    assert_eq!(advertised_address(loopback_listener, "").as_deref(), Some("127.0.0.1:9092"));
+    let derive_kafka_address = |listen: &str, node: &str| {
+        parse_with_settings(listen, node).unwrap().kafka_address().map(String::from)
+    };
+    assert_eq!(derive_kafka_address("", ""), None);
+    let loopback_listener_setting = "kafka = \"127.0.0.1:9092\"";
+    assert_eq!(derive_kafka_address(loopback_listener_setting, "").as_deref(), Some("127.0.0.1:9092"));
     assert_eq!(
-        advertised_address(loopback_listener, "advertise_kafka = \"eu-1.example:19092\"").as_deref(),
+        derive_kafka_address(loopback_listener_setting, "advertise_kafka = \"eu-1.example:19092\"")
+            .as_deref(),
         Some("eu-1.example:19092")
     );
     let remote_config = VALID_CONFIG.replace("http://127.0.0.1:7402", "https://eu-1.example:443");
     let remote_config =
-        parse(&remote_config.replace("[listen]", &format!("[listen]\n{loopback_listener}"))).unwrap();
+        parse(&remote_config.replace("[listen]", &format!("[listen]\n{loopback_listener_setting}"))).unwrap();
     assert_eq!(remote_config.kafka_address().map(String::from).as_deref(), Some("eu-1.example:9092"));
     assert_eq!(parse(&remote_config.to_toml().unwrap()).unwrap(), remote_config);
     for (client, kafka, host) in [
@@ -433,15 +437,15 @@ fn derives_advertised_kafka_address() {
     }
     for (listen, node, key) in [
         ("", "advertise_kafka = \"eu-1:9092\"", "node.advertise_kafka: "),
-        (loopback_listener, "advertise_kafka = \"http://eu-1:9092\"", "advertise_kafka = "),
+        (loopback_listener_setting, "advertise_kafka = \"http://eu-1:9092\"", "advertise_kafka = "),
         ("kafka = \"127.0.0.1:0\"", "", "listen.kafka: "),
         ("kafka = \"127.0.0.1:7402\"", "", "listen.kafka: "),
     ] {
-        let message = parse_with(listen, node).unwrap_err().to_string();
+        let message = parse_with_settings(listen, node).unwrap_err().to_string();
         assert!(message.contains(key), "{message}");
     }
     let wildcard_listener = "kafka = \"0.0.0.0:9092\"";
-    let message = parse_with(wildcard_listener, "").unwrap_err().to_string();
+    let message = parse_with_settings(wildcard_listener, "").unwrap_err().to_string();
     assert!(message.contains("listen.kafka: ") && message.contains("Set tls.client_cert"), "{message}");
     let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{wildcard_listener}"));
     assert!(
@@ -478,7 +482,7 @@ fn rejects_out_of_range_values() {
         ("[log]\nlevel = \"inof\"", "log.level"),
         ("[runtime]\nworkers = 5000", "runtime.workers"),
     ] {
-        let message = error_with(extra_toml);
+        let message = error_with_extra_toml(extra_toml);
         assert!(message.contains(&format!("{key}: ")), "{message}");
     }
 }
@@ -486,8 +490,8 @@ fn rejects_out_of_range_values() {
 #[test]
 fn election_timeouts_scale_with_simulated_latency() {
     let election_timeouts_for = |wan: &str| {
-        let raft = parse(&format!("{VALID_CONFIG}\n[wan]\nus-eu = \"{wan}\"")).unwrap().raft;
-        (raft.election_min, raft.election_max)
+        let raft_config = parse(&format!("{VALID_CONFIG}\n[wan]\nus-eu = \"{wan}\"")).unwrap().raft;
+        (raft_config.election_min, raft_config.election_max)
     };
     assert_eq!(election_timeouts_for("1s"), (Span::millis(2500), Span::millis(5000)));
     assert_eq!(
@@ -504,7 +508,7 @@ fn simulated_wan_requires_loopback_peers() {
         config.wan.round_trip(&config.cluster.regions[1].name, &config.cluster.regions[0].name).as_millis(),
         80
     );
-    assert!(error_with("[wan]\nus-mars = \"80ms\"").contains("wan.us-mars: "));
+    assert!(error_with_extra_toml("[wan]\nus-mars = \"80ms\"").contains("wan.us-mars: "));
     let remote_config = VALID_CONFIG.replace("http://127.0.0.1:7501", "http://10.0.0.1:7501");
     parse(&remote_config).expect("a remote peer is valid without simulated latency");
     let message = parse(&format!("{remote_config}\n{wan_toml}")).unwrap_err().to_string();

@@ -42,7 +42,7 @@ pub fn node_config(id: u32, dir: &Path) -> NodeConfig {
         runtime: Default::default(),
         file: dir.join("node.toml"),
     };
-    config.check().unwrap();
+    config.validate().unwrap();
     config
 }
 

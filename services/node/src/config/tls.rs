@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Span;
 
-/// `[tls]`: a listener that has a certificate speaks TLS. The files are in PEM form, relative to this one, and read again when they
-/// change.
+/// `[tls]`: a listener uses TLS if it has a certificate. The files are in PEM format and are reloaded when they change.
+/// Relative paths are resolved from the configuration file's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsSection {
@@ -44,8 +44,8 @@ pub struct TlsSection {
     pub peer_crl: Option<PathBuf>,
     /// TLS mode between nodes. `require` uses only TLS. `prefer` connects with TLS, and `allow` connects in plaintext;
     /// both accept TLS and plaintext. Defaults to `require` if `peer_cert` is set.
-    #[schemars(example = PeerMode::Require)]
-    pub peer_mode: Option<PeerMode>,
+    #[schemars(example = PeerTlsMode::Require)]
+    pub peer_mode: Option<PeerTlsMode>,
     /// Certificate of the admin listener.
     #[schemars(example = "tls/admin.crt")]
     pub admin_cert: Option<PathBuf>,
@@ -81,7 +81,7 @@ impl Default for TlsSection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientMode {
-    /// TLS and plaintext.
+    /// Accepts both TLS and plaintext connections from clients.
     Allow,
     /// Only TLS.
     Require,
@@ -91,7 +91,7 @@ pub enum ClientMode {
 /// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum PeerMode {
+pub enum PeerTlsMode {
     /// Accepts TLS and plaintext, and connects in plaintext.
     Allow,
     /// Accepts TLS and plaintext, and connects with TLS.
@@ -102,9 +102,9 @@ pub enum PeerMode {
 
 impl TlsSection {
     /// The TLS mode between nodes, or `None` if there is no peer certificate.
-    pub fn effective_peer_mode(&self) -> Option<PeerMode> {
+    pub fn effective_peer_mode(&self) -> Option<PeerTlsMode> {
         self.peer_cert.as_ref()?;
-        Some(self.peer_mode.unwrap_or(PeerMode::Require))
+        Some(self.peer_mode.unwrap_or(PeerTlsMode::Require))
     }
 
     /// The client listener's TLS mode, or `None` if it accepts only plaintext.
@@ -117,7 +117,7 @@ impl TlsSection {
     pub fn requires_tls(&self, listener: &str) -> bool {
         match listener {
             "client" | "kafka" => self.effective_client_mode() == Some(ClientMode::Require),
-            "peer" => self.effective_peer_mode() == Some(PeerMode::Require),
+            "peer" => self.effective_peer_mode() == Some(PeerTlsMode::Require),
             _ => self.admin_cert.is_some(),
         }
     }

@@ -35,7 +35,7 @@ pub struct ByteSize(pub u64);
 
 impl ByteSize {
     /// Creates a size of `count` MiB.
-    pub const fn mib(count: u64) -> Self {
+    pub const fn from_mib(count: u64) -> Self {
         Self(count << 20)
     }
 
@@ -95,7 +95,7 @@ impl From<Span> for Duration {
     }
 }
 
-const DURATION_UNITS: [(&str, u64); 5] =
+const MICROS_PER_DURATION_UNIT: [(&str, u64); 5] =
     [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
 impl FromStr for Span {
@@ -104,7 +104,8 @@ impl FromStr for Span {
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let error = || UnitError::Duration(text.to_owned());
         let (count, unit) = split_unit(text).ok_or_else(error)?;
-        let (_, factor) = DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
+        let (_, factor) =
+            MICROS_PER_DURATION_UNIT.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
         count
             .checked_mul(*factor)
             .map(|total_micros| Self(Duration::from_micros(total_micros)))
@@ -116,7 +117,7 @@ impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let total_micros = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
         // Never print minutes or hours, so that `90s` is printed as it was written.
-        for (name, factor) in &DURATION_UNITS[2..] {
+        for (name, factor) in &MICROS_PER_DURATION_UNIT[2..] {
             if total_micros.is_multiple_of(*factor) {
                 return write!(f, "{}{name}", total_micros / factor);
             }
@@ -159,7 +160,7 @@ mod tests {
             assert_eq!(ByteSize(bytes).to_string(), text);
         }
         assert_eq!(ByteSize(1500).to_string(), "1500B");
-        assert_eq!("64 MiB".parse(), Ok(ByteSize::mib(64)));
+        assert_eq!("64 MiB".parse(), Ok(ByteSize::from_mib(64)));
         assert_eq!(["64", "64MB"].map(str::parse::<ByteSize>), [Ok(ByteSize(64)), Ok(ByteSize(64_000_000))]);
         for invalid_text in
             ["", "MiB", "64Mb", "-1KiB", "1.5GiB", "99999999999999999999B", "18446744073709551615KiB"]

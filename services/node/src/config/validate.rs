@@ -13,9 +13,10 @@ use super::{ConfigError, NodeConfig, Span};
 const MIN_VOLUME_FILE_BYTES: u64 = 16 << 20;
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_WRITE_ROUND_BYTES: u64 = 64 << 10;
-/// Each in-flight limit must fit the largest batch, or that batch could never be published.
+/// The minimum value of each in-flight byte limit. A limit must fit the largest batch, or that batch could never be
+/// published.
 const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
-/// HTTP/2's default and maximum flow-control windows.
+/// The smallest flow-control window that can be configured, which is HTTP/2's default window.
 const MIN_FLOW_WINDOW_BYTES: u64 = 64 << 10;
 const MAX_FLOW_WINDOW_BYTES: u64 = (1 << 31) - 1;
 /// Maximum number of nodes that bootstrap a cluster. Each is a Raft voter to which the catalog's leader must replicate.
@@ -23,7 +24,7 @@ pub const MAX_FOUNDERS: usize = 64;
 /// Maximum number of replicas per shard.
 const MAX_REPLICAS: u8 = 7;
 /// Upper bound for `limits.connections` and `limits.requests`, to limit the number of open files and tasks.
-const MAX_CONCURRENCY: usize = 1 << 20;
+const MAX_CONCURRENCY_LIMIT: usize = 1 << 20;
 
 impl NodeConfig {
     /// Validates the configuration. [`NodeConfig::parse`] calls this, and so must code that builds a configuration
@@ -31,7 +32,7 @@ impl NodeConfig {
     ///
     /// # Errors
     /// [`ConfigError::Invalid`] names the key.
-    pub fn check(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), ConfigError> {
         self.check_tls()?;
         self.check_console()?;
         self.check_telemetry()?;
@@ -116,28 +117,29 @@ impl NodeConfig {
         }
         let (mut ids, mut addresses) = (BTreeMap::new(), BTreeMap::new());
         for (i, node) in self.cluster.nodes.iter().enumerate() {
-            let key = |field: &str| format!("cluster.nodes[{i}].{field}");
+            let format_setting_key = |field: &str| format!("cluster.nodes[{i}].{field}");
             if node.id.get() == 0 {
-                return Err(self.setting_error(key("id"), "node ids start at 1"));
+                return Err(self.setting_error(format_setting_key("id"), "node ids start at 1"));
             }
             if let Some(earlier_entry) = ids.insert(node.id, i) {
                 return Err(self.setting_error(
-                    key("id"),
+                    format_setting_key("id"),
                     format!("{} is already the id of cluster.nodes[{earlier_entry}]", node.id),
                 ));
             }
             if self.region_by_name(&node.region).is_none() {
                 return Err(self.setting_error(
-                    key("region"),
+                    format_setting_key("region"),
                     format!("{} is not listed in cluster.regions", node.region),
                 ));
             }
             for (field, url) in [("peer", &node.peer), ("client", &node.client)] {
-                endpoint_host(url).map_err(|reason| self.setting_error(key(field), reason))?;
-                if let Some(earlier_entry) = addresses.insert(url.as_str(), key(field)) {
-                    return Err(
-                        self.setting_error(key(field), format!("{url} is already used by {earlier_entry}"))
-                    );
+                endpoint_host(url).map_err(|reason| self.setting_error(format_setting_key(field), reason))?;
+                if let Some(earlier_entry) = addresses.insert(url.as_str(), format_setting_key(field)) {
+                    return Err(self.setting_error(
+                        format_setting_key(field),
+                        format!("{url} is already used by {earlier_entry}"),
+                    ));
                 }
             }
         }
@@ -212,8 +214,8 @@ impl NodeConfig {
                     ),
                 ));
             };
-            // Check only the syntax: the address may be a removed founder's, and only the catalog can detect real
-            // conflicts.
+            // Check only the address's syntax. Leave conflicts to the catalog, because an address that a founder also
+            // has in the configuration is free if that founder was removed.
             endpoint_host(address).map_err(|reason| self.setting_error(key, reason))?;
         }
         if local_node.advertise_peer == local_node.advertise_client {
@@ -307,10 +309,10 @@ impl NodeConfig {
         let concurrency_limits =
             [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
         for (key, count) in concurrency_limits {
-            if !(1..=MAX_CONCURRENCY).contains(&count) {
+            if !(1..=MAX_CONCURRENCY_LIMIT).contains(&count) {
                 return Err(self.setting_error(
                     key,
-                    format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY}"),
+                    format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY_LIMIT}"),
                 ));
             }
         }
@@ -339,7 +341,7 @@ impl NodeConfig {
         if self.log.level.trim().is_empty() {
             return Err(self.setting_error("log.level", "is empty; expected a log level such as info"));
         }
-        super::check_level(&self.log.level).map_err(|reason| self.setting_error("log.level", reason))?;
+        super::check_log_filter(&self.log.level).map_err(|reason| self.setting_error("log.level", reason))?;
         if self.runtime.workers > 1024 {
             return Err(self.setting_error("runtime.workers", "must be at most 1024; 0 means one per CPU"));
         }
@@ -387,13 +389,14 @@ impl NodeConfig {
         election_min: Span,
         election_max: Span,
     ) -> Result<(), ConfigError> {
-        let invalid = |key: &str, reason: String| Err(self.setting_error(format!("{section}.{key}"), reason));
+        let reject_setting =
+            |key: &str, reason: String| Err(self.setting_error(format!("{section}.{key}"), reason));
         // Raft measures time in whole milliseconds.
         if heartbeat < Span::millis(1) {
-            return invalid("heartbeat", format!("{heartbeat} is too short; the minimum is 1ms"));
+            return reject_setting("heartbeat", format!("{heartbeat} is too short; the minimum is 1ms"));
         }
         if election_min.get() < heartbeat.get() * 2 {
-            return invalid(
+            return reject_setting(
                 "election_min",
                 format!(
                     "{election_min} is too short; the minimum is twice the heartbeat interval ({heartbeat})"
@@ -401,7 +404,7 @@ impl NodeConfig {
             );
         }
         if election_max <= election_min {
-            return invalid(
+            return reject_setting(
                 "election_max",
                 format!("must be greater than {section}.election_min, to avoid split votes"),
             );
@@ -415,13 +418,15 @@ impl NodeConfig {
         }
         let regions: Vec<_> = self.cluster.regions.iter().map(|r| r.name.clone()).collect();
         self.wan
-            .resolve(&regions)
+            .resolve_round_trips(&regions)
             .map_err(|error| self.setting_error(format!("wan.{}", error.key()), error.to_string()))?;
-        // Require loopback peers, because simulated latency would add to real network latency.
-        let peers = self.cluster.nodes.iter().enumerate();
-        let peers = peers.map(|(i, node)| (format!("cluster.nodes[{i}].peer"), &node.peer));
-        let local_node = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));
-        for (key, peer) in peers.chain(local_node) {
+        // WAN simulation requires all peer addresses to be loopback addresses, because the simulated latency would
+        // otherwise add to real network latency.
+        let peer_settings = self.cluster.nodes.iter().enumerate();
+        let peer_settings = peer_settings.map(|(i, node)| (format!("cluster.nodes[{i}].peer"), &node.peer));
+        let advertised_peer =
+            self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));
+        for (key, peer) in peer_settings.chain(advertised_peer) {
             if !endpoint_host(peer).is_ok_and(|host| host_is_loopback(&host)) {
                 return Err(self.setting_error(
                     "wan",

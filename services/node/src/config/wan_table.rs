@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::units::{Span, UnitError};
 
-/// An error from parsing or resolving a [`WanTable`].
+/// An error from parsing or resolving a [`WanRoundTripTable`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WanError {
     /// The `[wan]` key is not two known region names joined by a hyphen.
@@ -60,15 +60,16 @@ impl WanError {
     }
 }
 
-/// Round trips by pair of regions: `us-eu` → `80ms`. A pair that is not named has none.
+/// Simulated round-trip times between pairs of regions, such as `us-eu` → `80ms`. No latency is simulated for a pair
+/// that is not listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
-pub struct WanTable(pub BTreeMap<String, Span>);
+pub struct WanRoundTripTable(pub BTreeMap<String, Span>);
 
 /// Validated round-trip times, keyed by the two region names in ascending order.
 pub type RoundTrips = BTreeMap<(RegionName, RegionName), Duration>;
 
-impl WanTable {
+impl WanRoundTripTable {
     /// Whether no latency is simulated.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -76,7 +77,7 @@ impl WanTable {
 
     /// Resolves each `[wan]` key to a pair of regions. Region names may contain `-`, so the known names determine where
     /// a key is split.
-    pub fn resolve(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
+    pub fn resolve_round_trips(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
         let mut round_trips = RoundTrips::new();
         for (key, span) in &self.0 {
             let mut region_pairs = key.match_indices('-').filter_map(|(hyphen_index, _)| {
@@ -120,17 +121,18 @@ fn sorted_pair(a: &RegionName, b: &RegionName) -> (RegionName, RegionName) {
 }
 
 /// Parses a list such as `us-eu=80ms,us-ap=150ms`.
-impl FromStr for WanTable {
+impl FromStr for WanRoundTripTable {
     type Err = WanError;
 
     fn from_str(text: &str) -> Result<Self, WanError> {
         let mut table = BTreeMap::new();
         for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
-            let (pair, span) =
+            let (pair, duration) =
                 entry.split_once('=').ok_or_else(|| WanError::Malformed { key: entry.to_owned() })?;
-            let (pair, span) = (pair.trim().to_owned(), span.trim());
-            let span = span.parse().map_err(|source| WanError::Duration { key: pair.clone(), source })?;
-            if table.insert(pair.clone(), span).is_some() {
+            let (pair, duration) = (pair.trim().to_owned(), duration.trim());
+            let duration =
+                duration.parse().map_err(|source| WanError::Duration { key: pair.clone(), source })?;
+            if table.insert(pair.clone(), duration).is_some() {
                 return Err(WanError::Duplicate { key: pair });
             }
         }
@@ -146,45 +148,48 @@ mod tests {
         names.iter().map(|n| RegionName::new(*n).unwrap()).collect()
     }
 
-    fn parse_table(text: &str) -> WanTable {
+    fn parse_table(text: &str) -> WanRoundTripTable {
         text.parse().unwrap()
     }
 
     #[test]
     fn round_trip_is_symmetric_and_zero_within_region() {
         let regions = region_names(&["us", "eu", "ap"]);
-        let wan = parse_table("us-eu=80ms, us-ap=150ms");
-        wan.resolve(&regions).unwrap();
+        let wan_table = parse_table("us-eu=80ms, us-ap=150ms");
+        wan_table.resolve_round_trips(&regions).unwrap();
         let [us, eu, ap] = [&regions[0], &regions[1], &regions[2]];
-        assert_eq!(wan.round_trip(us, eu), Duration::from_millis(80));
-        assert_eq!(wan.round_trip(eu, us), Duration::from_millis(80));
-        assert_eq!(wan.round_trip(ap, us), Duration::from_millis(150));
-        assert_eq!(wan.round_trip(eu, ap), Duration::ZERO);
-        assert_eq!(wan.round_trip(us, us), Duration::ZERO);
+        assert_eq!(wan_table.round_trip(us, eu), Duration::from_millis(80));
+        assert_eq!(wan_table.round_trip(eu, us), Duration::from_millis(80));
+        assert_eq!(wan_table.round_trip(ap, us), Duration::from_millis(150));
+        assert_eq!(wan_table.round_trip(eu, ap), Duration::ZERO);
+        assert_eq!(wan_table.round_trip(us, us), Duration::ZERO);
     }
 
     #[test]
     fn splits_hyphenated_region_names() {
         let regions = region_names(&["us-east", "us-west"]);
         let wan = parse_table("us-east-us-west=20ms");
-        assert!(wan.resolve(&regions).is_ok());
+        assert!(wan.resolve_round_trips(&regions).is_ok());
         assert_eq!(wan.round_trip(&regions[1], &regions[0]), Duration::from_millis(20));
         let ambiguous_regions = region_names(&["a", "a-b", "b-c", "c"]);
-        let error = parse_table("a-b-c=1ms").resolve(&ambiguous_regions).unwrap_err();
+        let error = parse_table("a-b-c=1ms").resolve_round_trips(&ambiguous_regions).unwrap_err();
         assert!(matches!(error, WanError::Ambiguous { .. }), "{error}");
     }
 
     #[test]
     fn rejects_invalid_entries() {
         let regions = region_names(&["us", "eu"]);
-        assert!(matches!("us-eu".parse::<WanTable>(), Err(WanError::Malformed { .. })));
-        assert!(matches!("us-eu=80".parse::<WanTable>(), Err(WanError::Duration { .. })));
-        assert!(matches!("us-eu=8ms,us-eu=9ms".parse::<WanTable>(), Err(WanError::Duplicate { .. })));
-        let resolve_error = |text: &str| parse_table(text).resolve(&regions).unwrap_err();
-        assert!(matches!(resolve_error("us-mars=1s"), WanError::UnknownPair { .. }));
-        assert!(matches!(resolve_error("us=1s"), WanError::UnknownPair { .. }));
-        assert!(matches!(resolve_error("us-us=1s"), WanError::SameRegion { .. }));
-        assert!(matches!(resolve_error("us-eu=1s,eu-us=2s"), WanError::Duplicate { .. }));
-        assert!(matches!(resolve_error("us-eu=2m"), WanError::TooLong { .. }));
+        assert!(matches!("us-eu".parse::<WanRoundTripTable>(), Err(WanError::Malformed { .. })));
+        assert!(matches!("us-eu=80".parse::<WanRoundTripTable>(), Err(WanError::Duration { .. })));
+        assert!(matches!(
+            "us-eu=8ms,us-eu=9ms".parse::<WanRoundTripTable>(),
+            Err(WanError::Duplicate { .. })
+        ));
+        let expect_resolve_error = |text: &str| parse_table(text).resolve_round_trips(&regions).unwrap_err();
+        assert!(matches!(expect_resolve_error("us-mars=1s"), WanError::UnknownPair { .. }));
+        assert!(matches!(expect_resolve_error("us=1s"), WanError::UnknownPair { .. }));
+        assert!(matches!(expect_resolve_error("us-us=1s"), WanError::SameRegion { .. }));
+        assert!(matches!(expect_resolve_error("us-eu=1s,eu-us=2s"), WanError::Duplicate { .. }));
+        assert!(matches!(expect_resolve_error("us-eu=2m"), WanError::TooLong { .. }));
     }
 }

@@ -112,7 +112,7 @@ impl Caller for NodeCaller {
         }
     }
 
-    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+    async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
         self.session.call(R::PATH, request).await
     }
 
@@ -185,14 +185,14 @@ impl Caller for NodeCaller {
                      start_offset,
                      end_offset,
                      stable_offset,
-                     time_offset,
+                     offset_at_time,
                      retained_bytes,
                  }| LaneOffsets {
                     lane,
                     start_offset,
                     end_offset,
                     stable_offset,
-                    offset_at_time: time_offset,
+                    offset_at_time,
                     retained_bytes,
                 },
             )
@@ -250,7 +250,7 @@ impl Caller for NodeCaller {
         self.session.wait_for_quota(to_traffic(direction)).await;
     }
 
-    fn egress_limit(&self) -> Option<u64> {
+    fn egress_bytes_per_sec(&self) -> Option<u64> {
         self.session.egress_limit()
     }
 
@@ -258,11 +258,11 @@ impl Caller for NodeCaller {
         self.session.record_egress(stream, bytes);
     }
 
-    fn stores_membership(&self) -> bool {
+    fn supports_stored_membership(&self) -> bool {
         self.session.can_store_membership()
     }
 
-    async fn membership(
+    async fn read_or_replace_membership(
         &self,
         group: &str,
         request: v1::KafkaMembershipRequest,
@@ -275,7 +275,8 @@ impl Caller for NodeCaller {
         if brokers.iter().any(|broker| broker.node == coordinator) {
             return Some(coordinator);
         }
-        // The coordinator has no Kafka listener. Any broker can stand in, provided that all nodes choose the same one.
+        // The group's coordinator has no Kafka listener, so name another broker instead. Choose by a hash of the group
+        // name, because all nodes must name the same broker.
         let group_name_hash = group.bytes().fold(0, |group_name_hash: usize, byte| {
             group_name_hash.wrapping_mul(31).wrapping_add(byte.into())
         });

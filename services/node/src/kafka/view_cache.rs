@@ -36,18 +36,19 @@ impl CacheEntry {
 }
 
 impl ViewCache {
-    /// Returns the view of one stream.
+    /// Returns the Kafka listener's view of a stream, rebuilding the view if the cached one is missing or stale.
     pub fn get(&self, parts: &BackendParts, row: &Arc<StreamRow>) -> Arc<StreamView> {
-        self.look_up(row, &mut LeaderLookup::new(parts))
+        self.get_or_build_view(row, &mut LeaderLookup::new(parts))
     }
 
-    /// Returns the views of `rows`, in the same order.
+    /// Returns the `StreamView` of each stream in `rows`, in the same order. Missing or stale views are built and
+    /// cached.
     pub fn get_all(&self, parts: &BackendParts, rows: &[Arc<StreamRow>]) -> Vec<Arc<StreamView>> {
         let mut leaders = LeaderLookup::new(parts);
-        rows.iter().map(|row| self.look_up(row, &mut leaders)).collect()
+        rows.iter().map(|row| self.get_or_build_view(row, &mut leaders)).collect()
     }
 
-    fn look_up(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
+    fn get_or_build_view(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
         let cached_view = self
             .0
             .lock()
@@ -77,16 +78,22 @@ impl ViewCache {
 /// The regions that write to streams, in the order of [`StreamView::writers`].
 pub(super) fn writer_regions(parts: &BackendParts) -> Vec<WriterRegion> {
     let (state, local_region) = (parts.catalog.state(), parts.shard_host.local_origin().region);
-    let mut writers = Vec::new();
+    let mut writer_regions = Vec::new();
     for region in state.regions() {
-        writers.push(WriterRegion { region: region.name.clone(), origin: region.origin(), is_closed: false });
+        writer_regions.push(WriterRegion {
+            region: region.name.clone(),
+            origin: region.origin(),
+            is_closed: false,
+        });
         let closed_origins = region.origins().filter(|origin| *origin != region.origin());
-        writers.extend(closed_origins.filter_map(|origin| WriterRegion::closed(&region.name, origin)));
+        writer_regions.extend(
+            closed_origins.filter_map(|origin| WriterRegion::for_closed_incarnation(&region.name, origin)),
+        );
     }
-    writers.sort_by_key(|writer| {
+    writer_regions.sort_by_key(|writer| {
         (writer.is_closed, writer.origin.region != local_region, writer.region.clone())
     });
-    writers
+    writer_regions
 }
 
 /// Looks up the leaders of this region's shards, once per shard.
@@ -115,7 +122,7 @@ impl<'a> LeaderLookup<'a> {
     }
 
     fn build_view(&mut self, row: &StreamRow) -> StreamView {
-        let writers = writer_regions(self.parts);
+        let stream_writer_regions = writer_regions(self.parts);
         let partition_count = row.settings.partitions;
         let leader_of_partition =
             |partition| self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition)));
@@ -125,7 +132,7 @@ impl<'a> LeaderLookup<'a> {
             id: row.id,
             name: row.name.clone(),
             partition_count,
-            writer_regions: writers,
+            writer_regions: stream_writer_regions,
             partition_leaders,
             topic_rules,
         }

@@ -30,7 +30,7 @@ use meridian_admin::operate::gauges::collect_metrics;
 use meridian_gateway::admission::credentials::admit_operator;
 use meridian_gateway::admission::key_usage::record_key_use;
 use meridian_metadata::CatalogHandle;
-use meridian_region::{Region, remote_nodes};
+use meridian_region::{Region, remote_nodes_lookup};
 use meridian_transport::connections::accept_with_retry;
 use meridian_transport::metrics::Metrics;
 use meridian_types::Clock;
@@ -41,9 +41,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::console::{Console, RemoteAddr};
 use super::waiting::WaitReason;
-use super::{LateServices, Node, ServingSlot};
+use super::{LateInitialisedServices, Node, ServingSlot};
 use crate::config::NodeConfig;
-use crate::connection_limit::{AcceptedStream, ConnectionActivity, InUseGuard, limit_connections};
+use crate::connection_limit::{AcceptedStream, ConnectionActivity, ConnectionInUseGuard, limit_connections};
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
 
@@ -51,8 +51,8 @@ use crate::{fd_limit, process};
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,
-    services: &LateServices,
-    close: CancellationToken,
+    services: &LateInitialisedServices,
+    close_token: CancellationToken,
 ) -> JoinHandle<io::Result<()>> {
     let serving_slot = &services.serving_slot;
     let is_exposed = !node.config.listen.admin.ip().is_loopback();
@@ -64,7 +64,7 @@ pub(super) fn serve(
         clock: node.clock.clone(),
         tls: node.tls.clone(),
         data_dir: node.config.data_dir(),
-        raft_switch_enabled: node.config.raft.test_switch,
+        raft_stop_start_enabled: node.config.raft.test_switch,
         requires_auth: is_exposed && node.config.auth.required,
     };
     let (address, max_connections) =
@@ -81,7 +81,7 @@ pub(super) fn serve(
     let service = router.into_make_service_with_connect_info::<AdminConnection>();
     tokio::spawn(async move {
         axum::serve(AdminListener { incoming, address }, service)
-            .with_graceful_shutdown(close.cancelled_owned())
+            .with_graceful_shutdown(close_token.cancelled_owned())
             .await
     })
 }
@@ -127,17 +127,17 @@ async fn track_request(
 ) -> Response {
     let in_use_guard = connection.activity.mark_in_use();
     request.extensions_mut().insert(ConnectInfo(RemoteAddr(connection.remote_address)));
-    next.run(request).await.map(|body| Body::new(TrackedBody { body, _in_use: in_use_guard }))
+    next.run(request).await.map(|body| Body::new(InUseGuardedBody { body, _in_use: in_use_guard }))
 }
 
 /// A response body that keeps its connection marked as in use, so that the console's streaming responses do not time
 /// out.
-struct TrackedBody {
+struct InUseGuardedBody {
     body: Body,
-    _in_use: InUseGuard,
+    _in_use: ConnectionInUseGuard,
 }
 
-impl http_body::Body for TrackedBody {
+impl http_body::Body for InUseGuardedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -168,7 +168,7 @@ struct AdminState {
     tls: NodeTls,
     data_dir: PathBuf,
     /// Whether `/raft/stop` and `/raft/start` are enabled.
-    raft_switch_enabled: bool,
+    raft_stop_start_enabled: bool,
     requires_auth: bool,
 }
 
@@ -178,8 +178,10 @@ impl AdminState {
             Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(get_readiness));
         let mut router =
             Router::new().route("/metrics", get(get_metrics)).route("/raft", get(get_raft_status));
-        if self.raft_switch_enabled {
-            router = router.route("/raft/stop", post(raft_stop)).route("/raft/start", post(raft_start));
+        if self.raft_stop_start_enabled {
+            router = router
+                .route("/raft/stop", post(handle_raft_stop))
+                .route("/raft/start", post(start_catalog_raft));
         }
         if self.requires_auth {
             router = router.route_layer(from_fn_with_state(self.clone(), require_api_key));
@@ -256,12 +258,12 @@ async fn get_raft_status(State(admin): State<AdminState>) -> impl IntoResponse {
     format!("{:?}\n", admin.catalog.status())
 }
 
-async fn raft_stop(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn handle_raft_stop(State(admin): State<AdminState>) -> impl IntoResponse {
     admin.catalog.stop().await;
     "stopped\n"
 }
 
-async fn raft_start(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn start_catalog_raft(State(admin): State<AdminState>) -> impl IntoResponse {
     match admin.catalog.start().await {
         Ok(()) => (StatusCode::OK, "started\n".to_owned()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -269,22 +271,24 @@ async fn raft_start(State(admin): State<AdminState>) -> impl IntoResponse {
 }
 
 /// Updates the memory bound metric whenever nodes join or leave.
-pub(super) async fn report_memory_bound(
+pub(super) async fn update_memory_bound_metric(
     config: NodeConfig,
     region: Region,
     catalog: CatalogHandle,
     metrics: Arc<Metrics>,
 ) {
     let (mut changed, mut catalog_changed) = (region.watch_placement(), catalog.watch_applied());
-    let remote_nodes = remote_nodes(config.node.region.clone(), catalog);
+    let remote_node_count = remote_nodes_lookup(config.node.region.clone(), catalog);
     let mut reported_node_counts = None;
     loop {
         let region_peers = region.placement().nodes().count().saturating_sub(1);
-        let remote_nodes = remote_nodes().len();
-        if reported_node_counts.replace((region_peers, remote_nodes)) != Some((region_peers, remote_nodes)) {
-            let memory_bound = config.memory_bound_with(region_peers, remote_nodes);
+        let remote_node_count = remote_node_count().len();
+        if reported_node_counts.replace((region_peers, remote_node_count))
+            != Some((region_peers, remote_node_count))
+        {
+            let memory_bound = config.memory_bound_for_peers(region_peers, remote_node_count);
             metrics.memory_bound_bytes.set(i64::try_from(memory_bound.0).unwrap_or(i64::MAX));
-            tracing::info!(%memory_bound, region_peers, remote_nodes, "memory is bounded by the configured limits");
+            tracing::info!(%memory_bound, region_peers, remote_node_count, "memory is bounded by the configured limits");
         }
         let changed = tokio::select! {
             changed = changed.changed() => changed.is_ok(),

@@ -221,12 +221,13 @@ async fn handle_request(
     {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
-    let grpc_web = console.0.serving_slot.read().as_ref().map(|(.., grpc_web)| grpc_web.clone());
-    let Some(grpc_web) = grpc_web else {
+    let grpc_web_handler =
+        console.0.serving_slot.read().as_ref().map(|(.., grpc_web_handler)| grpc_web_handler.clone());
+    let Some(grpc_web_handler) = grpc_web_handler else {
         return GrpcWebHandler::error_response(node_starting_error()).map(Body::new);
     };
-    let key = console.session(request.headers()).map(|session| session.key_id);
-    Box::pin(grpc_web.handle(request, remote_address, key)).await.map(Body::new)
+    let session_key_id = console.session(request.headers()).map(|session| session.key_id);
+    Box::pin(grpc_web_handler.handle(request, remote_address, session_key_id)).await.map(Body::new)
 }
 
 fn node_starting_error() -> ApiError {

@@ -1,8 +1,8 @@
 //! Runs the gateway: the client and Kafka listeners, and their background tasks.
 //!
-//! Publishes are rejected until the node leads or follows its shards. Reads are rejected until then too, or until it
-//! has given up waiting for their leaders. This component stops first: it rejects new requests and gives in-flight ones
-//! five seconds. If a listener fails, the node stops.
+//! Publishes and reads are rejected until the node is the leader or a follower of each of its shards. Reads are also
+//! accepted once the node has given up waiting for the shards' leaders. At shutdown the gateway stops first: it rejects
+//! new requests and gives in-flight requests five seconds. If a listener fails, the node stops.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -38,25 +38,25 @@ use super::listeners::{ClientListeners, wait_for_failure};
 use super::node_info::LocalNodeInfo;
 use super::routes::{HealthService, build_routes};
 use super::{Node, ServingSlot};
-use crate::config::{ConsoleSection, WhenFull};
+use crate::config::{ConsoleSection, WhenDiskFull};
 use crate::owner_key;
 
 const MAX_REQUESTS_PER_CONNECTION: u32 = 256;
 /// Maximum HTTP/2 frame size accepted from clients. Larger than the 16 KiB default, so that most batches need only one
 /// or two system calls, at the cost of more memory per connection.
 const MAX_CLIENT_FRAME_BYTES: u32 = 128 * 1024;
-/// How long a starting node waits for its shards' leaders before it serves reads from local data, which may be stale.
-/// Most starts take less.
+/// How long a starting node waits for its shards' leaders before it serves reads from local data, which may be stale. A
+/// node usually starts in less time than this.
 const LOCAL_READS_DELAY: Duration = Duration::from_secs(5);
 /// How long startup waits for the catalog to register a pending owner key.
-const OWNER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
+const OWNER_KEY_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node waits for in-flight requests.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds the API services, which are all reachable through the returned `Admin`.
 pub(super) fn build_services(
     node: &Node,
-    host: &Arc<ShardHost>,
+    shard_host: &Arc<ShardHost>,
     links: &Arc<Links>,
     serving_slot: &ServingSlot,
 ) -> Admin {
@@ -64,10 +64,10 @@ pub(super) fn build_services(
     let context = NodeContext::new(NodeComponents {
         local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
-        shard_host: host.clone(),
+        shard_host: shard_host.clone(),
         links: links.clone(),
         region: node.region.clone(),
-        channels: node.read_dialer.clone(),
+        channels: node.client_request_dialer.clone(),
         durable_marks: node.durable_marks.clone(),
         clock: node.clock.clone(),
         metrics: node.metrics.clone(),
@@ -75,17 +75,17 @@ pub(super) fn build_services(
         node_info: Arc::new(LocalNodeInfo::new(node, serving_slot)),
     });
     let gateway = Gateway::new(
-        Reads::new(context, node.config.storage.when_full == WhenFull::DropOldest),
+        Reads::new(context, node.config.storage.when_full == WhenDiskFull::DropOldest),
         GatewayConfig {
-            request_bytes: limits.publish_bytes_in_flight.0,
+            request_budget_bytes: limits.publish_bytes_in_flight.0,
             max_requests: limits.requests,
-            delivery_bytes: limits.delivery_bytes_in_flight.0,
+            delivery_budget_bytes: limits.delivery_bytes_in_flight.0,
             max_subscribers: limits.subscribers,
             subscriber_buffer_bytes: limits.subscriber_buffer_bytes.0 as usize,
-            latest_by_key_bytes: limits.latest_by_key_bytes.0,
+            latest_by_key_budget_bytes: limits.latest_by_key_bytes.0,
             slow_reader_timeout: limits.slow_reader.into(),
             auth_required: node.config.auth.required,
-            client_certificates: node.config.tls.client_ca.is_some(),
+            accepts_client_certificates: node.config.tls.client_ca.is_some(),
             environment: console_environment(&node.config.console),
         },
     );
@@ -120,7 +120,7 @@ impl ClientServers {
     pub async fn start(node: &Node, admin: Admin, listeners: ClientListeners) -> Result<Self, ServeError> {
         let mut tasks = JoinSet::new();
         let (gateway, groups, billing) = (admin.gateway(), admin.groups(), admin.billing());
-        tasks.spawn(gateway.clone().run_audit());
+        tasks.spawn(gateway.clone().run_audit_tasks());
         tasks.spawn(groups.clone().run_transaction_monitor());
         tasks.spawn(run_queue_resumer(groups.clone()));
         tasks.spawn(run_group_compaction(groups.clone()));
@@ -142,13 +142,13 @@ impl ClientServers {
         let http_limits = HttpLimits {
             flow_window_bytes,
             max_frame_bytes: MAX_CLIENT_FRAME_BYTES,
-            max_requests: MAX_REQUESTS_PER_CONNECTION,
+            max_concurrent_requests: MAX_REQUESTS_PER_CONNECTION,
             max_connection_age,
         };
         let connection_slots = ConnectionSlots::new(limits.connections);
         let kafka_task = kafka::serve(
             node,
-            listeners.kafka,
+            listeners.kafka_listeners,
             (groups, routes.clone()),
             &connection_slots,
             [kafka_ready.clone(), shutdown.clone()],
@@ -157,9 +157,9 @@ impl ClientServers {
         let grpc_web = GrpcWebHandler::new(gateway, routes.clone());
         let (services, kafka_port) =
             (gateway.metering().layer(routes), node.config.listen.kafka.map(|address| address.port()));
-        let serving = serve_clients(incoming, tls, services, http_limits, kafka_port, shutdown.clone());
+        let serve_future = serve_clients(incoming, tls, services, http_limits, kafka_port, shutdown.clone());
         let grpc_task = tokio::spawn(async {
-            serving.await;
+            serve_future.await;
             Ok(())
         });
         Ok(Self { admin, grpc_web, health, grpc_task, kafka_task, kafka_ready, shutdown, _tasks: tasks })
@@ -174,7 +174,7 @@ impl ClientServers {
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
         let Self { admin, health, grpc_task, kafka_task, kafka_ready, .. } = self;
         let gateway = admin.gateway();
-        let serving = async {
+        let serve_future = async {
             let shards_ready = node.region.wait_until_ready(host);
             tokio::pin!(shards_ready);
             if tokio::time::timeout(LOCAL_READS_DELAY, &mut shards_ready).await.is_err() {
@@ -189,13 +189,13 @@ impl ClientServers {
             // Register the owner API key before serving, because the first client may be the owner, possibly using
             // SCRAM.
             let needs_scram = node.config.auth.required && node.config.listen.kafka.is_some();
-            let register_owner = async {
-                if needs_scram && owner_key::is_pending(&node.config) {
+            let register_owner_key = async {
+                if needs_scram && owner_key::has_pending_key(&node.config) {
                     try_enable_scram(gateway).await;
                 }
-                owner_key::register_pending(&node.config, gateway).await;
+                owner_key::register_pending_key(&node.config, gateway).await;
             };
-            let _ = tokio::time::timeout(OWNER_KEY_TIMEOUT, register_owner).await;
+            let _ = tokio::time::timeout(OWNER_KEY_REGISTRATION_TIMEOUT, register_owner_key).await;
             gateway.set_ready();
             kafka_ready.cancel();
             health.set_serving(true).await;
@@ -208,7 +208,7 @@ impl ClientServers {
             );
         };
         tokio::select! {
-            () = serving => std::future::pending().await,
+            () = serve_future => std::future::pending().await,
             error = wait_for_failure("client", grpc_task) => error,
             error = wait_for_failure("kafka", kafka_task) => error,
         }
@@ -225,9 +225,9 @@ impl ClientServers {
     }
 }
 
-/// Waits for a closing listener, and aborts it after [`DRAIN_TIMEOUT`].
+/// Waits for a closing listener, and aborts it after [`REQUEST_DRAIN_TIMEOUT`].
 async fn wait_for_shutdown(listener: &mut JoinHandle<Result<(), Infallible>>) {
-    if !listener.is_finished() && tokio::time::timeout(DRAIN_TIMEOUT, &mut *listener).await.is_err() {
+    if !listener.is_finished() && tokio::time::timeout(REQUEST_DRAIN_TIMEOUT, &mut *listener).await.is_err() {
         listener.abort();
     }
 }

@@ -1,7 +1,8 @@
 //! Runs the optional Kafka listener, with the certificates and limits of the client listener.
 //!
-//! Connections that arrive before the node serves are left waiting, because Kafka admin clients do not retry. The
-//! listener stops with the client listener, after completing in-flight requests. If it fails, the node stops.
+//! Connections that arrive before the node is ready wait instead of being refused, because Kafka admin clients do not
+//! retry. The Kafka listener stops together with the client listener, after completing in-flight requests. If the Kafka
+//! listener fails, the node stops.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
-use meridian_sessions::{AcceptedConnection, ProtocolSessions, handshakes};
+use meridian_sessions::{AcceptedConnection, ProtocolSessions, handshake_futures};
 use meridian_transport::connections::{ConnectionSlots, accept};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -19,10 +20,12 @@ use tonic::service::Routes;
 use super::Node;
 use crate::kafka::{BackendParts, NodeBackend};
 
-/// Matches the idle timeout of Kafka's own brokers, which clients rely on.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time after which an idle Kafka connection is closed. It equals the idle timeout of Kafka's own brokers, which
+/// clients rely on.
+const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Serves Kafka clients. Cancelling `ready` starts the listener, and cancelling `close` stops it.
+/// Serves Kafka clients. `ready` and `close` are one-shot signals: the listener starts when the token `ready` is
+/// cancelled, and stops when `close` is cancelled.
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,
@@ -51,12 +54,12 @@ pub(super) fn serve(
     let settings = Settings {
         max_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0)
             .unwrap_or(usize::MAX),
-        idle_timeout: IDLE_TIMEOUT,
+        idle_timeout: CONNECTION_IDLE_TIMEOUT,
         client_port: node.config.listen.client.port(),
     };
     let accept_on = |listener| accept(listener, "kafka", slots.clone(), node.metrics.clone()).boxed();
     let incoming = futures::stream::select_all(listeners.into_iter().map(accept_on));
-    let incoming = handshakes(incoming, node.tls.client.clone()).map(|handshake| async move {
+    let incoming = handshake_futures(incoming, node.tls.client.clone()).map(|handshake| async move {
         let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
         Some((stream, Peer { address: peer_addr, certificate_identity: certificate_name }))
     });

@@ -1,4 +1,5 @@
-//! Binds the node's listeners before anything else starts, so that an unreachable node has no side effects.
+//! Binds the node's listeners before anything else starts, so that a node that cannot bind its addresses fails without
+//! side effects.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,8 +27,8 @@ pub(super) struct Listeners {
 /// The listeners for gRPC and Kafka clients.
 pub(super) struct ClientListeners {
     pub client: TcpListener,
-    /// Empty if the Kafka listener is disabled.
-    pub kafka: Vec<TcpListener>,
+    /// The sockets that accept Kafka clients. Empty if the Kafka listener is disabled.
+    pub kafka_listeners: Vec<TcpListener>,
 }
 
 impl Listeners {
@@ -37,15 +38,15 @@ impl Listeners {
     /// An address is in use or is not assigned to this machine.
     pub async fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
         let client = bind_with_retry("client", config.listen.client).await?;
-        let peer = bind_with_retry("peer", config.listen.peer).await?;
-        enlarge_send_buffer(&peer, config.limits.link_credit_usize());
+        let peer_listener = bind_with_retry("peer", config.listen.peer).await?;
+        enlarge_send_buffer(&peer_listener, config.limits.link_credit_bytes_usize());
         let admin = bind_with_retry("admin", config.listen.admin).await?;
-        let mut kafka = Vec::new();
+        let mut kafka_listeners = Vec::new();
         if let Some(address) = config.listen.kafka {
-            kafka.push(bind_with_retry("kafka", address).await?);
-            kafka.extend(bind_ipv6_loopback(address).await);
+            kafka_listeners.push(bind_with_retry("kafka", address).await?);
+            kafka_listeners.extend(bind_ipv6_loopback(address).await);
         }
-        Ok(Self { clients: ClientListeners { client, kafka }, peer, admin })
+        Ok(Self { clients: ClientListeners { client, kafka_listeners }, peer: peer_listener, admin })
     }
 }
 

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use meridian_mirror::{LinkConfig, Links, RegionPeers as _, Repairer};
-use meridian_region::{GapRecorder, remote_nodes, repair_sources};
+use meridian_region::{GapRecorder, remote_nodes_lookup, repair_sources};
 use meridian_shard::ShardHost;
 use meridian_types::SteadyClock;
 use tokio::task::JoinSet;
@@ -34,7 +34,7 @@ impl Mirror {
             credit_bytes: node.config.limits.link_credit_bytes.0,
             stall_timeout_ms: 10_000,
             retry_delay_ms: 200,
-            hosting_incarnation: u32::from(host.local_origin().incarnation.0),
+            local_incarnation: u32::from(host.local_origin().incarnation.0),
         };
         let (local_region, region) = (&node.local_node.region, node.region.clone());
         let gap_recorder = GapRecorder::new(region.clone(), node.catalog.clone(), node.clock.clone());
@@ -44,10 +44,10 @@ impl Mirror {
             node.link_dialer.clone(),
             Arc::new(SteadyClock::default()),
             node.peer_validator.clone(),
-            remote_nodes(local_region.clone(), node.catalog.clone()),
+            remote_nodes_lookup(local_region.clone(), node.catalog.clone()),
             Arc::new(move |shard| region.is_placed_elsewhere(shard)),
         );
-        let links = Arc::new(links.with_gap_fill(Arc::new(gap_recorder)));
+        let links = Arc::new(links.with_dropped_frames_handler(Arc::new(gap_recorder)));
         assign_shards_to_links(node, host, &links)?;
         node.region.set_links(&links);
         let repairer = Repairer::new(
@@ -65,7 +65,7 @@ impl Mirror {
     /// Starts mirroring new regions and shards as they appear in the catalog. Returns only on error.
     ///
     /// # Errors
-    /// See [`Mirror::start`].
+    /// A mirror shard cannot be opened.
     pub async fn follow_catalog(&self, node: &Node, host: &ShardHost) -> Result<Infallible, ServeError> {
         let mut catalog_changes = node.catalog.watch_applied();
         while catalog_changes.changed().await.is_ok() {

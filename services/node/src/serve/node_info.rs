@@ -68,7 +68,7 @@ impl NodeInfo for LocalNodeInfo {
         self.started_at
     }
 
-    fn configuration(&self) -> String {
+    fn effective_config_toml(&self) -> String {
         self.config_toml.clone()
     }
 
@@ -83,7 +83,7 @@ impl NodeInfo for LocalNodeInfo {
             }
             let memory_bound_bytes = u64::try_from(self.metrics.memory_bound_bytes.get()).ok();
             v1::NodeCondition {
-                disk_syncs: self.disk_syncs.summary(),
+                disk_syncs: self.disk_syncs.latency_summary(),
                 open_files: process::open_file_count(),
                 most_open_files: process::max_open_files(),
                 memory_bound_bytes: memory_bound_bytes.filter(|bytes| *bytes > 0),
@@ -109,12 +109,12 @@ impl NodeInfo for LocalNodeInfo {
         })
     }
 
-    fn saved_reports(&self) -> io::Result<Vec<u8>> {
-        usage_reports::load(&self.data_dir)
+    fn load_saved_usage_reports(&self) -> io::Result<Vec<u8>> {
+        usage_reports::load_saved_reports(&self.data_dir)
     }
 
-    fn save_reports(&self, reports: &[u8]) -> io::Result<()> {
-        usage_reports::save(&self.data_dir, reports)
+    fn save_usage_reports(&self, reports: &[u8]) -> io::Result<()> {
+        usage_reports::save_reports(&self.data_dir, reports)
     }
 }
 

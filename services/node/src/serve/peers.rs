@@ -1,8 +1,9 @@
 //! The peer listener, which serves requests from other nodes.
 //!
-//! It starts before the node joins a cluster, because bootstrapping needs Raft and greetings. Requests that need the
-//! shards or the gateway are rejected until those exist. It stops as soon as the node has drained. If it fails the node
-//! stops, because peers could no longer reach it.
+//! The listener starts before the node joins a cluster, because bootstrapping needs Raft messages and greetings, in
+//! which nodes identify themselves. Requests that need the shards or the gateway are rejected until those components
+//! exist. The listener stops as soon as the node has drained. If the listener fails, the node stops, because peers
+//! could no longer reach the node.
 //!
 //! With TLS, a greeting must come from the node that the connection's certificate identifies.
 
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_admin::operate::address_checks::AddressServer;
+use meridian_admin::operate::address_checks::AddressCheckServer;
 use meridian_admin::operate::node_proxy::NodeProxy;
 use meridian_admin::operate::overview::server::OverviewServer;
 use meridian_admin::read_server::ReadServer;
@@ -25,15 +26,16 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
-use super::{LateServices, Node};
+use super::{LateInitialisedServices, Node};
 use crate::config::NodeConfig;
 use crate::connection_limit::limit_connections;
 use crate::fd_limit;
 use crate::peer_stream::PeerStream;
 
-/// Large enough for a link message with a chunk of frames, or with one frame of the maximum batch size.
+/// Size limit of a message between nodes. It must fit a link message that has either a chunk of frames or one frame of
+/// the maximum batch size.
 const MAX_PEER_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
-/// HTTP/2 streams allowed per connection, in addition to those for subscriptions.
+/// The number of HTTP/2 streams that a peer connection may use for calls other than subscriptions.
 const BASE_PEER_STREAMS: usize = 1024;
 
 /// Serves other nodes until `close` is cancelled.
@@ -41,8 +43,8 @@ pub(super) fn serve(
     listener: TcpListener,
     node: &Node,
     raft_router: RaftRouter,
-    services: &LateServices,
-    close: CancellationToken,
+    services: &LateInitialisedServices,
+    close_token: CancellationToken,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let link_server = PeerServer::new(
         node.local_node.clone(),
@@ -56,7 +58,7 @@ pub(super) fn serve(
         accept_with_retry(listener, "peer"),
         "peer",
         max_connections,
-        node.tls.peer.clone(),
+        node.tls.peer_listener_tls.clone(),
     )
     .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
     tokio::spawn(
@@ -72,7 +74,7 @@ pub(super) fn serve(
             .add_service(ReadServer::new(services.admin.clone()).into_service())
             .add_service(NodeProxy::for_peers(services.admin.clone()))
             .add_service(
-                AddressServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
+                AddressCheckServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
             )
             .add_service(
                 OverviewServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
@@ -82,12 +84,12 @@ pub(super) fn serve(
                     .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
                     .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES),
             )
-            .serve_with_incoming_shutdown(incoming, close.cancelled_owned()),
+            .serve_with_incoming_shutdown(incoming, close_token.cancelled_owned()),
     )
 }
 
-/// Maximum concurrent HTTP/2 streams on a peer connection. Each remote subscription uses one to watch lanes and one to
-/// read.
+/// Returns the maximum number of concurrent HTTP/2 streams on a peer connection. A subscription on the peer node needs
+/// two streams: one to watch lanes and one to read.
 fn max_peer_streams(config: &NodeConfig) -> u32 {
     let streams = config.limits.subscribers.saturating_mul(2).saturating_add(BASE_PEER_STREAMS);
     u32::try_from(streams).unwrap_or(u32::MAX)

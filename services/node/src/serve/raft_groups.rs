@@ -27,7 +27,7 @@ use super::error::ServeError;
 use super::waiting::WaitReason;
 use crate::config::{NodeConfig, RaftSection, Span};
 use crate::data_dir::DataDir;
-use crate::fatal::fatal;
+use crate::fatal::log_and_abort;
 use crate::peer_dialer::PeerDialer;
 use crate::tls::NodeTls;
 
@@ -42,11 +42,11 @@ pub(super) struct RaftGroups {
 }
 
 impl RaftGroups {
-    /// Starts both groups, after the boot counter has been advanced. Also returns the node's shared state and the agent
-    /// that applies placement decisions to the shards.
+    /// Starts the catalog and placement Raft groups. The node's boot counter must already have been advanced. Also
+    /// returns the node's shared state and the agent that applies placement decisions to the shards.
     ///
     /// # Errors
-    /// A Raft log is unreadable or belongs to another node.
+    /// Fails if a Raft log is unreadable or belongs to another node.
     pub async fn start(
         config: NodeConfig,
         mut local_node: NodeIdentity,
@@ -57,7 +57,7 @@ impl RaftGroups {
         // A gRPC channel stays on the runtime that created it, so Raft must be the first to create channels from this
         // dialer.
         let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
-        let on_fatal: FatalHandler = Arc::new(|message| fatal(message));
+        let on_fatal: FatalHandler = Arc::new(|message| log_and_abort(message));
         let catalog_group = CatalogGroup::start(
             catalog_config(&config, &local_node, data_dir),
             link_dialer.clone(),
@@ -67,8 +67,9 @@ impl RaftGroups {
         let catalog = catalog_group.handle();
         // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
         let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
-        // Client reads and greetings use a third dialer, so that they delay neither Raft group.
-        let read_dialer =
+        // Client reads and greetings to other nodes use their own dialer, so that they delay neither the catalog nor
+        // the placement Raft group.
+        let client_request_dialer =
             PeerDialer::with_timeout(&config, &local_node, tls.outbound_tls(), READ_CONNECT_TIMEOUT);
         let startup_origin = local_origin(&config, &catalog.state());
         local_node.incarnation = startup_origin.incarnation;
@@ -77,7 +78,8 @@ impl RaftGroups {
             match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
                 Ok(placement) => placement,
                 Err(error) => {
-                    // Close the catalog first, because RocksDB aborts a process that exits with its files open.
+                    // Close the catalog before returning the error, because RocksDB aborts a process that exits with
+                    // its files open.
                     catalog_group.close().await;
                     return Err(error.into());
                 }
@@ -88,7 +90,7 @@ impl RaftGroups {
             local_node.clone(),
             RegionConfig {
                 heartbeat_interval: config.placement.heartbeat.into(),
-                dead_after: config.placement.dead_after.into(),
+                dead_node_timeout: config.placement.dead_after.into(),
                 replica_rebuild_delay: config.placement.grace.into(),
                 max_queued_replication_bytes: config.limits.replication_bytes.0,
                 kafka_address: config.kafka_address().map(String::from),
@@ -100,7 +102,7 @@ impl RaftGroups {
             Arc::new(CatalogShards { catalog: catalog.clone(), local_origin: startup_origin }),
         );
         let mut tasks = JoinSet::new();
-        for dialer in [&link_dialer, &placement_dialer, &read_dialer] {
+        for dialer in [&link_dialer, &placement_dialer, &client_request_dialer] {
             tasks.spawn(dialer.clone().follow_catalog(catalog.clone()));
         }
         let started_at = clock.now();
@@ -116,7 +118,7 @@ impl RaftGroups {
             peer_validator,
             durable_marks,
             link_dialer,
-            read_dialer,
+            client_request_dialer,
             tls,
             metrics,
             disk_syncs: Arc::default(),
@@ -133,7 +135,7 @@ impl RaftGroups {
     /// Starts the membership tasks, and waits until this node has joined its cluster and region.
     ///
     /// # Errors
-    /// The node is permanently rejected in its current state.
+    /// Fails if the node is rejected, and retrying cannot succeed while the node's state stays the same.
     pub async fn join(&mut self, node: &Node, wait_reason: &WaitReason) -> Result<(), BootstrapError> {
         let (region, catalog, clock) = (&node.local_node.region, &node.catalog, &node.clock);
         let placement = self.placement.handle();
@@ -164,8 +166,8 @@ impl RaftGroups {
                 bootstrap_plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
             self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
         }
-        // Report this node's feature level before joining the region. Once a region has skipped a transaction, it
-        // admits a node only if its reported level is high enough.
+        // Report this node's feature level before joining the region, because the region may check it. A region that
+        // has skipped a stalled transaction admits only nodes whose reported feature level is high enough.
         self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
         wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
         join_region(&bootstrap_plan, &node.local_node, catalog, &placement).await?;
@@ -186,12 +188,12 @@ impl RaftGroups {
 }
 
 /// Waits until this node is removed, or discovers an earlier bootstrap of its cluster.
-pub(super) async fn wait_for_exclusion(node: &Node) -> BootstrapError {
+pub(super) async fn wait_for_cluster_exclusion(node: &Node) -> BootstrapError {
     wait_until_excluded(&node.local_node, &node.catalog, &greeting_channels(node)).await
 }
 
 fn greeting_channels(node: &Node) -> Arc<dyn PeerChannels> {
-    node.read_dialer.clone()
+    node.client_request_dialer.clone()
 }
 
 fn catalog_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
@@ -221,14 +223,14 @@ fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &D
 /// restart.
 fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
     let catalog_origin = state.region_by_name(&config.node.region).map(|region| region.origin());
-    let first_incarnation =
+    let first_incarnation_origin =
         || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
-    catalog_origin.or_else(first_incarnation).unwrap_or_default()
+    catalog_origin.or_else(first_incarnation_origin).unwrap_or_default()
 }
 
 fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
     let regions = config.cluster.regions.iter();
-    let founder = |node: &crate::config::NodeEntry| {
+    let to_founder = |node: &crate::config::NodeEntry| {
         Some(Founder {
             id: node.id,
             region: config.region_by_name(&node.region)?.id,
@@ -236,18 +238,18 @@ fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
             client_address: node.client.clone(),
         })
     };
-    let election_min = config.raft.election_min;
+    let min_election_timeout = config.raft.election_min;
     ClusterPlan {
         regions: regions
             .map(|region| RegionRow::first_incarnation(region.id, region.name.clone(), region.shards))
             .collect(),
-        founders: config.cluster.nodes.iter().filter_map(founder).collect(),
+        founders: config.cluster.nodes.iter().filter_map(to_founder).collect(),
         allow_founding: config.cluster.allow_founding,
         founding_delay: config.cluster.founding_delay.into(),
         replication_factor: config.placement.replication,
-        local_addresses: config.advertised_addresses(),
+        peer_and_client_addresses: config.advertised_addresses(),
         admission_command: format!("meridian node add --config {}", config.file.display()),
-        check_round_trip: Box::new(move |round_trip| check_round_trip(election_min, round_trip)),
+        check_round_trip: Box::new(move |round_trip| check_round_trip(min_election_timeout, round_trip)),
     }
 }
 

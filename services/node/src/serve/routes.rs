@@ -81,15 +81,15 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(2 * MAX_MESSAGE_BYTES)
     });
-    let (group_manager, billing) = (admin.groups(), admin.billing());
+    let (group_manager, billing_service) = (admin.groups(), admin.billing());
     let group_service = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
         GroupServiceServer::new(GroupApi(group_manager.with_gateway(caller_gateway)))
     });
     let queue_service = wrap_with_auth(gateway, group_manager, |group_manager, caller_gateway| {
         QueueServiceServer::new(QueueApi(group_manager.with_gateway(caller_gateway)))
     });
-    let billing = wrap_with_auth(gateway, billing, |billing, caller_gateway| {
-        BillingServiceServer::new(BillingApi(billing.with_gateway(caller_gateway)))
+    let billing_service = wrap_with_auth(gateway, billing_service, |billing_service, caller_gateway| {
+        BillingServiceServer::new(BillingApi(billing_service.with_gateway(caller_gateway)))
     });
     let streams = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         StreamServiceServer::new(StreamApi(admin.with_gateway(caller_gateway)))
@@ -110,7 +110,7 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
         .add_service(queue_service)
         .add_service(streams)
         .add_service(access_service)
-        .add_service(billing)
+        .add_service(billing_service)
         .add_service(backup_service)
         .add_service(cluster);
     Ok((routes.prepare(), health))
@@ -120,8 +120,8 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
 fn wrap_with_auth<T: Clone, S>(
     gateway: &Gateway,
     state: &T,
-    build: fn(&T, Gateway) -> S,
+    build_service: fn(&T, Gateway) -> S,
 ) -> AuthService<impl Fn(Gateway) -> S + Clone + use<T, S>> {
     let state = state.clone();
-    AuthService::new(gateway, move |caller_gateway| build(&state, caller_gateway))
+    AuthService::new(gateway, move |caller_gateway| build_service(&state, caller_gateway))
 }

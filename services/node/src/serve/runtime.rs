@@ -1,7 +1,8 @@
 //! The node's own tokio runtime.
 //!
-//! Many tasks are detached, including the connection tasks of tonic and axum, and a peer can keep a stream open indefinitely. They
-//! hold the shards, and through them the volume and the index. Shutting down the runtime drops all of them, whoever spawned them.
+//! The node needs its own runtime to stop cleanly. Many tasks are detached, including the connection tasks of tonic and
+//! axum, and a peer can keep a stream open indefinitely. These tasks hold references to the shards, and thus to the
+//! volume and the index. Shutting down the runtime drops every task, whoever spawned it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,13 +17,13 @@ const VOLUME_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Runs `run_node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases
 /// the data directory. Blocks the calling thread.
 pub(super) fn run_on_new_runtime(
-    workers: usize,
+    worker_thread_count: usize,
     data_dir: DataDir,
     run_node: impl AsyncFnOnce(&DataDir) -> Result<(), ServeError>,
 ) -> Result<(), ServeError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if workers > 0 {
-        builder.worker_threads(workers);
+    if worker_thread_count > 0 {
+        builder.worker_threads(worker_thread_count);
     }
     let runtime = builder.enable_all().thread_name("meridian").build();
     let runtime = runtime.map_err(|source| ServeError::System { context: "cannot start threads", source })?;

@@ -13,12 +13,13 @@ use std::time::Duration;
 use meridian_metadata::catalog::{RetentionPolicy as CatalogRetention, StreamRow};
 use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
-    CleanerConfig, CleanupReport, EarlyDrop, GroupPlacement, HostConfig, LaneRetention, RetentionLookup,
+    CleanerConfig, CleanupReport, EarlyDeletion, GroupPlacement, HostConfig, LaneRetention, RetentionLookup,
     ShardHost,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
 use meridian_storage::{
-    Recovered, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig, WriterHandle,
+    RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig,
+    WriterHandle,
 };
 use meridian_types::{Seq, ShardId};
 use tokio::sync::Notify;
@@ -26,9 +27,9 @@ use tokio::task::JoinSet;
 
 use super::Node;
 use super::error::ServeError;
-use crate::config::{NodeConfig, WhenFull};
+use crate::config::{NodeConfig, WhenDiskFull};
 use crate::data_dir::DataDir;
-use crate::fatal::fatal;
+use crate::fatal::log_and_abort;
 
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
@@ -44,8 +45,8 @@ impl Storage {
     /// # Errors
     /// The volume, the index or a shard cannot be opened or read.
     pub fn open(node: &Node, data_dir: &DataDir) -> Result<Self, ServeError> {
-        let state = node.catalog.state();
-        let region = state.region_by_name(&node.local_node.region).cloned();
+        let catalog_state = node.catalog.state();
+        let region = catalog_state.region_by_name(&node.local_node.region).cloned();
         let region = region.ok_or_else(|| {
             BootstrapError::CatalogMismatch(format!(
                 "region {} does not exist in the catalog",
@@ -73,7 +74,7 @@ impl Storage {
         let (writer, writer_thread) = VolumeWriter::spawn(
             volume,
             WriterConfig::default(),
-            Box::new(|error| fatal(&format!("cannot write to the volume: {error}"))),
+            Box::new(|error| log_and_abort(&format!("cannot write to the volume: {error}"))),
         )
         .map_err(|source| ServeError::System { context: "cannot start the volume writer thread", source })?;
         spawn_inline_writer(&writer);
@@ -89,7 +90,7 @@ impl Storage {
                 local_origin: node.local_origin,
                 shard_count: region.shard_count,
                 tail_cache_bytes: limits.tail_bytes.0 as usize,
-                producer_cache_size: 10_000,
+                max_cached_producers: 10_000,
                 flush_interval: Duration::from_secs(5),
                 applied_mark_delay: Duration::from_millis(250),
             },
@@ -101,7 +102,7 @@ impl Storage {
             node.region.peers(),
             Arc::new(partition_count_of),
             recovered,
-            Arc::new(|message| fatal(&message)),
+            Arc::new(|message| log_and_abort(&message)),
             node.traces.clone(),
         )
         .inspect_err(|_| writer.shutdown())?;
@@ -118,10 +119,10 @@ impl Storage {
             async move { shard_host.run_index_flusher().await }
         });
         tasks.spawn({
-            let storage = &node.config.storage;
+            let storage_config = &node.config.storage;
             let config = CleanerConfig {
-                interval: storage.retention_check_every.get(),
-                max_dead_age: storage.dropped_leaves_within.get(),
+                lane_scan_interval: storage_config.retention_check_every.get(),
+                max_dead_data_age: storage_config.dropped_leaves_within.get(),
                 ..CleanerConfig::default()
             };
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
@@ -136,17 +137,17 @@ impl Storage {
                     is_deleted: deleted,
                 })
             });
-            let when_full = match storage.when_full {
-                WhenFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
-                WhenFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(fully_mirrored_seq_of),
+            let disk_full_policy = match storage_config.when_full {
+                WhenDiskFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
+                WhenDiskFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(fully_mirrored_seq_of),
             };
             let gap_recorder =
                 Arc::new(GapRecorder::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
-            let on_dropped = move |cleanup_report: CleanupReport| {
+            let on_cleanup_report = move |cleanup_report: CleanupReport| {
                 metrics.dropped_events.inc_by(cleanup_report.deleted_events);
                 metrics
                     .dropped_early_events
-                    .inc_by(cleanup_report.early_drops.iter().map(EarlyDrop::events).sum());
+                    .inc_by(cleanup_report.early_drops.iter().map(EarlyDeletion::events).sum());
                 metrics.dropped_bytes.inc_by(cleanup_report.deleted_bytes);
                 metrics.settled_files.inc_by(cleanup_report.compacted_files);
                 if !cleanup_report.early_drops.is_empty() {
@@ -156,7 +157,9 @@ impl Storage {
                     );
                 }
             };
-            async move { shard_host.run_cleaner(config, retention_lookup, when_full, on_dropped).await }
+            async move {
+                shard_host.run_cleaner(config, retention_lookup, disk_full_policy, on_cleanup_report).await
+            }
         });
         tasks.spawn({
             let (shard_host, catalog) = (shard_host.clone(), node.catalog.clone());
@@ -166,11 +169,11 @@ impl Storage {
                 let (mut catalog_changes, mut previous_state) = (catalog.watch_applied(), catalog.state());
                 shard_host.trigger_cleanup();
                 while catalog_changes.changed().await.is_ok() {
-                    let state = catalog.state();
-                    if !state.has_same_trim_cursors(&previous_state) {
+                    let catalog_state = catalog.state();
+                    if !catalog_state.has_same_trim_cursors(&previous_state) {
                         shard_host.trigger_cleanup();
                     }
-                    previous_state = state;
+                    previous_state = catalog_state;
                 }
             }
         });
@@ -193,7 +196,7 @@ fn open_volume(
     config: &NodeConfig,
     data_dir: &DataDir,
     index: &Index,
-) -> Result<(Volume, Recovered), ServeError> {
+) -> Result<(Volume, RecoveredVolume), ServeError> {
     let storage = &config.storage;
     let volume_config = VolumeConfig {
         file_bytes: storage.file_bytes.0,
@@ -205,10 +208,15 @@ fn open_volume(
         index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
     let applied_seq_of = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
     let replay_point = ReplayPoint::load(index)?;
-    Ok(Volume::open_at(data_dir.disk.clone(), volume_config, replay_point.as_ref(), &applied_seq_of)?)
+    Ok(Volume::open_from_replay_point(
+        data_dir.disk.clone(),
+        volume_config,
+        replay_point.as_ref(),
+        &applied_seq_of,
+    )?)
 }
 
-fn log_recovery(recovered: &Recovered) {
+fn log_recovery(recovered: &RecoveredVolume) {
     let replayed_frame_count: usize = recovered.shards.values().map(|shard| shard.frames.len()).sum();
     tracing::info!(
         files_passed = recovered.files_skipped,

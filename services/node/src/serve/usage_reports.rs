@@ -18,7 +18,7 @@ const FILE_MAGIC: &[u8] = b"MERUSAGE";
 const FORMAT_VERSION: u32 = 1;
 
 /// Returns the saved reports, which are empty if there is no file.
-pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
+pub(super) fn load_saved_reports(dir: &Path) -> io::Result<Vec<u8>> {
     let path = dir.join(FILE);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -38,8 +38,8 @@ pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Replaces the saved reports, or deletes the file if `reports` is empty.
-pub(super) fn save(dir: &Path, reports: &[u8]) -> io::Result<()> {
-    let (path, previous_reports) = (dir.join(FILE), load(dir)?);
+pub(super) fn save_reports(dir: &Path, reports: &[u8]) -> io::Result<()> {
+    let (path, previous_reports) = (dir.join(FILE), load_saved_reports(dir)?);
     if reports.is_empty() {
         return if previous_reports.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
     }
@@ -57,12 +57,12 @@ mod tests {
     fn writes_expected_bytes_and_deletes_empty_file() {
         let (dir, reports) = (TempDir::new().unwrap(), b"\x03\0\0\0one");
         let (dir, file) = (dir.path(), dir.path().join("usage-reports"));
-        save(dir, reports).unwrap();
+        save_reports(dir, reports).unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"MERUSAGE\x01\0\0\0\x03\0\0\0one");
-        assert_eq!(load(dir).unwrap(), reports);
+        assert_eq!(load_saved_reports(dir).unwrap(), reports);
         for _ in 0..2 {
-            save(dir, &[]).unwrap();
-            assert!(!file.exists() && load(dir).unwrap().is_empty());
+            save_reports(dir, &[]).unwrap();
+            assert!(!file.exists() && load_saved_reports(dir).unwrap().is_empty());
         }
     }
 
@@ -72,8 +72,8 @@ mod tests {
         let (dir, file) = (dir.path(), dir.path().join(FILE));
         for (text, expected) in [("MERUSAGE\x02\0\0\0new", "has format 2"), ("MERUSAGE\x01", "damaged")] {
             std::fs::write(&file, text).unwrap();
-            assert!(load(dir).unwrap_err().to_string().contains(expected), "{expected}");
-            assert!(save(dir, b"other").is_err() && save(dir, &[]).is_err());
+            assert!(load_saved_reports(dir).unwrap_err().to_string().contains(expected), "{expected}");
+            assert!(save_reports(dir, b"other").is_err() && save_reports(dir, &[]).is_err());
             assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
         }
     }

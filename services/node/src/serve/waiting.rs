@@ -1,7 +1,7 @@
 //! Tells operators and clients why a node has not yet joined its cluster.
 //!
-//! Clients first wait in the listener's backlog. If joining takes long, every call fails with NOT_READY and the reason,
-//! until the gateway takes over the listener. Errors are only logged.
+//! Clients first wait in the listener's backlog. If joining is slow, every call fails with NOT_READY and the reason,
+//! until the gateway takes over the listener. This module's own errors are logged, and do not stop the node.
 
 use std::convert::Infallible;
 use std::future::{Ready, pending, ready};
@@ -25,11 +25,12 @@ use tonic::body::Body;
 
 use crate::config::NodeConfig;
 
-/// A joining node starts rejecting clients after this delay plus `cluster.founding_delay`, which is longer than a
-/// normal start.
+/// A node that is still waiting to join starts rejecting clients after this delay plus `cluster.founding_delay`. The
+/// sum is longer than a normal start takes.
 const CLIENT_REJECT_DELAY: Duration = Duration::from_secs(3);
 
-/// The reason that the node is still waiting to join, if it is. Clones share the value.
+/// The reason why the node is still waiting to join the cluster, or `None` if the node is not waiting. Clones share the
+/// value.
 #[derive(Clone, Default)]
 pub(super) struct WaitReason(Arc<RwLock<Option<String>>>);
 
@@ -42,7 +43,8 @@ impl WaitReason {
         *self.0.write() = reason;
     }
 
-    /// Rejects calls on the client listener until the future is dropped, which closes their connections.
+    /// Rejects calls on the client listener because the node is not ready. Runs until the future is dropped, which
+    /// closes the clients' connections.
     pub async fn reject_clients(
         &self,
         listener: &TcpListener,
@@ -59,7 +61,7 @@ impl WaitReason {
                 let http_limits = HttpLimits {
                     flow_window_bytes: 128 * 1024,
                     max_frame_bytes: 16 * 1024,
-                    max_requests: 256,
+                    max_concurrent_requests: 256,
                     max_connection_age,
                 };
                 let service = NotReadyService { node: config.node.id, reason: self.clone() };

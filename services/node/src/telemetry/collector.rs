@@ -58,9 +58,9 @@ pub(super) fn build_exporter(
 fn build_dialer(address: &Uri, ca: Option<PathBuf>, timeout: Duration) -> Result<HttpDialer, String> {
     let tls_files = TlsFiles { ca, ..TlsFiles::default() };
     let is_encrypted = address.scheme_str() == Some("https");
-    let tls =
+    let client_tls =
         is_encrypted.then(|| ClientTls::read(tls_files)).transpose().map_err(|error| error.to_string())?;
-    Ok(HttpDialer::new(tls, timeout))
+    Ok(HttpDialer::new(client_tls, timeout))
 }
 
 #[cfg(test)]
@@ -75,26 +75,29 @@ mod tests {
     /// The first bytes that a TLS collector receives, or `None` if the handshake fails.
     async fn first_bytes_received(protocol: OtlpProtocol, trusts_server_ca: bool) -> Option<String> {
         let dir = tempfile::tempdir().unwrap();
-        let one_hour_validity = || Validity::lasting(Duration::from_secs(3600));
-        let [(server_files, ca), (_, other_ca)] = ["own", "other"].map(|name| {
+        let one_hour_validity = || Validity::from_now_for(Duration::from_secs(3600));
+        let [(server_files, ca_path), (_, other_ca)] = ["own", "other"].map(|name| {
             let authority = CertificateAuthority::new("test", one_hour_validity()).unwrap();
             let subject = CertificateSubject::Server(vec!["127.0.0.1".to_owned()]);
-            let ca = dir.path().join(name).with_extension("ca");
-            std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
-            (authority.issue(&subject, one_hour_validity()).unwrap().write(dir.path(), name).unwrap(), ca)
+            let ca_path = dir.path().join(name).with_extension("ca");
+            std::fs::write(&ca_path, authority.certificate_and_key().certificate).unwrap();
+            (
+                authority.issue(&subject, one_hour_validity()).unwrap().write(dir.path(), name).unwrap(),
+                ca_path,
+            )
         });
-        let ca = Some(if trusts_server_ca { ca } else { other_ca });
+        let ca_path = Some(if trusts_server_ca { ca_path } else { other_ca });
         let server = ServerTls::read(ListenerAudience::Clients, server_files, false).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Some(format!("https://{}", listener.local_addr().unwrap()));
         let section = TelemetrySection { endpoint, protocol, ..TelemetrySection::default() };
-        let exporter = build_exporter(&section, &section.collector_url().unwrap(), ca).unwrap();
+        let exporter = build_exporter(&section, &section.collector_url().unwrap(), ca_path).unwrap();
         tokio::spawn(async move { exporter.export(Vec::new()).await });
         let (stream, peer_address) = listener.accept().await.unwrap();
         let mut stream = server.accept(stream, peer_address).await.ok()?;
-        let mut bytes = [0; 14];
-        stream.read_exact(&mut bytes).await.ok()?;
-        Some(String::from_utf8_lossy(&bytes).into_owned())
+        let mut request_prefix = [0; 14];
+        stream.read_exact(&mut request_prefix).await.ok()?;
+        Some(String::from_utf8_lossy(&request_prefix).into_owned())
     }
 
     #[tokio::test]

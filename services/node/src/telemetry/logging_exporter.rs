@@ -1,5 +1,5 @@
-//! A span exporter that runs on the node's runtime and logs lost spans. OpenTelemetry's own thread has no runtime, and
-//! its own logging would report every failure.
+//! A span exporter that runs on the node's async runtime and logs lost spans at a limited rate. The wrapper is needed
+//! because OpenTelemetry's export thread has no async runtime, and OpenTelemetry's logging would report every failure.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,8 +51,8 @@ impl Exporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let (span_count, exporter) = (batch.len() as u64, self.exporter.clone());
         let export_task = self.runtime.spawn(async move { exporter.export(batch).await });
-        let stopped_error = |_| Err(OTelSdkError::InternalFailure("the node has stopped".to_owned()));
-        let result = export_task.await.unwrap_or_else(stopped_error);
+        let to_stopped_error = |_| Err(OTelSdkError::InternalFailure("the node has stopped".to_owned()));
+        let result = export_task.await.unwrap_or_else(to_stopped_error);
         self.log_export_result(span_count, &result);
         result
     }

@@ -10,12 +10,13 @@ const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 pub(super) struct LossReporter {
     unreported_losses: u64,
     reported_at: Option<Instant>,
-    /// Whether a loss has been reported, but not yet its recovery.
+    /// Whether lost telemetry has been reported, and no export has succeeded since.
     is_outage_ongoing: bool,
 }
 
 impl LossReporter {
-    /// Adds `count` losses. Returns the number to report, if a report is due.
+    /// Records `count` telemetry items that could not be exported. If a report is due, returns the number lost since
+    /// the previous report.
     pub fn record_loss(&mut self, count: u64, now: Instant) -> Option<u64> {
         self.unreported_losses += count;
         let is_throttled =

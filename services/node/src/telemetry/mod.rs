@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{CompletedStep, Limits, MaybeTraces, SampledEvent, Step, sampled};
+use meridian_batch::{CompletedStep, Limits, MaybeTraces, SampledEvent, TraceStep, sampled};
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
@@ -30,7 +30,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
 use self::logging_exporter::LoggingExporter;
-use self::queue::{StepQueue, StepReceiver};
+use self::queue::{CompletedStepQueue, TraceStepReceiver};
 use self::spans::{LaneNames, MAX_SPAN_LINKS, build_span};
 use crate::config::{NodeConfig, TelemetrySection};
 
@@ -54,7 +54,7 @@ pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
 pub struct Telemetry(Option<TracingPipeline>);
 
 struct TracingPipeline {
-    queue: Arc<StepQueue>,
+    queue: Arc<CompletedStepQueue>,
     thread: JoinHandle<()>,
     provider: SdkTracerProvider,
 }
@@ -105,18 +105,18 @@ impl TracingPipeline {
         catalog: &CatalogHandle,
         metrics: &Arc<Metrics>,
     ) -> Result<Self, String> {
-        let TelemetrySection { ca, .. } = &config.telemetry;
-        let ca = ca.as_deref().map(|file| config.resolve_path(file));
+        let TelemetrySection { ca: ca_path, .. } = &config.telemetry;
+        let ca_path = ca_path.as_deref().map(|file| config.resolve_path(file));
         let address = config.telemetry.collector_url()?;
-        let exporter = collector::build_exporter(&config.telemetry, &address, ca)?;
+        let exporter = collector::build_exporter(&config.telemetry, &address, ca_path)?;
         let exporter = LoggingExporter::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
             .with_resource(node_resource(local_node))
-            // The producers have already made the sampling decision.
+            // Keep every span, because spans are created only for events that their producer has marked as sampled.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
             .build();
-        let (queue, steps) = StepQueue::new();
+        let (queue, steps) = CompletedStepQueue::new();
         let observer = BatchObserver {
             tracer: provider.tracer("meridian"),
             catalog: catalog.clone(),
@@ -157,7 +157,7 @@ struct BatchObserver {
 }
 
 impl BatchObserver {
-    fn run(self, steps: StepReceiver) {
+    fn run(self, steps: TraceStepReceiver) {
         steps.for_each(|step| self.trace_step(&step));
     }
 
@@ -176,13 +176,13 @@ impl BatchObserver {
         let Some(latency) = step.latency else { return };
         let trace_label =
             event.map(|event| TraceLabel { trace_id: format!("{:032x}", event.context.trace_id) });
-        let timestamp = trace_label.is_some().then(SystemTime::now);
+        let exemplar_time = trace_label.is_some().then(SystemTime::now);
         let histogram = match step.step {
-            Step::Publish => &self.metrics.publish_seconds,
-            Step::Deliver => &self.metrics.end_to_end_seconds,
-            Step::Commit | Step::Mirror => return,
+            TraceStep::Publish => &self.metrics.publish_seconds,
+            TraceStep::Deliver => &self.metrics.end_to_end_seconds,
+            TraceStep::Commit | TraceStep::Mirror => return,
         };
-        histogram.observe(latency.as_secs_f64(), trace_label, timestamp);
+        histogram.observe(latency.as_secs_f64(), trace_label, exemplar_time);
     }
 
     fn lane_names(&self, lane: Lane) -> LaneNames {
@@ -195,9 +195,10 @@ impl BatchObserver {
 /// Returns up to `MAX_SPAN_LINKS` events of the batch that their producers marked for tracing. Decoding errors are
 /// ignored, because the batch's readers report them.
 fn sampled_events(step: &CompletedStep) -> Vec<SampledEvent> {
-    let is_in_step = |index: u32, time| {
+    let is_delivered_in_step = |index: u32, time| {
         Offset(step.base_offset.0.saturating_add(index.into())) >= step.from_offset
             && step.not_before.is_none_or(|earliest_time| time >= earliest_time)
     };
-    sampled(&step.batch, &Limits::STORED, MAX_SPAN_LINKS, is_in_step).unwrap_or_default()
+    find_sampled_events(&step.batch, &Limits::FOR_STORED_BATCHES, MAX_SPAN_LINKS, is_delivered_in_step)
+        .unwrap_or_default()
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-use meridian_batch::{CompletedStep, Traces};
+use meridian_batch::{CompletedStep, StepTracer};
 use parking_lot::RwLock;
 
 use super::losses::LossReporter;
@@ -16,8 +16,9 @@ use crate::config::MAX_TRACE_QUEUE_BYTES;
 
 const MAX_QUEUED_STEPS: usize = 4096;
 
-/// The sending half of the queue of batches to inspect for sampled events.
-pub(super) struct StepQueue {
+/// The sending half of the trace queue. The queue holds completed steps, whose batches are later inspected for events
+/// that are sampled for tracing.
+pub(super) struct CompletedStepQueue {
     /// `None` once the queue is closed.
     sender: RwLock<Option<SyncSender<CompletedStep>>>,
     /// Total size of the queued batches.
@@ -25,21 +26,21 @@ pub(super) struct StepQueue {
     untraced_batches: AtomicU64,
 }
 
-/// The receiving half of a [`StepQueue`].
-pub(super) struct StepReceiver {
-    queue: Arc<StepQueue>,
+/// The receiving half of a [`CompletedStepQueue`].
+pub(super) struct TraceStepReceiver {
+    queue: Arc<CompletedStepQueue>,
     steps: Receiver<CompletedStep>,
 }
 
-impl StepQueue {
-    pub fn new() -> (Arc<Self>, StepReceiver) {
+impl CompletedStepQueue {
+    pub fn new() -> (Arc<Self>, TraceStepReceiver) {
         let (sender, steps) = sync_channel(MAX_QUEUED_STEPS);
         let queue = Arc::new(Self {
             sender: RwLock::new(Some(sender)),
             queued_bytes: AtomicUsize::new(0),
             untraced_batches: AtomicU64::new(0),
         });
-        (queue.clone(), StepReceiver { queue, steps })
+        (queue.clone(), TraceStepReceiver { queue, steps })
     }
 
     /// Closes the queue. Batches that are already queued are still inspected.
@@ -48,14 +49,14 @@ impl StepQueue {
     }
 }
 
-impl Traces for StepQueue {
+impl StepTracer for CompletedStepQueue {
     fn record(&self, step: CompletedStep) -> bool {
-        let steps = self.sender.read();
-        let Some(steps) = &*steps else { return false };
+        let sender_guard = self.sender.read();
+        let Some(sender_guard) = &*sender_guard else { return false };
         let batch_bytes = step.batch.len();
         let has_capacity = self.queued_bytes.fetch_add(batch_bytes, Ordering::Relaxed) + batch_bytes
             <= MAX_TRACE_QUEUE_BYTES;
-        let is_queued = has_capacity && steps.try_send(step).is_ok();
+        let is_queued = has_capacity && sender_guard.try_send(step).is_ok();
         if !is_queued {
             self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed);
             self.untraced_batches.fetch_add(1, Ordering::Relaxed);
@@ -64,7 +65,7 @@ impl Traces for StepQueue {
     }
 }
 
-impl StepReceiver {
+impl TraceStepReceiver {
     /// Calls `handler` for each queued batch, until the queue is closed and empty.
     pub fn for_each(self, mut handler: impl FnMut(CompletedStep)) {
         let mut loss_reporter = LossReporter::default();
@@ -91,14 +92,14 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use bytes::Bytes;
-    use meridian_batch::Step;
+    use meridian_batch::TraceStep;
     use meridian_types::{Lane, Offset};
 
     use super::*;
 
     fn commit_step(batch_bytes: usize) -> CompletedStep {
         CompletedStep {
-            step: Step::Commit,
+            step: TraceStep::Commit,
             lane: Lane::default(),
             base_offset: Offset(0),
             event_count: 1,
@@ -112,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn rejects_steps_when_full_without_blocking() {
-        let (queue, steps) = StepQueue::new();
+    fn rejects_trace_steps_when_full_without_blocking() {
+        let (queue, steps) = CompletedStepQueue::new();
         assert!(queue.record(commit_step(MAX_TRACE_QUEUE_BYTES - 1)));
         assert!(!queue.record(commit_step(2)) && queue.record(commit_step(1)), "by bytes");
         for _ in 2..MAX_QUEUED_STEPS {

@@ -1,7 +1,7 @@
 //! Builds the span for one processing step of a batch (publish, commit, mirror or deliver), following OpenTelemetry's
 //! semantic conventions for messaging.
 
-use meridian_batch::{CompletedStep, SampledEvent, Step, TraceContext};
+use meridian_batch::{CompletedStep, SampledEvent, TraceContext, TraceStep};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{
     Link, SpanBuilder, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState,
@@ -21,10 +21,10 @@ pub(super) struct LaneNames {
 /// Builds a root span with links to the sampled events, which may belong to many different traces.
 pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: LaneNames) -> SpanBuilder {
     let (operation, kind, operation_type) = match step.step {
-        Step::Publish => ("publish", SpanKind::Server, Some("send")),
-        Step::Commit => ("commit", SpanKind::Internal, None),
-        Step::Mirror => ("mirror", SpanKind::Internal, None),
-        Step::Deliver => ("deliver", SpanKind::Server, Some("receive")),
+        TraceStep::Publish => ("publish", SpanKind::Server, Some("send")),
+        TraceStep::Commit => ("commit", SpanKind::Internal, None),
+        TraceStep::Mirror => ("mirror", SpanKind::Internal, None),
+        TraceStep::Deliver => ("deliver", SpanKind::Server, Some("receive")),
     };
     let mut attributes = vec![
         KeyValue::new("messaging.system", "meridian"),
@@ -72,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    fn test_span(step: Step, event_count: u32, sampled: &[u32]) -> SpanBuilder {
+    fn test_span(step: TraceStep, event_count: u32, sampled: &[u32]) -> SpanBuilder {
         let lane = Lane { partition: Partition(3), ..Lane::default() };
         let (base_offset, from_offset) = (Offset(40), Offset(40));
         let (started_at, duration) = (SystemTime::UNIX_EPOCH, Duration::ZERO);
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn span_has_messaging_attributes() {
-        let span = test_span(Step::Deliver, 5, &[1, 4]);
+        let span = test_span(TraceStep::Deliver, 5, &[1, 4]);
         assert_eq!((&*span.name, span.span_kind), ("deliver orders", Some(SpanKind::Server)));
         let attributes = span.attributes.unwrap();
         for (name, value) in [
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn span_links_to_each_sampled_event() {
-        let links = test_span(Step::Commit, 5, &[1, 4]).links.unwrap();
+        let links = test_span(TraceStep::Commit, 5, &[1, 4]).links.unwrap();
         let linked_ids: Vec<_> = links
             .iter()
             .map(|link| {
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn single_event_span_has_message_id() {
-        let attributes = test_span(Step::Mirror, 1, &[0]).attributes.unwrap();
+        let attributes = test_span(TraceStep::Mirror, 1, &[0]).attributes.unwrap();
         assert!(attribute(&attributes, "messaging.message.id").unwrap().ends_with("/40"));
         assert_eq!(attribute(&attributes, "messaging.batch.message_count"), None);
         assert_eq!(attribute(&attributes, "messaging.operation.type"), None);

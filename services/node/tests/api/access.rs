@@ -19,7 +19,7 @@ use tonic::{Request, Status, Streaming};
 use crate::support::*;
 
 /// Maximum time for a revoked key or grant to end the calls that depend on it.
-pub const REVOCATION_TIMEOUT: Duration = Duration::from_secs(5);
+pub const MAX_REVOCATION_DELAY: Duration = Duration::from_secs(5);
 
 pub async fn start_with_auth() -> TestNode {
     TestNode::start_with(|config| config.auth.required = true).await
@@ -65,7 +65,11 @@ pub fn stream_settings(partitions: u32) -> v1::StreamSettings {
 }
 
 /// Calls the gRPC method at `path` with an empty message.
-async fn call_empty(node: &TestNode, path: &'static str, key: Option<&str>) -> Result<(), Status> {
+async fn call_with_empty_message(
+    node: &TestNode,
+    path: &'static str,
+    key: Option<&str>,
+) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(node.channel.clone());
     grpc.ready().await.unwrap();
     let codec = BoundedCodec::<v1::WhoAmIRequest, v1::WhoAmIRequest>::default();
@@ -77,16 +81,19 @@ async fn call_empty(node: &TestNode, path: &'static str, key: Option<&str>) -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_requires_key_and_cluster_calls_require_grant() {
     let node = start_with_auth().await;
-    let ungranted_key = create_service_account(&owner_admin(&node), "stranger", &[]).await;
+    let key_without_grants = create_service_account(&owner_admin(&node), "stranger", &[]).await;
     let forged_key = ApiKey::new(KeyId(1), [1; 32]).reveal();
     for spec in CALLS {
         for key in [None, Some(forged_key.as_str())] {
-            let error = api_error(call_empty(&node, spec.path, key).await.expect_err(spec.path));
+            let error = api_error(call_with_empty_message(&node, spec.path, key).await.expect_err(spec.path));
             assert_eq!(error.reason, Reason::Unauthenticated, "{}", spec.path);
         }
         if matches!(spec.requirement, Requirement::Permission(_, Scope::Cluster)) {
-            let error =
-                api_error(call_empty(&node, spec.path, Some(&ungranted_key)).await.expect_err(spec.path));
+            let error = api_error(
+                call_with_empty_message(&node, spec.path, Some(&key_without_grants))
+                    .await
+                    .expect_err(spec.path),
+            );
             assert_eq!(error.reason, Reason::PermissionDenied, "{}", spec.path);
             assert!(error.message.contains("meridian grant create service:stranger"), "{error}");
         }
@@ -96,27 +103,27 @@ async fn every_call_requires_key_and_cluster_calls_require_grant() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn principal_is_limited_to_its_grants() {
     let node = start_with_auth().await;
-    let owner = owner_admin(&node);
+    let owner_client = owner_admin(&node);
     for stream in ["orders", "secrets"] {
-        owner.create_stream(stream, stream_settings(1)).await.unwrap();
+        owner_client.create_stream(stream, stream_settings(1)).await.unwrap();
     }
-    let key = create_service_account(&owner, "billing", &[("publisher", "default/orders")]).await;
+    let key = create_service_account(&owner_client, "billing", &[("publisher", "default/orders")]).await;
     let billing_client = client_with_key(&node, &key);
     let principal = billing_client.admin().who_am_i().await.unwrap();
     assert_eq!((principal.principal.as_str(), principal.grants.len()), ("service:billing", 1));
 
-    let publish = async |stream: &str| {
-        let request = with_api_key(publish_request(stream, vec![value_event("x")]), &key);
+    let publish_to = async |stream: &str| {
+        let request = with_api_key(publish_request(stream, vec![event_with_value("x")]), &key);
         node.events().publish(request).await.map(|_| ()).map_err(api_error)
     };
-    publish("orders").await.unwrap();
-    // A publisher first looks up the stream, but the error must suggest the grant for publishing.
+    publish_to("orders").await.unwrap();
+    // Creating a publisher fails at the stream lookup, but the error must still suggest the `publisher` grant.
     let error = billing_client.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
     let suggested_grant = "`meridian grant create service:billing publisher default/secrets`";
     assert!(error.to_string().contains(suggested_grant), "{error}");
-    let denied_error = assert_reason(publish("secrets").await, Reason::PermissionDenied, "another stream");
+    let denied_error = assert_reason(publish_to("secrets").await, Reason::PermissionDenied, "another stream");
     let missing_stream_error =
-        assert_reason(publish("no-such").await, Reason::PermissionDenied, "one that is not there");
+        assert_reason(publish_to("no-such").await, Reason::PermissionDenied, "one that is not there");
     assert_eq!(
         denied_error.message.replace("secrets", "no-such"),
         missing_stream_error.message,
@@ -133,23 +140,28 @@ async fn principal_is_limited_to_its_grants() {
     };
     assert!(check_access(&billing_client.admin(), None, "publish", "default/orders").await.unwrap().allowed);
     let access_decision =
-        check_access(&owner, Some("service:billing"), "consume", "default/orders").await.unwrap();
+        check_access(&owner_client, Some("service:billing"), "consume", "default/orders").await.unwrap();
     assert_eq!((access_decision.allowed, access_decision.smallest_role.as_str()), (false, "consumer"));
     assert!(
         check_access(&billing_client.admin(), Some("user:owner"), "publish", "default/orders").await.is_err()
     );
 
     // The owner of a tenant has no permissions outside it.
-    assert!(owner.create_tenant("shop").await.unwrap() && !owner.create_tenant("shop").await.unwrap());
-    let shop_owner =
-        client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await)
-            .admin();
+    assert!(
+        owner_client.create_tenant("shop").await.unwrap()
+            && !owner_client.create_tenant("shop").await.unwrap()
+    );
+    let shop_owner = client_with_key(
+        &node,
+        &create_service_account(&owner_client, "keeper", &[("owner", "shop/*")]).await,
+    )
+    .admin();
     assert!(shop_owner.create_grant(grant("service:billing", "viewer", "shop/*")).await.unwrap());
     assert!(shop_owner.create_grant(grant("service:billing", "viewer", "default/*")).await.is_err());
     assert_eq!(shop_owner.list_grants().await.unwrap().len(), 2);
     assert_eq!(shop_owner.list_tenants().await.unwrap().len(), 1);
-    assert!(owner.delete_tenant("shop").await.unwrap());
-    let tenants = owner.list_tenants().await.unwrap();
+    assert!(owner_client.delete_tenant("shop").await.unwrap());
+    let tenants = owner_client.list_tenants().await.unwrap();
     assert_eq!(tenants.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["default", "system"]);
 }
 
@@ -191,16 +203,16 @@ pub async fn final_error_reason<T>(mut responses: Streaming<T>) -> Reason {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_ends_idle_and_busy_streams() {
     let node = start_with_auth().await;
-    let owner = owner_admin(&node);
+    let owner_client = owner_admin(&node);
     for stream in ["idle", "busy"] {
-        owner.create_stream(stream, stream_settings(1)).await.unwrap();
+        owner_client.create_stream(stream, stream_settings(1)).await.unwrap();
     }
-    let writer_key = create_service_account(&owner, "writer", &[("publisher", "default/busy")]).await;
+    let writer_key = create_service_account(&owner_client, "writer", &[("publisher", "default/busy")]).await;
     let publisher_task = tokio::spawn({
         let mut events = node.events();
         async move {
             loop {
-                let request = with_api_key(publish_request("busy", vec![value_event("x")]), &writer_key);
+                let request = with_api_key(publish_request("busy", vec![event_with_value("x")]), &writer_key);
                 events.publish(request).await.unwrap();
             }
         }
@@ -211,7 +223,7 @@ async fn revocation_ends_idle_and_busy_streams() {
         ("denied", Reason::PermissionDenied),
         ("deleted", Reason::Unauthenticated),
     ] {
-        let key = create_service_account(&owner, name, &[("developer", "default/*")]).await;
+        let key = create_service_account(&owner_client, name, &[("developer", "default/*")]).await;
         let (_idle, idle_responses) = subscribe(&node.channel, "idle", Some(&key)).await;
         let (_busy, busy_responses) = subscribe(&node.channel, "busy", Some(&key)).await;
         let (batches, request_receiver) = mpsc::channel(4);
@@ -224,9 +236,9 @@ async fn revocation_ends_idle_and_busy_streams() {
         let id = key.parse::<ApiKey>().unwrap().id().to_string();
         let start = Instant::now();
         assert!(match name {
-            "revoked" => owner.revoke_api_key(&id).await.unwrap(),
-            "denied" => owner.delete_grant(grant(&principal, "developer", "default/*")).await.unwrap(),
-            _ => owner.delete_service_account(&principal).await.unwrap(),
+            "revoked" => owner_client.revoke_api_key(&id).await.unwrap(),
+            "denied" => owner_client.delete_grant(grant(&principal, "developer", "default/*")).await.unwrap(),
+            _ => owner_client.delete_service_account(&principal).await.unwrap(),
         });
         let final_reasons = async {
             tokio::join!(
@@ -237,7 +249,7 @@ async fn revocation_ends_idle_and_busy_streams() {
         };
         let final_reasons = tokio::time::timeout(TEST_TIMEOUT, final_reasons).await.expect("they end");
         assert_eq!(final_reasons, (expected, expected, expected), "{name}");
-        assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
+        assert!(start.elapsed() < MAX_REVOCATION_DELAY, "{name}: {:?}", start.elapsed());
     }
     assert!(!publisher_task.is_finished(), "other clients are unaffected");
     publisher_task.abort();
@@ -258,9 +270,9 @@ async fn forwarded_calls_keep_caller_permissions() {
     owner.create_stream("orders", stream_settings(1)).await.unwrap();
     let key = create_service_account(&owner, "reader", &[("viewer", "default/orders")]).await;
     for node in &nodes {
-        let reader = client_with_key(node, &key).admin();
+        let restricted_admin = client_with_key(node, &key).admin();
         for target_node in [1, 2] {
-            let remote_admin = reader.at([NodeId(target_node)]);
+            let remote_admin = restricted_admin.at([NodeId(target_node)]);
             assert_eq!(remote_admin.topology().await.unwrap().node, target_node);
             remote_admin.list_lanes("orders").await.unwrap();
             assert!(
@@ -276,12 +288,16 @@ async fn forwarded_calls_keep_caller_permissions() {
     }
     // A node may make a call without credentials if the call needs no permission. Nodes do this before restoring a
     // region.
-    let peer = format!("http://{}", nodes[1].config.listen.peer);
-    let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
+    let peer_client = format!("http://{}", nodes[1].config.listen.peer);
+    let mut peer_client =
+        ClusterServiceClient::new(Endpoint::from_shared(peer_client).unwrap().connect_lazy());
     let cluster = nodes[0].config.cluster.uuid.to_string();
-    peer.list_shards(peer_request(v1::ListShardsRequest { durable: true }, &cluster)).await.unwrap();
+    peer_client.list_shards(peer_request(v1::ListShardsRequest { durable: true }, &cluster)).await.unwrap();
     let drain_request = peer_request(v1::DrainNodeRequest { node: 2, undo: false }, &cluster);
-    assert_eq!(api_error(peer.drain_node(drain_request).await.unwrap_err()).reason, Reason::Unauthenticated);
+    assert_eq!(
+        api_error(peer_client.drain_node(drain_request).await.unwrap_err()).reason,
+        Reason::Unauthenticated
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -322,19 +338,19 @@ async fn allows_everything_when_auth_is_disabled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn infers_tenant_unless_ambiguous() {
     let node = start_with_auth().await;
-    let owner = owner_admin(&node);
+    let owner_client = owner_admin(&node);
     let list_stream_tenants = async |key: &str| {
         let request = with_api_key(v1::ListStreamsRequest::default(), key);
         let streams = node.streams().list_streams(request).await.map_err(api_error)?.into_inner().streams;
         Ok::<_, ApiError>(streams.into_iter().map(|row| row.name.unwrap().tenant).collect::<Vec<_>>())
     };
     let tenant = async |key: &str| client_with_key(&node, key).admin().who_am_i().await.unwrap().tenant;
-    let newcomer_key = create_service_account(&owner, "newcomer", &[]).await;
+    let newcomer_key = create_service_account(&owner_client, "newcomer", &[]).await;
     assert_eq!(tenant(&newcomer_key).await, "default");
-    assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "there is no other");
+    assert_eq!(owner_client.who_am_i().await.unwrap().tenant, "default", "there is no other");
 
-    owner.create_tenant("shop").await.unwrap();
-    let shop_owner = create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await;
+    owner_client.create_tenant("shop").await.unwrap();
+    let shop_owner = create_service_account(&owner_client, "keeper", &[("owner", "shop/*")]).await;
     let stream = v1::StreamRef { tenant: String::new(), stream: "orders".into() };
     let request =
         v1::CreateStreamRequest { stream: Some(stream), settings: Some(stream_settings(1)), timeout_ms: 0 };
@@ -345,12 +361,17 @@ async fn infers_tenant_unless_ambiguous() {
     );
 
     let two_tenant_key =
-        create_service_account(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
+        create_service_account(&owner_client, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")])
+            .await;
     let error =
         assert_reason(list_stream_tenants(&two_tenant_key).await, Reason::InvalidArgument, "which of them");
     assert!(error.message.ends_with("specify one of default, shop"), "{error}");
     assert_eq!(tenant(&two_tenant_key).await, "");
-    assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "another one changes nothing for it");
+    assert_eq!(
+        owner_client.who_am_i().await.unwrap().tenant,
+        "default",
+        "another one changes nothing for it"
+    );
     let default_tenant_client = client_with_key(&node, &two_tenant_key).in_own_tenant();
     let SdkError::Refused(error) = default_tenant_client.admin().get_stream("orders").await.unwrap_err()
     else {
@@ -363,33 +384,35 @@ async fn infers_tenant_unless_ambiguous() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_in_other_tenant_keeps_home_tenant() {
     let node = start_with_auth().await;
-    let owner = owner_admin(&node);
+    let owner_client = owner_admin(&node);
     for tenant in ["bank", "shop"] {
-        owner.create_tenant(tenant).await.unwrap();
+        owner_client.create_tenant(tenant).await.unwrap();
     }
-    let shop_owner =
-        client_with_key(&node, &create_service_account(&owner, "keeper", &[("owner", "shop/*")]).await)
-            .admin();
-    let tenant = async |key: &str| client_with_key(&node, key).admin().who_am_i().await.unwrap().tenant;
+    let shop_owner = client_with_key(
+        &node,
+        &create_service_account(&owner_client, "keeper", &[("owner", "shop/*")]).await,
+    )
+    .admin();
+    let tenant_of = async |key: &str| client_with_key(&node, key).admin().who_am_i().await.unwrap().tenant;
 
-    let lender_key = create_service_account(&owner, "lender", &[("developer", "bank/*")]).await;
+    let lender_key = create_service_account(&owner_client, "lender", &[("developer", "bank/*")]).await;
     shop_owner.create_grant(grant("service:lender", "consumer", "shop/orders")).await.unwrap();
-    assert_eq!(tenant(&lender_key).await, "bank");
+    assert_eq!(tenant_of(&lender_key).await, "bank");
     let home_tenant =
         v1::HomeTenant { principal: "service:lender".into(), tenant: "shop".into(), automatic: false };
     assert!(
         shop_owner.set_home_tenant(home_tenant.clone()).await.is_err(),
         "only an owner of the cluster may"
     );
-    assert!(owner.set_home_tenant(home_tenant.clone()).await.unwrap());
+    assert!(owner_client.set_home_tenant(home_tenant.clone()).await.unwrap());
     assert_eq!(
-        (tenant(&lender_key).await.as_str(), owner.list_home_tenants().await.unwrap()),
+        (tenant_of(&lender_key).await.as_str(), owner_client.list_home_tenants().await.unwrap()),
         ("shop", vec![home_tenant])
     );
 
-    let teller_key = create_service_account(&owner, "teller", &[("developer", "bank/*")]).await;
-    owner.create_grant(grant("service:teller", "viewer", "cluster")).await.unwrap();
-    assert_eq!(tenant(&teller_key).await, "bank", "nor does a grant on the cluster");
+    let teller_key = create_service_account(&owner_client, "teller", &[("developer", "bank/*")]).await;
+    owner_client.create_grant(grant("service:teller", "viewer", "cluster")).await.unwrap();
+    assert_eq!(tenant_of(&teller_key).await, "bank", "nor does a grant on the cluster");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -414,10 +437,13 @@ async fn key_last_used_time_reaches_all_regions() {
 pub async fn http_get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,
-    key: Option<&str>,
+    authorization_header: Option<&str>,
 ) -> (u16, String) {
-    let key = key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default();
-    let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{key}connection: close\r\n\r\n");
+    let authorization_header = authorization_header
+        .map(|authorization_header| format!("authorization: Bearer {authorization_header}\r\n"))
+        .unwrap_or_default();
+    let request =
+        format!("GET {path} HTTP/1.1\r\nhost: x\r\n{authorization_header}connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response_text = String::new();
     stream.read_to_string(&mut response_text).await.unwrap();
@@ -434,9 +460,11 @@ async fn exposed_admin_listener_requires_key_except_for_health() {
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
-    let owner = owner_admin(&node);
-    let cluster_viewer_key = create_service_account(&owner, "prometheus", &[("viewer", "cluster")]).await;
-    let tenant_viewer_key = create_service_account(&owner, "billing", &[("viewer", "default/*")]).await;
+    let owner_client = owner_admin(&node);
+    let cluster_viewer_key =
+        create_service_account(&owner_client, "prometheus", &[("viewer", "cluster")]).await;
+    let tenant_viewer_key =
+        create_service_account(&owner_client, "billing", &[("viewer", "default/*")]).await;
     for (path, key, expected, expected_text) in [
         ("/healthz", None, 200, "ok"),
         ("/readyz", None, 200, "ready"),

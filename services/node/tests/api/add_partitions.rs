@@ -25,7 +25,7 @@ pub async fn increase_partitions(node: &TestNode, stream: &str, partitions: u32)
 }
 
 fn keyed_event(key: &str, value: &str) -> v1::Event {
-    v1::Event { key: Some(Bytes::copy_from_slice(key.as_bytes())), ..value_event(value) }
+    v1::Event { key: Some(Bytes::copy_from_slice(key.as_bytes())), ..event_with_value(value) }
 }
 
 /// Publishes with a fixed producer id and explicit sequence numbers, so that tests can simulate retries.
@@ -40,7 +40,7 @@ impl IdempotentProducer<'_> {
         let producer = Some(v1::Producer { id: self.id, epoch: 0, sequence });
         let request = v1::PublishRequest { producer, ..publish_request("a", events.to_vec()) };
         let partition_and_offset = |result: &v1::EventResult| {
-            let position = position(result).expect("a batch is never partly rejected").clone();
+            let position = published_position(result).expect("a batch is never partly rejected").clone();
             (position.lane.unwrap().partition, position.offset)
         };
         Ok(self.node.publish(request).await?.iter().map(partition_and_offset).collect())
@@ -61,10 +61,10 @@ async fn deduplicates_retries_across_partition_increases() {
     node.create_stream("a", 2).await;
     let id = node.init_producer().await;
     let always_changes_partition = |key: &String| {
-        let partition_among = |count| partition_for_key(key.as_bytes(), count);
-        partition_among(2) != partition_among(5)
-            && partition_among(5) != partition_among(12)
-            && partition_among(2) != partition_among(12)
+        let partition_for_count = |count| partition_for_key(key.as_bytes(), count);
+        partition_for_count(2) != partition_for_count(5)
+            && partition_for_count(5) != partition_for_count(12)
+            && partition_for_count(2) != partition_for_count(12)
     };
     let key = (0..).map(|n| format!("key{n}")).find(always_changes_partition).unwrap();
     let payment_events = [keyed_event(&key, "pay")];
@@ -83,9 +83,9 @@ async fn deduplicates_retries_across_partition_increases() {
     for (sequence, location) in [(0, &first_result), (1, &second_result), (2, &third_result)] {
         assert_eq!(client.publish(sequence, &payment_events).await.unwrap(), *location);
     }
-    let fourth_result = client.publish(3, &payment_events).await.unwrap();
-    assert_eq!(fourth_result, [(partition_for_key(key.as_bytes(), 12).0, 0)]);
-    assert_eq!(client.publish(3, &payment_events).await.unwrap(), fourth_result);
+    let fourth_batch_positions = client.publish(3, &payment_events).await.unwrap();
+    assert_eq!(fourth_batch_positions, [(partition_for_key(key.as_bytes(), 12).0, 0)]);
+    assert_eq!(client.publish(3, &payment_events).await.unwrap(), fourth_batch_positions);
     assert_eq!(total_events(&node, 12).await, 4);
     assert_reason(client.publish(9, &payment_events).await, Reason::OutOfSequence, "a hole");
 }
@@ -98,18 +98,19 @@ async fn reused_sequence_with_new_events_is_not_a_retry() {
     let client = IdempotentProducer { node: &node, id: node.init_producer().await };
     let key =
         (0..).map(|n| format!("key{n}")).find(|key| partition_for_key(key.as_bytes(), 8).0 > 0).unwrap();
-    let locations_before = client.publish(0, &[keyed_event(&key, "one")]).await.unwrap();
+    let locations_before_increase = client.publish(0, &[keyed_event(&key, "one")]).await.unwrap();
     increase_partitions(&node, "a", 8).await;
-    let locations_after = client.publish(0, &[keyed_event(&key, "two")]).await.unwrap();
-    assert_eq!(locations_after, [(partition_for_key(key.as_bytes(), 8).0, 0)]);
-    assert_eq!(client.publish(0, &[keyed_event(&key, "one")]).await.unwrap(), locations_before);
-    assert_eq!(client.publish(0, &[keyed_event(&key, "two")]).await.unwrap(), locations_after);
+    let locations_after_increase = client.publish(0, &[keyed_event(&key, "two")]).await.unwrap();
+    assert_eq!(locations_after_increase, [(partition_for_key(key.as_bytes(), 8).0, 0)]);
+    assert_eq!(client.publish(0, &[keyed_event(&key, "one")]).await.unwrap(), locations_before_increase);
+    assert_eq!(client.publish(0, &[keyed_event(&key, "two")]).await.unwrap(), locations_after_increase);
     assert_eq!(total_events(&node, 8).await, 2);
 }
 
-/// The event keys share one partition before the partition increase, and are spread over several after it.
+/// A batch's keys share one partition before a partition increase, but map to several partitions afterwards. A retry of
+/// the batch still succeeds, whereas a new batch with the same keys is rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn split_keys_allow_retry_but_reject_new_publish() {
+async fn keys_split_by_new_partitions_allow_retry_but_reject_new_publish() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
     let events: Vec<v1::Event> = (0..20).map(|n| keyed_event(&format!("key{n}"), "x")).collect();
@@ -130,19 +131,20 @@ async fn keyless_events_stay_on_producer_partition() {
     let client = IdempotentProducer { node: &node, id: node.init_producer().await };
     let mut locations = Vec::new();
     for sequence in 0..3 {
-        locations.push(client.publish(sequence, &[value_event("x")]).await.unwrap());
+        locations.push(client.publish(sequence, &[event_with_value("x")]).await.unwrap());
         assert_eq!(
-            client.publish(sequence, &[value_event("x")]).await.unwrap(),
+            client.publish(sequence, &[event_with_value("x")]).await.unwrap(),
             locations[sequence as usize]
         );
     }
     increase_partitions(&node, "a", 9).await;
-    assert_eq!(client.publish(2, &[value_event("x")]).await.unwrap(), locations[2]);
-    client.publish(3, &[value_event("x")]).await.unwrap();
+    assert_eq!(client.publish(2, &[event_with_value("x")]).await.unwrap(), locations[2]);
+    client.publish(3, &[event_with_value("x")]).await.unwrap();
     assert_eq!(total_events(&node, 9).await, 4);
 }
 
-/// A client that partitions by key sends the partition count that it used.
+/// A client that partitions by key sends the partition count that it used. If the count is stale, a new batch is
+/// rejected, but a retry of a stored batch is still acknowledged as a duplicate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_stale_partition_count_unless_duplicate() {
     let node = TestNode::start().await;
@@ -168,15 +170,15 @@ async fn rejects_stale_partition_count_unless_duplicate() {
         assert_eq!(error.metadata["partitions"], "8");
     }
     assert_eq!(node.end_offset("a", 1).await, 1);
-    // Older clients send no partition count, and are not checked.
+    // The partition count is checked only if the request has one. Older clients leave it at 0.
     assert!(node.publish_batch(batch(1, 0)).await.is_ok() && node.publish_batch(batch(2, 8)).await.is_ok());
 }
 
 const KEY_COUNT: usize = 24;
-const PUBLISHES_PER_PARTITION_COUNT: usize = 5;
+const ROUNDS_AT_EACH_SIZE: usize = 5;
 
-/// Creates stream `a` and raises it through each of `partition_counts`. At each count, publishes several events per
-/// key, with increasing numbers as values. Returns a client and the number of events.
+/// Creates stream `a` and increases its partition count to each of `partition_counts` in turn. At each count, publishes
+/// several events per key, with increasing numbers as values. Returns a client and the number of events.
 async fn create_backlog(node: &TestNode, partition_counts: &[u32]) -> (meridian_sdk::Client, usize) {
     node.create_stream("a", partition_counts[0]).await;
     for (step, &count) in partition_counts.iter().enumerate() {
@@ -184,14 +186,14 @@ async fn create_backlog(node: &TestNode, partition_counts: &[u32]) -> (meridian_
     }
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     let client = meridian_sdk::Client::connect(endpoints, ClientOptions::default()).unwrap();
-    (client, partition_counts.len() * PUBLISHES_PER_PARTITION_COUNT * KEY_COUNT)
+    (client, partition_counts.len() * ROUNDS_AT_EACH_SIZE * KEY_COUNT)
 }
 
 async fn increase_and_publish(node: &TestNode, step: usize, partition_count: u32) {
     increase_partitions(node, "a", partition_count).await;
     // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
-    for round in step * PUBLISHES_PER_PARTITION_COUNT..(step + 1) * PUBLISHES_PER_PARTITION_COUNT {
+    for round in step * ROUNDS_AT_EACH_SIZE..(step + 1) * ROUNDS_AT_EACH_SIZE {
         let events =
             (0..KEY_COUNT).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();
         node.publish(publish_request("a", events)).await.unwrap();
@@ -204,15 +206,15 @@ struct KeyOrderChecker(BTreeMap<Option<Bytes>, usize>);
 
 impl KeyOrderChecker {
     fn check(&mut self, event: &ConsumedEvent) {
-        let next_value = self.0.entry(event.key.clone()).or_default();
+        let next_expected_value = self.0.entry(event.key.clone()).or_default();
         assert_eq!(
             event.value,
-            Some(Bytes::from(next_value.to_string())),
+            Some(Bytes::from(next_expected_value.to_string())),
             "{:?} in {}",
             event.key,
             event.lane
         );
-        *next_value += 1;
+        *next_expected_value += 1;
     }
 }
 
@@ -281,16 +283,16 @@ async fn group_spreads_new_partitions_after_committing_backlog() {
     }
 }
 
-/// Checks a member's events until the group has handled `events` in total, and the member's partition count is in
-/// `allowed_partition_counts`.
+/// Consumes as `member` and checks the order of each key's events. Returns once the whole group has handled `events`
+/// events and the number of partitions that `member` owns is in `allowed_partition_counts`.
 async fn consume_until(
     member: &mut GroupConsumer,
     order_checker: &Mutex<KeyOrderChecker>,
     events: usize,
     allowed_partition_counts: &[usize],
 ) {
-    let handled_events = || order_checker.lock().unwrap().0.values().sum::<usize>();
-    while handled_events() < events || !allowed_partition_counts.contains(&member.partitions().len()) {
+    let count_handled_events = || order_checker.lock().unwrap().0.values().sum::<usize>();
+    while count_handled_events() < events || !allowed_partition_counts.contains(&member.partitions().len()) {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(20), member.next()).await {
             order_checker.lock().unwrap().check(&event.unwrap().unwrap());
         }
@@ -305,13 +307,15 @@ async fn running_group_preserves_key_order_and_rebalances() {
     let join_group = async || client.group_consumer("a", "g", options()).await.unwrap();
     let (mut fast_member, mut slow_member) = (join_group().await, join_group().await);
     let order_checker = Mutex::new(KeyOrderChecker::default());
-    let initial_consumption = async {
+    let consume_initial_events = async {
         tokio::join!(
             consume_until(&mut fast_member, &order_checker, events_per_step, &[2]),
             consume_until(&mut slow_member, &order_checker, events_per_step, &[2])
         )
     };
-    tokio::time::timeout(TEST_TIMEOUT, initial_consumption).await.expect("both members have two partitions");
+    tokio::time::timeout(TEST_TIMEOUT, consume_initial_events)
+        .await
+        .expect("both members have two partitions");
 
     // Only the fast member reads while partitions are added. It must not get a key whose earlier events the slow
     // member has not read.
@@ -326,13 +330,13 @@ async fn running_group_preserves_key_order_and_rebalances() {
     }
 
     let expected_events = 5 * events_per_step;
-    let final_consumption = async {
+    let consume_remaining_events = async {
         tokio::join!(
             consume_until(&mut fast_member, &order_checker, expected_events, &[4, 5]),
             consume_until(&mut slow_member, &order_checker, expected_events, &[4, 5])
         )
     };
-    tokio::time::timeout(TEST_TIMEOUT, final_consumption)
+    tokio::time::timeout(TEST_TIMEOUT, consume_remaining_events)
         .await
         .expect("all events are handled, and the partitions are spread");
 }
@@ -341,7 +345,7 @@ async fn running_group_preserves_key_order_and_rebalances() {
 async fn stale_assignment_gets_no_events() {
     let node = TestNode::start().await;
     create_backlog(&node, &[2, 3]).await;
-    let first_batch = async |assigned_stream_partitions| {
+    let wait_for_first_batch = async |assigned_stream_partitions| {
         let start = v1::SubscribeStart {
             stream: Some(stream_ref("a")),
             only_partitions: vec![0],
@@ -357,6 +361,6 @@ async fn stale_assignment_gets_no_events() {
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, first_batch(3)).await.unwrap();
-    assert!(tokio::time::timeout(Duration::from_millis(300), first_batch(2)).await.is_err());
+    tokio::time::timeout(TEST_TIMEOUT, wait_for_first_batch(3)).await.unwrap();
+    assert!(tokio::time::timeout(Duration::from_millis(300), wait_for_first_batch(2)).await.is_err());
 }

@@ -42,7 +42,7 @@ async fn read_audit_log(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, C
 }
 
 /// Makes a unary call and returns only the response's metadata.
-async fn call(
+async fn call_unary(
     node: &TestNode,
     path: &str,
     request: Request<impl Message + 'static>,
@@ -50,7 +50,8 @@ async fn call(
     let mut grpc = tonic::client::Grpc::new(node.channel.clone());
     grpc.ready().await.unwrap();
     let path = format!("/meridian.v1.{path}").parse().unwrap();
-    // `WhoAmIRequest` has no fields, so any response decodes as one.
+    // Decode the response as a `WhoAmIRequest` to discard it. That message has no fields, so decoding succeeds for any
+    // response.
     let response = grpc.unary(request, path, BoundedCodec::<_, v1::WhoAmIRequest>::default()).await?;
     Ok(response.map(|_| ()))
 }
@@ -62,8 +63,8 @@ struct OwnerClient<'a> {
 }
 
 impl OwnerClient<'_> {
-    async fn call(&self, path: &str, message: impl Message + 'static) -> Result<Response<()>, Status> {
-        call(self.node, path, with_api_key(message, self.key)).await
+    async fn call_unary(&self, path: &str, message: impl Message + 'static) -> Result<Response<()>, Status> {
+        call_unary(self.node, path, with_api_key(message, self.key)).await
     }
 }
 
@@ -74,7 +75,7 @@ fn find_event<'a>(events: &'a [AuditEvent], call: &str, stage: AuditStage) -> &'
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_every_change_before_and_after() {
+async fn audits_every_change_when_requested_and_when_completed() {
     let node = start_with_auth().await;
     let key = read_owner_key(&node);
     let owner = OwnerClient { node: &node, key: &key };
@@ -82,9 +83,9 @@ async fn records_every_change_before_and_after() {
     let settings = |partitions| Some(stream_settings(partitions));
     let create_request =
         v1::CreateStreamRequest { stream: orders_stream_ref(), settings: settings(1), timeout_ms: 0 };
-    let mut with_request_id = with_api_key(create_request, &key);
-    with_request_id.metadata_mut().insert(REQUEST_ID_KEY, "from-my-gateway/7".parse().unwrap());
-    let response = call(&node, "StreamService/CreateStream", with_request_id).await.unwrap();
+    let mut request_with_id = with_api_key(create_request, &key);
+    request_with_id.metadata_mut().insert(REQUEST_ID_KEY, "from-my-gateway/7".parse().unwrap());
+    let response = call_unary(&node, "StreamService/CreateStream", request_with_id).await.unwrap();
     assert_eq!(response.metadata().get(REQUEST_ID_KEY).unwrap(), "from-my-gateway/7");
     let update_request = v1::UpdateStreamRequest {
         stream: orders_stream_ref(),
@@ -93,78 +94,100 @@ async fn records_every_change_before_and_after() {
         has_region_retention: true,
         has_min_regions: true,
     };
-    let error = owner.call("StreamService/UpdateStream", update_request).await.unwrap_err();
+    let error = owner.call_unary("StreamService/UpdateStream", update_request).await.unwrap_err();
     let delete_request = v1::DeleteStreamRequest { stream: orders_stream_ref(), timeout_ms: 0, stream_id: 0 };
-    owner.call("StreamService/DeleteStream", delete_request).await.unwrap();
-    let billing = || "service:billing".to_owned();
+    owner.call_unary("StreamService/DeleteStream", delete_request).await.unwrap();
+    let billing_principal = || "service:billing".to_owned();
     let create_account_request = v1::CreateServiceAccountRequest {
-        name: billing(),
+        name: billing_principal(),
         description: "sends invoices".into(),
         has_description: true,
     };
-    owner.call("AccessService/CreateServiceAccount", create_account_request).await.unwrap();
-    let home_tenant = v1::HomeTenant { principal: billing(), tenant: "default".into(), automatic: false };
+    owner.call_unary("AccessService/CreateServiceAccount", create_account_request).await.unwrap();
+    let home_tenant =
+        v1::HomeTenant { principal: billing_principal(), tenant: "default".into(), automatic: false };
     owner
-        .call("AccessService/SetHomeTenant", v1::SetHomeTenantRequest { home_tenant: Some(home_tenant) })
+        .call_unary(
+            "AccessService/SetHomeTenant",
+            v1::SetHomeTenantRequest { home_tenant: Some(home_tenant) },
+        )
         .await
         .unwrap();
-    let viewer_grant = || Some(grant("service:billing", "viewer", "default/*"));
-    owner.call("AccessService/CreateGrant", v1::CreateGrantRequest { grant: viewer_grant() }).await.unwrap();
-    owner.call("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: viewer_grant() }).await.unwrap();
-    let create_key_request = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
-    owner.call("AccessService/CreateApiKey", create_key_request).await.unwrap();
+    let build_viewer_grant = || Some(grant("service:billing", "viewer", "default/*"));
+    owner
+        .call_unary("AccessService/CreateGrant", v1::CreateGrantRequest { grant: build_viewer_grant() })
+        .await
+        .unwrap();
+    owner
+        .call_unary("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: build_viewer_grant() })
+        .await
+        .unwrap();
+    let create_key_request = v1::CreateApiKeyRequest { principal: billing_principal(), expires_at_ms: 0 };
+    owner.call_unary("AccessService/CreateApiKey", create_key_request).await.unwrap();
     // The results do not matter, because every authorized request is audited.
-    let _ = owner.call("AccessService/RevokeApiKey", v1::RevokeApiKeyRequest { id: "0".repeat(16) }).await;
+    let _ =
+        owner.call_unary("AccessService/RevokeApiKey", v1::RevokeApiKeyRequest { id: "0".repeat(16) }).await;
     let _ = owner
-        .call("AccessService/DeleteServiceAccount", v1::DeleteServiceAccountRequest { name: billing() })
+        .call_unary(
+            "AccessService/DeleteServiceAccount",
+            v1::DeleteServiceAccountRequest { name: billing_principal() },
+        )
         .await;
-    let _ = owner.call("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
-    let _ = owner.call("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
+    let _ =
+        owner.call_unary("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
+    let _ =
+        owner.call_unary("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
     let trim_request = v1::TrimStreamRequest { stream: orders_stream_ref(), ..Default::default() };
-    let _ = owner.call("StreamService/TrimStream", trim_request).await;
+    let _ = owner.call_unary("StreamService/TrimStream", trim_request).await;
     let settle_request =
         v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
-    let _ = owner.call("StreamService/SettleDeletion", settle_request).await;
+    let _ = owner.call_unary("StreamService/SettleDeletion", settle_request).await;
     let (stream, group) = (orders_stream_ref(), "billing".to_owned());
     let create_request =
         v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("GroupService/CreateGroup", create_request).await;
+    let _ = owner.call_unary("GroupService/CreateGroup", create_request).await;
     let update_request =
         v1::UpdateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("GroupService/UpdateGroup", update_request).await;
+    let _ = owner.call_unary("GroupService/UpdateGroup", update_request).await;
     let reset_request =
         v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("GroupService/ResetGroup", reset_request).await;
+    let _ = owner.call_unary("GroupService/ResetGroup", reset_request).await;
     let delete_request = v1::DeleteGroupRequest { stream: stream.clone(), group: group.clone() };
-    let _ = owner.call("GroupService/DeleteGroup", delete_request).await;
+    let _ = owner.call_unary("GroupService/DeleteGroup", delete_request).await;
     let put_request =
         v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("QueueService/PutQueue", put_request).await;
-    let _ =
-        owner.call("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default()).await;
+    let _ = owner.call_unary("QueueService/PutQueue", put_request).await;
+    let _ = owner
+        .call_unary("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default())
+        .await;
     let restore_queue_request =
         v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.call("BackupService/RestoreQueue", restore_queue_request).await;
+    let _ = owner.call_unary("BackupService/RestoreQueue", restore_queue_request).await;
     let restore_numbers_request = v1::RestoreInvoiceNumbersRequest::default();
-    let _ = owner.call("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
+    let _ = owner.call_unary("BackupService/RestoreInvoiceNumbers", restore_numbers_request).await;
     let redrive_request =
         v1::RedriveRequest { stream, group, max_events: 1, ..v1::RedriveRequest::default() };
-    let _ = owner.call("QueueService/Redrive", redrive_request).await;
-    let _ = owner.call("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() }).await;
-    let _ = owner.call("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
+    let _ = owner.call_unary("QueueService/Redrive", redrive_request).await;
+    let _ = owner
+        .call_unary("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() })
+        .await;
+    let _ = owner.call_unary("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
     let skip_request = v1::SkipTransactionsRequest { stream: orders_stream_ref(), ..Default::default() };
-    let _ = owner.call("ClusterService/SkipTransactions", skip_request).await;
-    let _ = owner.call("ClusterService/RemoveNode", v1::RemoveNodeRequest { node: 9 }).await;
+    let _ = owner.call_unary("ClusterService/SkipTransactions", skip_request).await;
+    let _ = owner.call_unary("ClusterService/RemoveNode", v1::RemoveNodeRequest { node: 9 }).await;
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
     let _ = owner
-        .call("ClusterService/MoveShard", v1::MoveShardRequest { origin, number: 3, from: 1, to: 9 })
+        .call_unary("ClusterService/MoveShard", v1::MoveShardRequest { origin, number: 3, from: 1, to: 9 })
         .await;
-    let _ = owner.call("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
+    let _ =
+        owner.call_unary("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
     let restore_request = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
-    let _ = owner.call("ClusterService/RestoreRegion", restore_request).await;
-    for billing in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
-        // `WhoAmIRequest` has no fields, so it decodes as any request.
-        let _ = owner.call(billing.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {}).await;
+    let _ = owner.call_unary("ClusterService/RestoreRegion", restore_request).await;
+    for billing_call in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
+        // `WhoAmIRequest` has no fields, so its encoding is empty and is valid as the request of any RPC.
+        let _ = owner
+            .call_unary(billing_call.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {})
+            .await;
     }
 
     let events = read_audit_log(&node, &key).await.unwrap();
@@ -221,15 +244,15 @@ async fn records_every_change_before_and_after() {
 async fn records_key_creation_and_revocation() {
     let node = start_with_auth().await;
     let (key, owner) = (read_owner_key(&node), owner_admin(&node));
-    let billing = "service:billing";
-    owner.create_service_account(billing, "").await.unwrap();
-    let new_key = owner.create_api_key(billing, 0).await.unwrap();
+    let billing_account = "service:billing";
+    owner.create_service_account(billing_account, "").await.unwrap();
+    let new_key = owner.create_api_key(billing_account, 0).await.unwrap();
     let (id, secret) = (new_key.key.unwrap().id, new_key.secret);
     // A user may paste the whole key instead of its id. The secret must not reach the audit log.
     owner.revoke_api_key(&secret).await.unwrap_err();
     for exists in [true, false] {
         assert_eq!(owner.revoke_api_key(&id).await.unwrap(), exists);
-        assert_eq!(owner.delete_service_account(billing).await.unwrap(), exists);
+        assert_eq!(owner.delete_service_account(billing_account).await.unwrap(), exists);
     }
 
     let events = read_audit_log(&node, &key).await.unwrap();
@@ -242,7 +265,7 @@ async fn records_key_creation_and_revocation() {
         |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
     assert_eq!(
         completed_events_of("AccessService.CreateApiKey"),
-        [expected_entry(billing, json!({ "new_api_key": id }), "OK")]
+        [expected_entry(billing_account, json!({ "new_api_key": id }), "OK")]
     );
     let requested_event = find_event(&events, "AccessService.CreateApiKey", AuditStage::Requested);
     assert_eq!(
@@ -255,20 +278,23 @@ async fn records_key_creation_and_revocation() {
         completed_events_of("AccessService.RevokeApiKey"),
         [
             expected_entry(&format!("API key mk_{id}_…"), json!(null), "INVALID_ARGUMENT"),
-            expected_entry(&resource, json!({ "principal": billing }), "OK"),
+            expected_entry(&resource, json!({ "principal": billing_account }), "OK"),
             expected_entry(&resource, json!(null), "UNCHANGED"),
         ]
     );
     assert_eq!(
         completed_events_of("AccessService.DeleteServiceAccount"),
-        [expected_entry(billing, json!(null), "OK"), expected_entry(billing, json!(null), "UNCHANGED")]
+        [
+            expected_entry(billing_account, json!(null), "OK"),
+            expected_entry(billing_account, json!(null), "UNCHANGED")
+        ]
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_stream_is_read_only_and_needs_permission() {
     let node = start_with_auth().await;
-    let owner = owner_admin(&node);
+    let owner_client = owner_admin(&node);
     let system_admin = system_client(&node, &read_owner_key(&node)).admin();
     let message = |error: meridian_sdk::SdkError| error.to_string();
     let streams = system_admin.list_streams().await.unwrap();
@@ -288,17 +314,20 @@ async fn audit_stream_is_read_only_and_needs_permission() {
         message(system_admin.delete_stream(AUDIT_STREAM).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
-    assert!(message(owner.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster"));
+    assert!(
+        message(owner_client.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster")
+    );
     let stream = Some(v1::StreamRef { tenant: "system".into(), stream: AUDIT_STREAM.into() });
-    let forged_request = v1::PublishRequest { stream, events: vec![value_event("{}")], ..Default::default() };
+    let forged_request =
+        v1::PublishRequest { stream, events: vec![event_with_value("{}")], ..Default::default() };
     let publish_result = node.events().publish(with_api_key(forged_request, &read_owner_key(&node))).await;
     assert_eq!(api_error(publish_result.unwrap_err()).reason, Reason::PermissionDenied);
 
-    let developer_key = create_service_account(&owner, "developer", &[("developer", "cluster")]).await;
+    let developer_key = create_service_account(&owner_client, "developer", &[("developer", "cluster")]).await;
     let denial_message = read_audit_log(&node, &developer_key).await.unwrap_err().to_string();
     assert!(denial_message.contains("service:developer auditor system/audit"), "{denial_message}");
     for (name, role, resource) in [("siem", "auditor", "system/audit"), ("keeper", "operator", "cluster")] {
-        let key = create_service_account(&owner, name, &[(role, resource)]).await;
+        let key = create_service_account(&owner_client, name, &[(role, resource)]).await;
         assert!(!read_audit_log(&node, &key).await.unwrap().is_empty(), "{name}");
     }
 }
@@ -314,7 +343,8 @@ async fn no_audit_stream_without_auth() {
         settings: Some(stream_settings(1)),
         timeout_ms: 0,
     };
-    let response = call(&node, "StreamService/CreateStream", Request::new(create_request)).await.unwrap();
+    let response =
+        call_unary(&node, "StreamService/CreateStream", Request::new(create_request)).await.unwrap();
     assert!(!response.metadata().contains_key(REQUEST_ID_KEY));
     assert_eq!(client_with_key(&node, &forged_key).admin().list_tenants().await.unwrap().len(), 1);
 }
@@ -334,7 +364,7 @@ async fn records_and_aggregates_rejections() {
             [(&ungranted_key, Reason::PermissionDenied), (&forged_key, Reason::Unauthenticated)]
         {
             let error = api_error(
-                call(&node, "StreamService/DeleteStream", with_api_key(delete_request(), key))
+                call_unary(&node, "StreamService/DeleteStream", with_api_key(delete_request(), key))
                     .await
                     .unwrap_err(),
             );
@@ -349,7 +379,7 @@ async fn records_and_aggregates_rejections() {
 
     // Rejected cluster operations are also audited.
     let drain_request = with_api_key(v1::DrainNodeRequest { node: 1, undo: true }, &ungranted_key);
-    call(&node, "ClusterService/DrainNode", drain_request).await.unwrap_err();
+    call_unary(&node, "ClusterService/DrainNode", drain_request).await.unwrap_err();
 
     let read_rejections = async |node: &TestNode| -> Vec<AuditEvent> {
         let events = read_audit_log(node, &owners_key).await.unwrap();
@@ -361,7 +391,7 @@ async fn records_and_aggregates_rejections() {
     node.wait_stopped().await;
     node.restart().await;
     let events = read_rejections(&node).await;
-    // The nodes' own reachability checks must not add rejections.
+    // Only the test's own calls may be audited as rejected, not the reachability checks that nodes send to each other.
     assert!(events.len() <= 6, "{events:#?}");
     let count_events = |principal: Option<&str>, call: &str| -> u64 {
         let matching_events = events.iter().filter(|event| event.principal.as_deref() == principal);
@@ -400,20 +430,22 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     // Stall the disk and block the volume's writer thread with a large write, so that small audit writes queue behind
     // it.
     let stall_guard = node.disk_staller.stall();
-    let large_request = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
+    let large_request = publish_request("busy", vec![event_with_value(&"x".repeat(100_000))]);
     let mut events = node.events();
     let blocked_publish =
         tokio::spawn(
             async move { events.publish(with_api_key(large_request, &writer_key)).await.map(|_| ()) },
         );
-    wait_until("it is under way", async || node.metric("meridian_request_bytes_in_hand").await > 0).await;
+    wait_until("it is under way", async || node.read_metric("meridian_request_bytes_in_hand").await > 0)
+        .await;
 
     owner.create_stream("repaired", stream_settings(1)).await.unwrap();
     let replication_before = replication_factor(&node, &key).await;
-    let replicas = if replication_before == 1 { 3 } else { 1 };
-    let replication_request = || with_api_key(v1::SetReplicationRequest { replicas }, &key);
+    let new_replication_factor = if replication_before == 1 { 3 } else { 1 };
+    let make_replication_request =
+        || with_api_key(v1::SetReplicationRequest { replicas: new_replication_factor }, &key);
     assert!(node.admin_request("POST", "/raft/stop").await.contains("stopped"));
-    let error = api_error(node.cluster().set_replication(replication_request()).await.unwrap_err());
+    let error = api_error(node.cluster().set_replication(make_replication_request()).await.unwrap_err());
     assert_eq!(error.reason, Reason::AuditUnavailable, "{error}");
     assert_eq!(replication_factor(&node, &key).await, replication_before, "it was not done");
 
@@ -449,7 +481,7 @@ async fn all_regions_have_same_audit_log() {
     let remote_admin = admin(&nodes[0]).at([NodeId(2)]);
     let _ = remote_admin.drain_node(NodeId(2), true).await;
     let _ = remote_admin.set_replication(1).await;
-    let is_complete = |events: &[AuditEvent]| {
+    let has_expected_events = |events: &[AuditEvent]| {
         let stages_of = |resource: &str| {
             let matching_events = events.iter().filter(|event| event.on.as_deref() == Some(resource));
             matching_events.map(|event| (event.region.as_str(), event.stage)).collect::<Vec<_>>()
@@ -462,7 +494,7 @@ async fn all_regions_have_same_audit_log() {
     };
     for node in &nodes {
         wait_until("every region has it all", async || {
-            is_complete(&read_audit_log(node, &key).await.unwrap())
+            has_expected_events(&read_audit_log(node, &key).await.unwrap())
         })
         .await;
     }

@@ -28,7 +28,7 @@ unit = \"B\"
 price = 0.01
 ";
 
-/// A node to call, and an API key if it requires one.
+/// The node to call, and the API key to send if the node requires one.
 #[derive(Clone, Copy)]
 struct Caller<'a>(&'a TestNode, Option<&'a str>);
 
@@ -53,7 +53,7 @@ fn budget(organisation: &str, amount: &str) -> Option<v1::Budget> {
     Some(v1::Budget { organisation, name: "all".into(), amount, ..Default::default() })
 }
 
-fn quota(tenant: &str, principal: &str, streams: Option<u64>) -> Option<v1::Quota> {
+fn make_stream_count_quota(tenant: &str, principal: &str, streams: Option<u64>) -> Option<v1::Quota> {
     Some(v1::Quota { tenant: tenant.into(), principal: principal.into(), streams, ..Default::default() })
 }
 
@@ -65,7 +65,7 @@ fn current_invoice(organisation: &str) -> Option<v1::InvoiceRef> {
     Some(v1::InvoiceRef { organisation: organisation.into(), ..Default::default() })
 }
 
-fn cents(amount: &str) -> i64 {
+fn parse_cents(amount: &str) -> i64 {
     amount.replace('.', "").parse().unwrap()
 }
 
@@ -77,7 +77,7 @@ impl Caller<'_> {
         }
     }
 
-    /// Starts metering, creates the rate card `list`, and returns the current month.
+    /// Starts metering, creates a rate card named `list`, and returns the current month.
     async fn start_metering(self) -> String {
         assert!(rpc!(self, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap().started);
         assert!(self.put_rate_card("list", RATE_CARD).await.unwrap().changed);
@@ -97,7 +97,11 @@ impl Caller<'_> {
         rpc!(self, put_organisation, PutOrganisationRequest { organisation: Some(organisation) })
     }
 
-    async fn seal_early(self, month: &str, organisation: &str) -> Result<v1::SealInvoicesResponse, ApiError> {
+    async fn seal_invoices_early(
+        self,
+        month: &str,
+        organisation: &str,
+    ) -> Result<v1::SealInvoicesResponse, ApiError> {
         let (month, organisation) = (month.into(), organisation.into());
         rpc!(self, seal_invoices, SealInvoicesRequest { month, organisation, early: true })
     }
@@ -122,16 +126,16 @@ impl Caller<'_> {
         self.create_stream(tenant, "orders").await.unwrap();
         let stream = Some(v1::StreamRef { tenant: tenant.into(), stream: "orders".into() });
         let request =
-            v1::PublishRequest { stream, ..publish_request("", vec![value_event(&"x".repeat(500))]) };
+            v1::PublishRequest { stream, ..publish_request("", vec![event_with_value(&"x".repeat(500))]) };
         self.0.events().publish(self.request(request)).await.unwrap();
-        let mut bytes = None;
+        let mut ingress_bytes = None;
         wait_until("the event is metered", async || {
             let rows = rpc!(self, get_usage, GetUsageRequest { tenant: tenant.into() }).unwrap().rows;
-            bytes = rows.first().and_then(|row| row.counted.get("ingress")?.parse().ok());
-            bytes.is_some()
+            ingress_bytes = rows.first().and_then(|row| row.counted.get("ingress")?.parse().ok());
+            ingress_bytes.is_some()
         })
         .await;
-        bytes.unwrap()
+        ingress_bytes.unwrap()
     }
 }
 
@@ -149,24 +153,27 @@ async fn seals_verifies_and_credits_invoice() {
     );
     assert!(!caller.put_organisation(acme).await.unwrap().changed);
     rpc!(caller, put_budget, PutBudgetRequest { budget: budget("acme", "1") }).unwrap();
-    let bytes = caller.generate_usage("default").await;
-    assert!(bytes > 500, "{bytes}");
+    let usage_bytes = caller.generate_usage("default").await;
+    assert!(usage_bytes > 500, "{usage_bytes}");
 
     let draft_invoice = rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") })
         .unwrap()
         .invoice
         .unwrap();
-    assert_eq!((draft_invoice.number.as_str(), cents(&draft_invoice.total)), ("", bytes));
+    assert_eq!((draft_invoice.number.as_str(), parse_cents(&draft_invoice.total)), ("", usage_bytes));
     let cost = rpc!(caller, get_cost, GetCostRequest { by: "team".into() }).unwrap();
-    assert_eq!((cost.rows[0].key.as_str(), cents(&cost.rows[0].amount), cost.sealed), ("shop", bytes, false));
+    assert_eq!(
+        (cost.rows[0].key.as_str(), parse_cents(&cost.rows[0].amount), cost.sealed),
+        ("shop", usage_bytes, false)
+    );
     let status = &rpc!(caller, list_budgets, ListBudgetsRequest {}).unwrap().budgets[0];
-    assert_eq!((cents(&status.spent), status.reached), (bytes, 100));
+    assert_eq!((parse_cents(&status.spent), status.reached), (usage_bytes, 100));
     let budget_metric = "meridian_budget_reached_ratio{organisation=\"acme\",budget=\"all\"} 1";
     wait_until("the clerk shows the budget", async || {
         node.admin_request("GET", "/metrics").await.contains(budget_metric)
     })
     .await;
-    assert_eq!(node.metric("meridian_usage_unpriced_organisations").await, 0);
+    assert_eq!(node.read_metric("meridian_usage_unpriced_organisations").await, 0);
 
     let delete_result = rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
     assert_reason(delete_result, Reason::MonthOpen, "cost that is not billed");
@@ -179,10 +186,13 @@ async fn seals_verifies_and_credits_invoice() {
         rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
     assert_reason(draft_check_result, Reason::MonthOpen, "a draft");
 
-    let summary = caller.seal_early(&month, "").await.unwrap().sealed.remove(0);
+    let summary = caller.seal_invoices_early(&month, "").await.unwrap().sealed.remove(0);
     assert_eq!((summary.number.as_str(), summary.early, summary.lines.len()), ("INV-000001", true, 0));
-    let repeat_result = caller.seal_early(&month, "acme").await.unwrap();
-    assert_eq!((repeat_result.sealed.len(), repeat_result.sealed_before), (0, vec![summary.number.clone()]));
+    let second_seal_response = caller.seal_invoices_early(&month, "acme").await.unwrap();
+    assert_eq!(
+        (second_seal_response.sealed.len(), second_seal_response.sealed_before),
+        (0, vec![summary.number.clone()])
+    );
     let (final_month, organisation) = (month.clone(), "acme".into());
     let final_seal_result =
         rpc!(caller, seal_invoices, SealInvoicesRequest { final_month, organisation, early: true });
@@ -197,17 +207,19 @@ async fn seals_verifies_and_credits_invoice() {
         invoice_response.file_name
     );
     let sealed_invoice = invoice_response.invoice.unwrap();
-    assert_eq!((&sealed_invoice.digest, cents(&sealed_invoice.total)), (&summary.digest, bytes));
+    assert_eq!((&sealed_invoice.digest, parse_cents(&sealed_invoice.total)), (&summary.digest, usage_bytes));
 
     let check_response =
         rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
     assert_eq!((check_response.differences, check_response.replayed_digest), (vec![], summary.digest));
-    let line = sealed_invoice.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
+    let line_number =
+        sealed_invoice.lines.iter().find(|line_number| line_number.meter == "ingress").unwrap().number;
     let line_frames =
-        rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line }).unwrap();
+        rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: line_number })
+            .unwrap();
     assert_eq!(
         line_frames.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum::<i64>(),
-        bytes
+        usage_bytes
     );
     let missing_line_result =
         rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
@@ -231,15 +243,18 @@ async fn seals_verifies_and_credits_invoice() {
         "more than is left",
     );
     assert_eq!(rpc!(caller, get_invoice, GetInvoiceRequest { invoice }).unwrap().credit_notes.len(), 1);
-    let first = rpc!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
+    let first_page = rpc!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
     let second_page =
-        rpc!(caller, list_invoices, ListInvoicesRequest { page_token: first.next_page_token }).unwrap();
-    assert_eq!([&first.invoices[0].number, &second_page.invoices[0].number], ["CN-000001", "INV-000001"]);
+        rpc!(caller, list_invoices, ListInvoicesRequest { page_token: first_page.next_page_token }).unwrap();
+    assert_eq!(
+        [&first_page.invoices[0].number, &second_page.invoices[0].number],
+        ["CN-000001", "INV-000001"]
+    );
     let reconciliation = rpc!(caller, get_reconciliation, GetReconciliationRequest {}).unwrap();
     assert!(reconciliation.sums.iter().any(|sum| sum.check == "invoices"), "{reconciliation:?}");
     assert!(reconciliation.differences.iter().all(|difference| !difference.alarm), "{reconciliation:?}");
 
-    // Prices of a sealed month cannot change, but later ones can.
+    // The prices of a sealed month cannot change, but the prices of later months can.
     for (from, to) in [("0.01", "0.02"), ("EUR", "USD")] {
         assert_reason(
             caller.put_rate_card("list", &RATE_CARD.replace(from, to)).await,
@@ -262,25 +277,26 @@ async fn seals_verifies_and_credits_invoice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_seals_number_each_invoice_once() {
     let nodes = TestNode::start_regions_mid_month(&["us", "eu"]).await;
-    let caller_at = |number: usize| Caller(&nodes[number % 2], None);
-    let month = caller_at(0).start_metering().await;
-    let put_result = (0..10).map(async |number| {
+    let caller_on_node = |number: usize| Caller(&nodes[number % 2], None);
+    let month = caller_on_node(0).start_metering().await;
+    let put_futures = (0..10).map(async |number| {
         let name = format!("n{number}");
-        caller_at(number).put_rate_card(&name, RATE_CARD).await.unwrap();
-        caller_at(number + 1).put_organisation(organisation(&name, &name, &[])).await.unwrap();
+        caller_on_node(number).put_rate_card(&name, RATE_CARD).await.unwrap();
+        caller_on_node(number + 1).put_organisation(organisation(&name, &name, &[])).await.unwrap();
     });
-    join_all(put_result).await;
-    caller_at(0).put_organisation(organisation("unpriced", "", &[])).await.unwrap();
+    join_all(put_futures).await;
+    caller_on_node(0).put_organisation(organisation("unpriced", "", &[])).await.unwrap();
 
-    let responses = join_all((0..4).map(|number| caller_at(number).seal_early(&month, ""))).await;
-    let mut numbers = vec![];
+    let responses =
+        join_all((0..4).map(|number| caller_on_node(number).seal_invoices_early(&month, ""))).await;
+    let mut invoice_numbers = vec![];
     for response in responses.into_iter().map(Result::unwrap) {
         assert_eq!((response.sealed.len() + response.sealed_before.len(), response.left_out), (10, vec![]));
-        numbers.extend(response.sealed.into_iter().map(|invoice| invoice.number));
+        invoice_numbers.extend(response.sealed.into_iter().map(|invoice| invoice.number));
     }
-    numbers.sort();
-    assert_eq!(numbers, (1..=10).map(|count| format!("INV-{count:06}")).collect::<Vec<_>>());
-    for caller in [caller_at(0), caller_at(1)] {
+    invoice_numbers.sort();
+    assert_eq!(invoice_numbers, (1..=10).map(|count| format!("INV-{count:06}")).collect::<Vec<_>>());
+    for caller in [caller_on_node(0), caller_on_node(1)] {
         assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 10);
         assert_eq!(rpc!(caller, get_metering, GetMeteringRequest {}).unwrap().regions.len(), 2);
     }
@@ -300,18 +316,20 @@ async fn does_not_seal_unmirrored_usage() {
             rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
         response.invoice.unwrap().cut.unwrap().lanes.iter().map(|lane| lane.end).sum::<u64>()
     };
-    // Wait for the usage stream to grow twice, because the first growth may be the stopped region's last events.
+    // Wait for the usage stream to grow twice, because the first new events may be the last ones mirrored from the
+    // stopped region.
     for _ in 0..2 {
         let frames_before = frames().await;
         wait_until("us writes usage", async || frames().await > frames_before).await;
     }
-    let error = assert_reason(caller.seal_early(&month, "acme").await, Reason::NotReady, "eu is away");
+    let error =
+        assert_reason(caller.seal_invoices_early(&month, "acme").await, Reason::NotReady, "eu is away");
     assert!(error.message.contains("is complete only in region us"), "{error}");
     assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
 
     eu.restart().await;
     wait_until("eu has the usage, and the month is sealed", async || {
-        caller.seal_early(&month, "acme").await.is_ok()
+        caller.seal_invoices_early(&month, "acme").await.is_ok()
     })
     .await;
     assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 1);
@@ -321,8 +339,8 @@ async fn does_not_seal_unmirrored_usage() {
 async fn owners_and_viewers_see_only_own_billing() {
     let node = TestNode::start_mid_month(|config| config.auth.required = true).await;
     let (root_key, admin) = (read_owner_key(&node), owner_admin(&node));
-    let root = Caller(&node, Some(&root_key));
-    root.create_tenant("other").await;
+    let cluster_owner = Caller(&node, Some(&root_key));
+    cluster_owner.create_tenant("other").await;
     assert!(
         admin.create_grant(grant("user:fin", "billing", "other/*")).await.is_err(),
         "on the cluster alone"
@@ -340,37 +358,40 @@ async fn owners_and_viewers_see_only_own_billing() {
         .await
         .unwrap();
     finance.put_organisation(organisation("rival", "secret", &["other"])).await.unwrap();
-    for quota in
-        [quota("default", "", Some(5)), quota("other", "", Some(5)), quota("", "service:viewer", None)]
-    {
+    for quota in [
+        make_stream_count_quota("default", "", Some(5)),
+        make_stream_count_quota("other", "", Some(5)),
+        make_stream_count_quota("", "service:viewer", None),
+    ] {
         rpc!(finance, put_quota, PutQuotaRequest { quota }).unwrap();
     }
     rpc!(finance, put_budget, PutBudgetRequest { budget: budget("rival", "5") }).unwrap();
     rpc!(boss, put_budget, PutBudgetRequest { budget: budget("acme", "5") }).unwrap();
     for tenant in ["default", "other"] {
-        root.generate_usage(tenant).await;
+        cluster_owner.generate_usage(tenant).await;
     }
-    assert_eq!(finance.seal_early(&month, "").await.unwrap().sealed.len(), 2);
+    assert_eq!(finance.seal_invoices_early(&month, "").await.unwrap().sealed.len(), 2);
 
     for (caller, organisations, cards, tenants, quotas) in [
         (finance, &["acme", "rival"][..], &["list", "secret"][..], &["default", "other"][..], 3),
         (boss, &["acme"], &["list"], &["default"], 1),
         (viewer, &[], &[], &["other"], 2),
     ] {
-        let rows = rpc!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
-        assert!(rows.iter().map(|row| &row.name).eq(organisations), "{rows:?}");
-        let rows = rpc!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
+        let rate_cards = rpc!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
+        assert!(rate_cards.iter().map(|row| &row.name).eq(organisations), "{rate_cards:?}");
+        let rate_cards =
+            rpc!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
         assert!(
-            rows.iter().map(|row| &row.budget.as_ref().unwrap().organisation).eq(organisations),
-            "{rows:?}"
+            rate_cards.iter().map(|row| &row.budget.as_ref().unwrap().organisation).eq(organisations),
+            "{rate_cards:?}"
         );
-        let rows = rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices;
-        assert!(rows.iter().rev().map(|row| &row.organisation).eq(organisations), "{rows:?}");
+        let rate_cards = rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices;
+        assert!(rate_cards.iter().rev().map(|row| &row.organisation).eq(organisations), "{rate_cards:?}");
         assert_eq!(rpc!(caller, get_cost, GetCostRequest {}).unwrap().rows.len(), organisations.len());
-        let rows = rpc!(caller, list_rate_cards, ListRateCardsRequest {}).unwrap().rate_cards;
-        assert!(rows.iter().map(|row| &row.name).eq(cards), "{rows:?}");
-        let rows = rpc!(caller, get_usage, GetUsageRequest { by: vec!["tenant".into()] }).unwrap().rows;
-        assert!(rows.iter().map(|row| &row.keys[0]).eq(tenants), "{rows:?}");
+        let rate_cards = rpc!(caller, list_rate_cards, ListRateCardsRequest {}).unwrap().rate_cards;
+        assert!(rate_cards.iter().map(|row| &row.name).eq(cards), "{rate_cards:?}");
+        let rate_cards = rpc!(caller, get_usage, GetUsageRequest { by: vec!["tenant".into()] }).unwrap().rows;
+        assert!(rate_cards.iter().map(|row| &row.keys[0]).eq(tenants), "{rate_cards:?}");
         assert_eq!(rpc!(caller, list_quotas, ListQuotasRequest {}).unwrap().quotas.len(), quotas);
     }
 
@@ -380,18 +401,21 @@ async fn owners_and_viewers_see_only_own_billing() {
     // Another organisation's data gives the same error as data that does not exist.
     let assert_denied =
         |result: Result<(), ApiError>| assert_reason(result, Reason::PermissionDenied, "another's").message;
-    let get_error =
+    let get_invoice_denial_message =
         async |invoice| assert_denied(rpc!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
     assert_eq!(
-        get_error(invoice_by_number("INV-000002")).await,
-        get_error(invoice_by_number("INV-000009")).await
+        get_invoice_denial_message(invoice_by_number("INV-000002")).await,
+        get_invoice_denial_message(invoice_by_number("INV-000009")).await
     );
-    assert_eq!(get_error(current_invoice("rival")).await, get_error(current_invoice("nobody")).await);
-    let usage_of = async |tenant: &str| {
+    assert_eq!(
+        get_invoice_denial_message(current_invoice("rival")).await,
+        get_invoice_denial_message(current_invoice("nobody")).await
+    );
+    let get_tenant_usage = async |tenant: &str| {
         let usage = rpc!(boss, get_usage, GetUsageRequest { tenant: tenant.into() });
         usage.map(|usage| usage.rows).map_err(|error| error.reason)
     };
-    assert_eq!(usage_of("other").await, usage_of("nobody").await);
+    assert_eq!(get_tenant_usage("other").await, get_tenant_usage("nobody").await);
     assert_denied(rpc!(boss, get_cost, GetCostRequest { organisation: "rival".into() }).map(drop));
     assert_denied(rpc!(boss, put_budget, PutBudgetRequest { budget: budget("rival", "9") }).map(drop));
     let (organisation_name, name) = ("rival".to_owned(), "all".to_owned());
@@ -399,7 +423,7 @@ async fn owners_and_viewers_see_only_own_billing() {
         rpc!(boss, delete_budget, DeleteBudgetRequest { organisation: organisation_name, name }).map(drop),
     );
     assert_denied(boss.put_organisation(organisation("acme", "", &[])).await.map(drop));
-    assert_denied(boss.seal_early(&month, "acme").await.map(drop));
+    assert_denied(boss.seal_invoices_early(&month, "acme").await.map(drop));
 
     let can_read = async |key: &str, stream: &str| {
         let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
@@ -423,7 +447,11 @@ async fn quotas_work_without_metering_and_paginate() {
     let node = TestNode::start_mid_month(|_| {}).await;
     let caller = Caller(&node, None);
     caller.create_tenant("zoo").await;
-    for quota in [quota("zoo", "", Some(1)), quota("", "user:ada", None), quota("default", "", Some(9))] {
+    for quota in [
+        make_stream_count_quota("zoo", "", Some(1)),
+        make_stream_count_quota("", "user:ada", None),
+        make_stream_count_quota("default", "", Some(9)),
+    ] {
         assert!(rpc!(caller, put_quota, PutQuotaRequest { quota: quota.clone() }).unwrap().changed);
         assert!(!rpc!(caller, put_quota, PutQuotaRequest { quota }).unwrap().changed);
     }
@@ -442,7 +470,7 @@ async fn quotas_work_without_metering_and_paginate() {
         assert_reason(caller.create_stream("zoo", "two").await, Reason::QuotaUsedUp, "a second stream");
     assert_eq!((error.metadata["quota"].as_str(), error.metadata["excess"].as_str()), ("streams", "1"));
     assert_eq!(
-        node.metric("meridian_quota_limited_total{subject=\"tenant:zoo\",quota=\"streams\"}").await,
+        node.read_metric("meridian_quota_limited_total{subject=\"tenant:zoo\",quota=\"streams\"}").await,
         1
     );
     for deleted in [true, false] {
@@ -456,7 +484,7 @@ async fn quotas_work_without_metering_and_paginate() {
     assert_eq!(rpc!(caller, get_metering, GetMeteringRequest {}).unwrap().metering, None);
     assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
     assert_reason(rpc!(caller, get_usage, GetUsageRequest {}), Reason::NotMetered, "usage");
-    assert_reason(caller.seal_early("2026-01", "").await, Reason::NotMetered, "a seal");
+    assert_reason(caller.seal_invoices_early("2026-01", "").await, Reason::NotMetered, "a seal");
     caller.put_organisation(organisation("acme", "", &[])).await.unwrap();
     let response = rpc!(caller, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap();
     assert_eq!(
@@ -488,7 +516,8 @@ async fn rejects_invalid_billing_requests_with_reason() {
         (organisation("x", "", &["system"]), CatalogRefused, "reserved for the cluster"),
         (organisation("x", "none", &[]), BillingNotFound, "rate card none does not exist"),
         (v1::Organisation { labels, ..organisation("x", "", &[]) }, InvalidArgument, "a label key"),
-        // This request exceeds the usual size limit, but must still be decoded.
+        // This request is larger than most requests may be. The node must still decode it, and reject it for its
+        // number of tenants.
         (organisation("x", "", &["a-tenant-of-a-long-name"; 5001]), InvalidArgument, "5001 tenants"),
     ] {
         let error = assert_reason(caller.put_organisation(invalid_organisation).await, reason, expected);
@@ -502,13 +531,13 @@ async fn rejects_invalid_billing_requests_with_reason() {
 
     for (quota, reason) in [
         (None, InvalidArgument),
-        (quota("", "", None), InvalidArgument),
-        (quota("default", "user:ada", None), InvalidArgument),
-        (quota("", "user:ada", Some(1)), InvalidArgument),
-        (quota("nobody", "", None), TenantNotFound),
+        (make_stream_count_quota("", "", None), InvalidArgument),
+        (make_stream_count_quota("default", "user:ada", None), InvalidArgument),
+        (make_stream_count_quota("", "user:ada", Some(1)), InvalidArgument),
+        (make_stream_count_quota("nobody", "", None), TenantNotFound),
     ] {
-        let description = format!("{quota:?}");
-        assert_reason(rpc!(caller, put_quota, PutQuotaRequest { quota }), reason, &description);
+        let case_label = format!("{quota:?}");
+        assert_reason(rpc!(caller, put_quota, PutQuotaRequest { quota }), reason, &case_label);
     }
     for amount in ["", "0", "-1", "ten", &"9".repeat(40)] {
         assert_reason(
@@ -523,10 +552,10 @@ async fn rejects_invalid_billing_requests_with_reason() {
         "whose",
     );
 
-    let padded_card = |bytes: usize| format!("{RATE_CARD}{}", "#".repeat(bytes - RATE_CARD.len()));
-    caller.put_rate_card("long", &padded_card(64 * 1024)).await.unwrap();
+    let pad_card_to = |bytes: usize| format!("{RATE_CARD}{}", "#".repeat(bytes - RATE_CARD.len()));
+    caller.put_rate_card("long", &pad_card_to(64 * 1024)).await.unwrap();
     for text in
-        [padded_card(64 * 1024 + 1), RATE_CARD.replace("currency", "# currency"), "no card".to_owned()]
+        [pad_card_to(64 * 1024 + 1), RATE_CARD.replace("currency", "# currency"), "no card".to_owned()]
     {
         assert_reason(caller.put_rate_card("bad", &text).await, BadRateCard, "a card");
     }
@@ -556,17 +585,17 @@ async fn rejects_invalid_billing_requests_with_reason() {
         [("2999-01", "has not started"), ("2001-01", "not metered in"), ("May", "invalid month")]
     {
         let usage = rpc!(caller, get_usage, GetUsageRequest { month: month.into() });
-        for error in [usage.map(drop), caller.seal_early(month, "").await.map(drop)] {
+        for error in [usage.map(drop), caller.seal_invoices_early(month, "").await.map(drop)] {
             assert!(assert_reason(error, InvalidArgument, month).message.contains(expected), "{month}");
         }
     }
-    assert_reason(caller.seal_early("", "").await, InvalidArgument, "no month");
+    assert_reason(caller.seal_invoices_early("", "").await, InvalidArgument, "no month");
     assert_reason(
-        caller.seal_early(&month, "nobody").await,
+        caller.seal_invoices_early(&month, "nobody").await,
         BillingNotFound,
         "organisation nobody does not exist",
     );
-    assert_reason(caller.seal_early(&month, "unpriced").await, BadRateCard, "no prices");
+    assert_reason(caller.seal_invoices_early(&month, "unpriced").await, BadRateCard, "no prices");
     assert_reason(rpc!(caller, get_invoice, GetInvoiceRequest {}), InvalidArgument, "no invoice");
     assert_reason(
         rpc!(caller, get_invoice, GetInvoiceRequest { invoice: invoice_by_number("INV-9") }),

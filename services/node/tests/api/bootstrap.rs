@@ -7,7 +7,7 @@ use meridian_node::config::{NodeConfig, Span};
 use meridian_node::data_dir::{self, DataDirError};
 use meridian_node::{ServeError, serve};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{ApiError, BOOTSTRAP_KEY, Reason, v1};
+use meridian_wire::{ApiError, BOOTSTRAP_ID_KEY, Reason, v1};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
@@ -36,12 +36,14 @@ impl TestCluster {
         }
     }
 
-    /// The client, peer and admin addresses in the port set `slot`, which is 1, 2 or 3.
+    /// Returns the client, peer and admin addresses of one node. `slot` (1, 2 or 3) selects which of the three sets of
+    /// ports to use.
     fn addresses(&self, slot: usize) -> [String; 3] {
         [0, 1, 2].map(|listener| format!("127.0.0.1:{}", self.ports[3 * (slot - 1) + listener]))
     }
 
-    /// Creates node `id` at the addresses of `slot`, with a freshly formatted disk.
+    /// Creates node `id` with a freshly formatted disk. The node listens on the addresses reserved for node number
+    /// `slot`, which may differ from `id`.
     fn format_node(&self, id: usize, slot: usize) -> BootstrapNode {
         let format_founder_entry = |id: usize| {
             let [client, peer, _] = self.addresses(id);
@@ -62,7 +64,7 @@ impl TestCluster {
         );
         let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let config = NodeConfig::parse(&disk.path().join("node.toml"), &config_toml).unwrap();
-        data_dir::format(&config).unwrap();
+        data_dir::format_data_dir(&config).unwrap();
         BootstrapNode { config, running_task: None, _disk: disk }
     }
 
@@ -72,7 +74,7 @@ impl TestCluster {
         founder.config.cluster.founding_delay = Span::millis(0);
         founder.start();
         founder.wait_until_ready().await;
-        founder.admit(&added_node, 0).await;
+        founder.add_to_cluster(&added_node, 0).await;
         added_node.start();
         added_node.wait_until_ready().await;
         (founder, added_node)
@@ -87,8 +89,9 @@ struct BootstrapNode {
 
 impl BootstrapNode {
     fn start(&mut self) {
-        let stop = CancellationToken::new();
-        self.running_task = Some((stop.clone(), tokio::spawn(Box::pin(serve(self.config.clone(), stop)))));
+        let stop_token = CancellationToken::new();
+        self.running_task =
+            Some((stop_token.clone(), tokio::spawn(Box::pin(serve(self.config.clone(), stop_token)))));
     }
 
     async fn wait_for_exit(&mut self) -> Result<(), ServeError> {
@@ -123,7 +126,7 @@ impl BootstrapNode {
         assert!(self.is_ready_within(TEST_TIMEOUT).await, "node {} is not ready", self.config.node.id);
     }
 
-    async fn admit(&self, node: &BootstrapNode, replaces: u32) {
+    async fn add_to_cluster(&self, node: &BootstrapNode, replaces: u32) {
         let (peer, client) = node.config.advertised_addresses();
         let request = v1::AddNodeRequest {
             node: node.config.node.id.0,
@@ -143,16 +146,16 @@ impl BootstrapNode {
         response.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
     }
 
-    /// Returns the id of the node's cluster bootstrap, as given in a response. The request carries `known_id`, like one
-    /// from a client that has connected before.
-    async fn bootstrap_id(&self, known_id: Option<&str>) -> Result<String, Reason> {
+    /// Calls the node and returns the bootstrap id in the response's metadata. The request carries `known_id`, as a
+    /// request from a client that has connected before would.
+    async fn fetch_bootstrap_id(&self, known_id: Option<&str>) -> Result<String, Reason> {
         let mut request = Request::new(v1::GetTopologyRequest {});
         if let Some(known_id) = known_id {
-            request.metadata_mut().insert(BOOTSTRAP_KEY, known_id.parse().unwrap());
+            request.metadata_mut().insert(BOOTSTRAP_ID_KEY, known_id.parse().unwrap());
         }
         let response = ClusterServiceClient::new(self.channel()).get_topology(request).await;
         let response = response.map_err(|status| api_error(status).reason)?;
-        Ok(response.metadata().get(BOOTSTRAP_KEY).unwrap().to_str().unwrap().to_owned())
+        Ok(response.metadata().get(BOOTSTRAP_ID_KEY).unwrap().to_str().unwrap().to_owned())
     }
 }
 
@@ -164,7 +167,7 @@ async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
     let mut wiped_founder = cluster.format_node(1, 1);
     wiped_founder.start();
     assert!(!wiped_founder.is_ready_within(wiped_founder.config.cluster.founding_delay.get() * 2).await);
-    // Stopping would fail if the wiped node had bootstrapped a second cluster.
+    // `stop` also checks the result: it would fail if the wiped node had bootstrapped a second cluster.
     wiped_founder.stop().await;
     added_node.stop().await;
 }
@@ -173,8 +176,11 @@ async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
 async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
     let cluster = TestCluster::new(1);
     let (mut founder, mut added_node) = cluster.start_two_nodes().await;
-    let first_bootstrap_id = founder.bootstrap_id(None).await.unwrap();
-    assert_eq!(added_node.bootstrap_id(Some(&first_bootstrap_id)).await, Ok(first_bootstrap_id.clone()));
+    let first_bootstrap_id = founder.fetch_bootstrap_id(None).await.unwrap();
+    assert_eq!(
+        added_node.fetch_bootstrap_id(Some(&first_bootstrap_id)).await,
+        Ok(first_bootstrap_id.clone())
+    );
     added_node.stop().await;
     founder.stop().await;
 
@@ -182,8 +188,8 @@ async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
     wiped_founder.config.cluster.founding_delay = Span::millis(0);
     wiped_founder.start();
     wiped_founder.wait_until_ready().await;
-    assert_eq!(wiped_founder.bootstrap_id(Some(&first_bootstrap_id)).await, Err(Reason::NotReady));
-    assert!(wiped_founder.bootstrap_id(Some("another-cluster/1")).await.is_ok());
+    assert_eq!(wiped_founder.fetch_bootstrap_id(Some(&first_bootstrap_id)).await, Err(Reason::NotReady));
+    assert!(wiped_founder.fetch_bootstrap_id(Some("another-cluster/1")).await.is_ok());
 
     added_node.start();
     let error = wiped_founder.wait_for_exit().await.unwrap_err().to_string();
@@ -226,7 +232,7 @@ async fn replacement_reuses_dead_node_addresses() {
     }
     nodes[2].stop().await;
     nodes[2] = cluster.format_node(4, 3);
-    nodes[0].admit(&nodes[2], 3).await;
+    nodes[0].add_to_cluster(&nodes[2], 3).await;
     nodes[2].start();
     nodes[2].wait_until_ready().await;
     let start = Instant::now();

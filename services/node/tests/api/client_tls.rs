@@ -35,13 +35,13 @@ impl TestCertificates {
     fn new() -> Self {
         let certificates = Self {
             dir: tempfile::tempdir().unwrap(),
-            authority: CertificateAuthority::new("test", Validity::lasting(HOUR)).unwrap(),
-            other_authority: CertificateAuthority::new("test", Validity::lasting(HOUR)).unwrap(),
+            authority: CertificateAuthority::new("test", Validity::from_now_for(HOUR)).unwrap(),
+            other_authority: CertificateAuthority::new("test", Validity::from_now_for(HOUR)).unwrap(),
         };
         let server = CertificateSubject::Server(vec!["127.0.0.1".into()]);
         certificates
             .authority
-            .issue(&server, Validity::lasting(HOUR))
+            .issue(&server, Validity::from_now_for(HOUR))
             .unwrap()
             .write(certificates.dir.path(), "server")
             .unwrap();
@@ -87,9 +87,9 @@ impl TestCertificates {
         let name = uuid::Uuid::new_v4().to_string();
         let tls_files = certificate
             .map_or_else(TlsFiles::default, |certificate| certificate.write(self.dir.path(), &name).unwrap());
-        let ca = self.file("server.ca");
-        fs::write(&ca, self.authority.certificate_and_key().certificate).unwrap();
-        ClientTls::read(TlsFiles { ca: Some(ca), ..tls_files }).unwrap()
+        let ca_path = self.file("server.ca");
+        fs::write(&ca_path, self.authority.certificate_and_key().certificate).unwrap();
+        ClientTls::read(TlsFiles { ca: Some(ca_path), ..tls_files }).unwrap()
     }
 }
 
@@ -119,7 +119,7 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     let node = TestNode::start_with(|config| certificates.configure(config)).await;
     let owner = owner_admin(&node);
     let issue_certificate = |subject: CertificateSubject| {
-        certificates.authority.issue(&subject, Validity::lasting(HOUR)).unwrap()
+        certificates.authority.issue(&subject, Validity::from_now_for(HOUR)).unwrap()
     };
     let billing_channel = tls_channel(
         &certificates.client_tls(Some(&issue_certificate(CertificateSubject::Service("billing".into())))),
@@ -173,7 +173,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
         let mut events = node.events();
         async move {
             loop {
-                let request = with_api_key(publish_request("busy", vec![value_event("x")]), &writer_key);
+                let request = with_api_key(publish_request("busy", vec![event_with_value("x")]), &writer_key);
                 events.publish(request).await.unwrap();
             }
         }
@@ -185,7 +185,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
             "revoked" => (&certificates.authority, HOUR),
             _ => (&certificates.other_authority, HOUR),
         };
-        let certificate = authority.issue(&reader_subject, Validity::lasting(lifetime)).unwrap();
+        let certificate = authority.issue(&reader_subject, Validity::from_now_for(lifetime)).unwrap();
         let tls = certificates.client_tls(Some(&certificate));
         let channel = tls_channel(&tls, &node);
         let (_idle, idle_responses) = subscribe(&channel, "idle", None).await;
@@ -212,7 +212,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
         let stream_end =
             async { tokio::join!(wait_for_error(idle_responses), wait_for_error(busy_responses)) };
         tokio::time::timeout(TEST_TIMEOUT, stream_end).await.expect("they end");
-        assert!(distrusted_at.elapsed() < REVOCATION_TIMEOUT, "{case}: {:?}", distrusted_at.elapsed());
+        assert!(distrusted_at.elapsed() < MAX_REVOCATION_DELAY, "{case}: {:?}", distrusted_at.elapsed());
         for channel in [channel, tls_channel(&tls, &node)] {
             assert!(who_am_i(&channel, None).await.is_err(), "{case}");
         }

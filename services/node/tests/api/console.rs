@@ -138,10 +138,10 @@ impl GrpcWebStream {
     async fn next<T: Message + Default>(&mut self) -> Result<Option<T>, Status> {
         loop {
             if let Some((prefix, payload)) = self.buffered_bytes.split_at_checked(5) {
-                let length = (&prefix[1..]).get_u32() as usize;
-                if payload.len() >= length {
-                    let (flag, message) = (prefix[0], Bytes::copy_from_slice(&payload[..length]));
-                    self.buffered_bytes.drain(..5 + length);
+                let message_len = (&prefix[1..]).get_u32() as usize;
+                if payload.len() >= message_len {
+                    let (flag, message) = (prefix[0], Bytes::copy_from_slice(&payload[..message_len]));
+                    self.buffered_bytes.drain(..5 + message_len);
                     return if flag == 0 {
                         Ok(Some(T::decode(message).unwrap()))
                     } else {
@@ -222,9 +222,9 @@ async fn rejects_cross_site_calls_without_auth() {
     .await;
     let browser = Browser::new(&node);
     let environment = json!({ "name": "staging", "colour": "#5b6470" });
-    let session =
+    let expected_session =
         json!({ "login": "none", "principal": null, "expires_at_ms": null, "environment": environment });
-    assert_eq!(browser.session().await, session);
+    assert_eq!(browser.session().await, expected_session);
     let create_response: v1::CreateStreamResponse =
         browser.call(CREATE_STREAM_PATH, &create_request("own")).await.unwrap();
     assert!(create_response.created);
@@ -291,8 +291,8 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
     let anonymous_browser = Browser::new(&node);
     assert_eq!(anonymous_browser.session().await["login"], "required");
     assert_eq!(anonymous_browser.who_am_i().await, Err(Code::Unauthenticated));
-    let bearer_browser = anonymous_browser.with_header(AUTHORIZATION, format!("Bearer {key}"));
-    assert_eq!(bearer_browser.who_am_i().await, Ok("service:billing".into()));
+    let browser_with_bearer_token = anonymous_browser.with_header(AUTHORIZATION, format!("Bearer {key}"));
+    assert_eq!(browser_with_bearer_token.who_am_i().await, Ok("service:billing".into()));
 
     assert!(anonymous_browser.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
     let forged_key = ApiKey::new(key.parse::<ApiKey>().unwrap().id(), [7; 32]).reveal();
@@ -342,7 +342,7 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(REVOCATION_TIMEOUT, final_status).await, Ok(Code::Unauthenticated));
+    assert_eq!(tokio::time::timeout(MAX_REVOCATION_DELAY, final_status).await, Ok(Code::Unauthenticated));
     assert_eq!(billing_browser.who_am_i().await, Err(Code::Unauthenticated));
     assert_eq!(billing_browser.session().await["principal"], Value::Null);
 
@@ -360,7 +360,8 @@ async fn exposed_console_serves_pages_and_requires_login() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
-        // Use the IPv6-mapped loopback address, which the node treats as non-loopback.
+        // Listen on `::ffff:127.0.0.1`. The address is local, but the node treats it as non-loopback and so as
+        // exposed.
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
@@ -370,16 +371,16 @@ async fn exposed_console_serves_pages_and_requires_login() {
     assert_eq!(browser.get("/").await.0, StatusCode::OK);
     assert_eq!(browser.get("/metrics").await.0, StatusCode::UNAUTHORIZED);
     assert_eq!(browser.who_am_i().await, Err(Code::Unauthenticated));
-    let owner = browser.log_in(&read_owner_key(&node)).await.unwrap();
-    assert_eq!(owner.who_am_i().await, Ok("user:owner".into()));
-    let (_, cookie) = owner.headers.iter().find(|(name, _)| name == COOKIE).unwrap();
-    let unprefixed_cookie_browser = owner.with_header(COOKIE, cookie.replace("__Host-", ""));
+    let owner_browser = browser.log_in(&read_owner_key(&node)).await.unwrap();
+    assert_eq!(owner_browser.who_am_i().await, Ok("user:owner".into()));
+    let (_, cookie) = owner_browser.headers.iter().find(|(name, _)| name == COOKIE).unwrap();
+    let unprefixed_cookie_browser = owner_browser.with_header(COOKIE, cookie.replace("__Host-", ""));
     assert_eq!(
         unprefixed_cookie_browser.who_am_i().await,
         Err(Code::Unauthenticated),
         "any page of the domain could set that"
     );
-    assert_eq!(owner.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
+    assert_eq!(owner_browser.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
 }
 
 /// Enough events to far exceed the socket buffers and the reader's flow-control credit.
@@ -395,7 +396,7 @@ async fn slow_browser_gets_backpressure_and_all_events() {
     node.create_stream("a", 1).await;
     let value = "x".repeat(EVENT_BYTES);
     for _ in 0..EVENT_COUNT / 50 {
-        node.publish(publish_request("a", vec![value_event(&value); 50])).await.unwrap();
+        node.publish(publish_request("a", vec![event_with_value(&value); 50])).await.unwrap();
     }
     let start = v1::SubscribeStart {
         stream: Some(stream_ref("a")),
@@ -406,17 +407,17 @@ async fn slow_browser_gets_backpressure_and_all_events() {
     let mut responses = GrpcWebStream::new(Browser::new(&node).start_call(READ_PATH, &start).await).unwrap();
     responses.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
     // While the browser does not read, delivery must stall.
-    let mut previous_delivered = 0;
+    let mut previous_delivered_count = 0;
     wait_until("it stands still", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let delivered_events = node.metric("meridian_delivered_events_total").await;
-        std::mem::replace(&mut previous_delivered, delivered_events) == delivered_events
+        let delivered_events = node.read_metric("meridian_delivered_events_total").await;
+        std::mem::replace(&mut previous_delivered_count, delivered_events) == delivered_events
             && delivered_events > 0
     })
     .await;
     assert!(
-        previous_delivered < EVENT_COUNT as u64 / 2,
-        "{previous_delivered} of {EVENT_COUNT} events are on their way to who takes none"
+        previous_delivered_count < EVENT_COUNT as u64 / 2,
+        "{previous_delivered_count} of {EVENT_COUNT} events are on their way to who takes none"
     );
 
     let mut next_offset = 0;
@@ -433,5 +434,5 @@ async fn slow_browser_gets_backpressure_and_all_events() {
         }
     }
     drop(responses);
-    wait_until("its place is free", async || node.metric("meridian_subscribers").await == 0).await;
+    wait_until("its place is free", async || node.read_metric("meridian_subscribers").await == 0).await;
 }

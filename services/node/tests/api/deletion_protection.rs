@@ -8,7 +8,7 @@ use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::transport::Channel;
 
-use crate::kafka_client::{KafkaClient, with_kafka};
+use crate::kafka_client::{KafkaClient, add_kafka_listener};
 use crate::support::*;
 
 const GROUP: &str = "billing";
@@ -87,7 +87,7 @@ async fn protection_survives_update_reset_and_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kafka_cannot_delete_partly_protected_group() {
-    let node = TestNode::start_with(with_kafka).await;
+    let node = TestNode::start_with(add_kafka_listener).await;
     for stream in ["a", "b"] {
         node.create_stream(stream, 1).await;
         create_group(&node, stream, v1::GroupScope::Region).await;
@@ -120,8 +120,8 @@ async fn protected_group_blocks_stream_deletion_in_other_regions() {
             ..Default::default()
         };
         wait_until("the protection is replicated", async || {
-            let mut backups = v1::backup_service_client::BackupServiceClient::new(eu.channel.clone());
-            let response = backups.get_group_state(request.clone()).await.ok();
+            let mut backup_client = v1::backup_service_client::BackupServiceClient::new(eu.channel.clone());
+            let response = backup_client.get_group_state(request.clone()).await.ok();
             let settings = response.and_then(|response| response.into_inner().state?.settings);
             settings.is_some_and(|settings| settings.deletion_protection)
         })

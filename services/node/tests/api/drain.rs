@@ -35,14 +35,15 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
             let mut acked_positions = Vec::new();
             let mut client = events(channel);
             loop {
-                let event = v1::Event { partition: Some(number % 2), ..value_event("x") };
+                let event = v1::Event { partition: Some(number % 2), ..event_with_value("x") };
                 match client.publish(publish_request("a", vec![event])).await {
                     Ok(response) => {
                         if acked_positions.is_empty() {
                             active_publishers.fetch_add(1, Ordering::SeqCst);
                         }
                         let results = response.into_inner().results;
-                        acked_positions.push((number % 2, position(&results[0]).expect("a position").offset));
+                        acked_positions
+                            .push((number % 2, published_position(&results[0]).expect("a position").offset));
                     }
                     Err(status) => {
                         assert!(is_stopping.load(Ordering::SeqCst), "refused before it stops: {status:?}");
@@ -57,9 +58,9 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
         }));
     }
     // Also publish on a streaming call that the client never closes.
-    let (requests, outgoing) = tokio::sync::mpsc::channel(64);
-    let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut responses = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
+    let (requests, request_stream) = tokio::sync::mpsc::channel(64);
+    let request_stream = tokio_stream::wrappers::ReceiverStream::new(request_stream);
+    let mut responses = events(node.connect()).publish_batches(request_stream).await.unwrap().into_inner();
     let batch_sender_task = tokio::spawn(async move {
         let mut sent_batches = 0u64;
         loop {
@@ -96,11 +97,11 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
         v1::SubscribeStart { stream: Some(stream_ref("a")), credit_bytes: 1 << 30, ..Default::default() };
     let subscribe_start =
         v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(subscribe_start)) };
-    let outgoing = tokio_stream::StreamExt::chain(
+    let request_stream = tokio_stream::StreamExt::chain(
         tokio_stream::once(subscribe_start),
         tokio_stream::pending::<v1::SubscribeRequest>(),
     );
-    let mut subscription = events(node.connect()).subscribe(outgoing).await.unwrap().into_inner();
+    let mut subscription = events(node.connect()).subscribe(request_stream).await.unwrap().into_inner();
     let subscription_task = tokio::spawn(async move {
         loop {
             match subscription.message().await {
@@ -117,12 +118,12 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     })
     .await;
     is_stopping.store(true, Ordering::SeqCst);
-    let stop_time = std::time::Instant::now();
+    let stop_requested_at = std::time::Instant::now();
     node.request_stop();
     assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
     drop(health);
-    let (mut acked_positions, end) = batch_ack_task.await.unwrap();
-    assert_eq!(end.reason, NotReady, "{end}");
+    let (mut acked_positions, end_offset) = batch_ack_task.await.unwrap();
+    assert_eq!(end_offset.reason, NotReady, "{end_offset}");
     assert!(acked_positions.len() > 10, "{}", acked_positions.len());
     assert_eq!(subscription_task.await.unwrap().reason, NotReady);
     for publisher in publishers {
@@ -131,7 +132,11 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
         acked_positions.extend(offsets);
     }
     node.wait_stopped().await;
-    assert!(stop_time.elapsed() < Duration::from_secs(30), "nobody held it up: {:?}", stop_time.elapsed());
+    assert!(
+        stop_requested_at.elapsed() < Duration::from_secs(30),
+        "nobody held it up: {:?}",
+        stop_requested_at.elapsed()
+    );
     batch_sender_task.abort();
 
     let distinct_positions: BTreeSet<_> = acked_positions.iter().collect();
@@ -140,19 +145,28 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     let stored_events = node.end_offset("a", 0).await + node.end_offset("a", 1).await;
     assert_eq!(stored_events, acked_positions.len() as u64, "what was taken was answered");
     for partition in 0..2 {
-        let end = node.end_offset("a", partition).await;
+        let end_offset = node.end_offset("a", partition).await;
         let last_acked_offset =
             acked_positions.iter().filter(|(p, _)| *p == partition).map(|(_, offset)| *offset).max();
         assert!(
-            end > last_acked_offset.unwrap(),
-            "partition {partition} ends at {end}, {last_acked_offset:?} was acknowledged"
+            end_offset > last_acked_offset.unwrap(),
+            "partition {partition} ends at {end_offset}, {last_acked_offset:?} was acknowledged"
         );
         let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
         let lanes = node.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         let lane = lanes.iter().find(|lane| lane.lane.unwrap().partition == partition).unwrap();
-        let digest = v1::DigestLaneRequest { stream: Some(stream_ref("a")), lane: lane.lane, start: 0, end };
-        let digest = node.cluster().digest_lane(digest).await.unwrap().into_inner();
-        assert_eq!((digest.events, digest.damaged_at), (end, None), "every one reads back");
+        let digest_request = v1::DigestLaneRequest {
+            stream: Some(stream_ref("a")),
+            lane: lane.lane,
+            start: 0,
+            end: end_offset,
+        };
+        let digest_request = node.cluster().digest_lane(digest_request).await.unwrap().into_inner();
+        assert_eq!(
+            (digest_request.events, digest_request.damaged_at),
+            (end_offset, None),
+            "every one reads back"
+        );
     }
     node.publish_values("a", 0, &["after"]).await;
 }

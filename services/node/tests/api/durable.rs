@@ -12,16 +12,16 @@ fn two_region_durability() -> Option<v1::Durability> {
     Some(v1::Durability { level: v1::durability::Level::Regions.into(), regions: 2 })
 }
 
-fn durable_publish(stream: &str, deadline_ms: u64) -> v1::PublishRequest {
+fn two_region_publish_request(stream: &str, deadline_ms: u64) -> v1::PublishRequest {
     v1::PublishRequest {
         durability: two_region_durability(),
         deadline_ms,
-        ..publish_request(stream, vec![value_event("x")])
+        ..publish_request(stream, vec![event_with_value("x")])
     }
 }
 
 fn first_position(results: &[v1::EventResult]) -> v1::Position {
-    position(&results[0]).expect("the event is stored").clone()
+    published_position(&results[0]).expect("the event is stored").clone()
 }
 
 /// The regions that have stored the event, and the number still missing.
@@ -50,7 +50,7 @@ async fn publish_waits_for_requested_regions() {
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 1).await;
     let two_region_position =
-        first_position(&us.publish(durable_publish("a", LONG_DEADLINE_MS)).await.unwrap());
+        first_position(&us.publish(two_region_publish_request("a", LONG_DEADLINE_MS)).await.unwrap());
     assert_eq!(stored_and_missing_regions(&two_region_position), (vec!["us", "eu"], 0));
     let batch = |deadline_ms| v1::PublishBatchesRequest {
         durability: two_region_durability(),
@@ -62,41 +62,42 @@ async fn publish_waits_for_requested_regions() {
         (vec!["us", "eu"], 0)
     );
 
-    let default_publish =
-        first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
-    let durable_position = await_durable(&us, &default_publish, LONG_DEADLINE_MS).await.unwrap();
+    let default_publish_position =
+        first_position(&us.publish(publish_request("a", vec![event_with_value("z")])).await.unwrap());
+    let durable_position = await_durable(&us, &default_publish_position, LONG_DEADLINE_MS).await.unwrap();
     assert_eq!(
         (stored_and_missing_regions(&durable_position), durable_position.offset, durable_position.hlc),
-        ((vec!["us", "eu"], 0), default_publish.offset, default_publish.hlc)
+        ((vec!["us", "eu"], 0), default_publish_position.offset, default_publish_position.hlc)
     );
-    let wrong_region_error = await_durable(&eu, &default_publish, LONG_DEADLINE_MS).await.unwrap_err();
+    let wrong_region_error =
+        await_durable(&eu, &default_publish_position, LONG_DEADLINE_MS).await.unwrap_err();
     assert!(
         wrong_region_error.reason == InvalidArgument && wrong_region_error.message.contains("in region us"),
         "{wrong_region_error}"
     );
     let unknown_offset_error =
-        await_durable(&us, &v1::Position { offset: 99, ..default_publish }, SHORT_DEADLINE_MS)
+        await_durable(&us, &v1::Position { offset: 99, ..default_publish_position }, SHORT_DEADLINE_MS)
             .await
             .unwrap_err();
     assert_eq!(unknown_offset_error.reason, InvalidArgument, "{unknown_offset_error}");
 
     eu.request_stop();
     eu.wait_stopped().await;
-    let timed_out_position =
-        first_position(&us.publish(durable_publish("a", SHORT_DEADLINE_MS)).await.unwrap());
+    let position_after_timeout =
+        first_position(&us.publish(two_region_publish_request("a", SHORT_DEADLINE_MS)).await.unwrap());
     assert_eq!(
-        (stored_and_missing_regions(&timed_out_position), timed_out_position.offset),
+        (stored_and_missing_regions(&position_after_timeout), position_after_timeout.offset),
         ((vec!["us"], 1), 3),
         "stored, and never taken back"
     );
-    let published = us.publish_batch(batch(SHORT_DEADLINE_MS)).await.unwrap();
+    let publish_response = us.publish_batch(batch(SHORT_DEADLINE_MS)).await.unwrap();
     assert_eq!(
-        (stored_and_missing_regions(&published.first.unwrap()), published.duplicate),
+        (stored_and_missing_regions(&publish_response.first.unwrap()), publish_response.duplicate),
         ((vec!["us"], 1), false)
     );
     assert_eq!(
         stored_and_missing_regions(
-            &await_durable(&us, &timed_out_position, SHORT_DEADLINE_MS).await.unwrap()
+            &await_durable(&us, &position_after_timeout, SHORT_DEADLINE_MS).await.unwrap()
         ),
         (vec!["us"], 1)
     );
@@ -112,8 +113,9 @@ async fn stream_min_regions_overrides_publisher() {
         timeout_ms: 0,
     };
     nodes[0].streams().create_stream(create_request("a", &settings)).await.unwrap();
-    let default_publish = nodes[0].publish(publish_request("a", vec![value_event("x")])).await.unwrap();
-    assert_eq!(stored_and_missing_regions(&first_position(&default_publish)), (vec!["us", "eu"], 0));
+    let default_publish_response =
+        nodes[0].publish(publish_request("a", vec![event_with_value("x")])).await.unwrap();
+    assert_eq!(stored_and_missing_regions(&first_position(&default_publish_response)), (vec!["us", "eu"], 0));
     let three_region_settings = v1::StreamSettings { min_regions: 3, ..settings };
     let error = api_error(
         nodes[0].streams().create_stream(create_request("b", &three_region_settings)).await.unwrap_err(),

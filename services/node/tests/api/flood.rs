@@ -42,7 +42,7 @@ impl http_body::Body for UnendingBody {
 }
 
 /// Makes a call without tonic's client, whose buffers would distort the memory measurements.
-async fn raw_call(
+async fn call_without_tonic_client(
     node: &TestNode,
     method: &str,
     parts: impl IntoIterator<Item = Bytes>,
@@ -66,10 +66,10 @@ async fn discard_bytes(response: &mut http::Response<tonic::body::Body>, bytes: 
     }
 }
 
-fn start_small_node() -> impl Future<Output = TestNode> {
+fn start_low_memory_node() -> impl Future<Output = TestNode> {
     TestNode::start_with(|config| {
-        config.limits.publish_bytes_in_flight = ByteSize::mib(16);
-        config.limits.delivery_bytes_in_flight = ByteSize::mib(16);
+        config.limits.publish_bytes_in_flight = ByteSize::from_mib(16);
+        config.limits.delivery_bytes_in_flight = ByteSize::from_mib(16);
     })
 }
 
@@ -82,30 +82,31 @@ fn start_request(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
 /// A complete request whose HTTP/2 stream is never closed releases its memory budget after a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_publish_releases_its_budget() {
-    let node = start_small_node().await;
+    let node = start_low_memory_node().await;
     node.create_stream(STREAM, 1).await;
-    let request_message = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
+    let request_message = publish_request(STREAM, vec![event_with_value(&"x".repeat(MIB - 1000))]);
     let responses = futures::future::join_all(
-        (0..8).map(|_| raw_call(&node, "Publish", [encode_grpc_frame(&request_message)])),
+        (0..8).map(|_| call_without_tonic_client(&node, "Publish", [encode_grpc_frame(&request_message)])),
     );
-    let all_received = wait_until("all have come", async || {
-        node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000)
+    let wait_for_all_bytes = wait_until("all have come", async || {
+        node.read_metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000)
     });
-    let (responses, ()) = tokio::join!(responses, all_received);
+    let (responses, ()) = tokio::join!(responses, wait_for_all_bytes);
     for response in responses {
         let status = Status::from_header_map(response.headers()).expect("a refusal");
         assert_eq!(api_error(status).reason, Overloaded);
     }
-    wait_until("all room is given back", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
+    wait_until("all room is given back", async || node.read_metric(REQUEST_BYTES_METRIC).await == 0).await;
     assert_eq!(node.end_offset(STREAM, 0).await, 0, "what was not ended was not taken");
     node.publish_values(STREAM, 0, &["after"]).await;
 }
 
-/// The deadline may expire at the node first, because the client's clock can lag slightly.
+/// The node itself must return DEADLINE_EXCEEDED for a request that is still incomplete at its deadline. A client can
+/// receive that response, because the deadline may expire at the node slightly before it does at the client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_request_reports_deadline_exceeded() {
-    let node = start_small_node().await;
-    let request_message = encode_grpc_frame(&publish_request(STREAM, vec![value_event("x")]));
+    let node = start_low_memory_node().await;
+    let request_message = encode_grpc_frame(&publish_request(STREAM, vec![event_with_value("x")]));
     for method in ["Publish", "Subscribe"] {
         // Use h2 directly, because tonic's client would enforce the deadline itself.
         let stream = tokio::net::TcpStream::connect(node.config.listen.client).await.unwrap();
@@ -126,15 +127,16 @@ async fn incomplete_request_reports_deadline_exceeded() {
 
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
+    let resident_kib_text =
+        status.lines().find_map(|resident_kib_text| resident_kib_text.strip_prefix("VmRSS:")).unwrap();
+    resident_kib_text.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
 /// An idle gRPC stream must not keep the memory of the largest message that it once carried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_streams_release_large_buffers() {
-    const STREAM_PAIRS: usize = 64;
-    let node = start_small_node().await;
+    const STREAM_PAIR_COUNT: usize = 64;
+    let node = start_low_memory_node().await;
     node.create_stream(STREAM, 1).await;
     let values = vec!["y".repeat(MIB - 1000); 7];
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
@@ -144,21 +146,21 @@ async fn idle_streams_release_large_buffers() {
 
     let resident_bytes_before = resident_bytes();
     let mut idle_streams = Vec::new();
-    for _ in 0..STREAM_PAIRS {
-        let mut publisher = raw_call(&node, "PublishBatches", [batch.clone()]).await;
+    for _ in 0..STREAM_PAIR_COUNT {
+        let mut publisher = call_without_tonic_client(&node, "PublishBatches", [batch.clone()]).await;
         discard_bytes(&mut publisher, 1).await;
-        let mut reader = raw_call(&node, "Subscribe", [subscribe_frame.clone()]).await;
+        let mut reader = call_without_tonic_client(&node, "Subscribe", [subscribe_frame.clone()]).await;
         discard_bytes(&mut reader, 7 * (MIB - 1000)).await;
         idle_streams.push((publisher, reader));
     }
     let growth_bytes = resident_bytes().saturating_sub(resident_bytes_before) as usize;
-    let peak_message_bytes = STREAM_PAIRS * (BATCH_BYTES + 7 * MIB);
+    let peak_message_bytes = STREAM_PAIR_COUNT * (BATCH_BYTES + 7 * MIB);
     assert!(
         growth_bytes < peak_message_bytes / 3,
-        "{} MiB more for {STREAM_PAIRS} idle pairs of streams",
+        "{} MiB more for {STREAM_PAIR_COUNT} idle pairs of streams",
         growth_bytes / MIB
     );
-    wait_until("no room is theirs", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
+    wait_until("no room is theirs", async || node.read_metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
 /// Simulates a client that sends each event as its own batch while the disk is slow, so that many small HTTP/2 frames
@@ -166,17 +168,17 @@ async fn idle_streams_release_large_buffers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepts_many_small_batches_on_one_connection() {
     const BATCH_COUNT: usize = 8000;
-    let node = start_small_node().await;
+    let node = start_low_memory_node().await;
     node.create_stream(STREAM, 1).await;
     // The large write blocks the stalled writer thread, and small writes queue behind it.
     let large_value = "x".repeat(100_000);
     let batches =
         [batch_of(&[&large_value], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCH_COUNT]);
     let stall_guard = node.disk_staller.stall();
-    let parts = batches.map(|batch| encode_grpc_frame(&batch_request(STREAM, 0, batch)));
-    let mut responses = raw_call(&node, "PublishBatches", parts).await;
+    let grpc_frames = batches.map(|batch| encode_grpc_frame(&batch_request(STREAM, 0, batch)));
+    let mut responses = call_without_tonic_client(&node, "PublishBatches", grpc_frames).await;
     // The node stops reading batches once the maximum number are awaiting their responses.
-    wait_until("they wait", async || node.metric(REQUEST_BYTES_METRIC).await > 1000 * 2048).await;
+    wait_until("they wait", async || node.read_metric(REQUEST_BYTES_METRIC).await > 1000 * 2048).await;
     drop(stall_guard);
     let mut bytes = Vec::new();
     let mut response_count = 0;
@@ -198,7 +200,7 @@ async fn accepts_many_small_batches_on_one_connection() {
 /// Subscriptions and admin calls keep working while publishes use all of `publish_bytes_in_flight`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exhausted_publish_memory_blocks_only_publishers() {
-    let node = start_small_node().await;
+    let node = start_low_memory_node().await;
     node.create_stream(STREAM, 1).await;
     node.publish_values(STREAM, 0, &["first"]).await;
     let (requests, outgoing) = mpsc::channel(4);
@@ -209,10 +211,12 @@ async fn exhausted_publish_memory_blocks_only_publishers() {
     let mut length_prefix = vec![0];
     length_prefix.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
     let length_prefix = Bytes::from(length_prefix);
-    let blocking_publishes =
-        futures::future::join_all((0..2).map(|_| raw_call(&node, "Publish", [length_prefix.clone()])));
+    let blocking_publishes = futures::future::join_all(
+        (0..2).map(|_| call_without_tonic_client(&node, "Publish", [length_prefix.clone()])),
+    );
     let other_calls = async {
-        wait_until("all room is taken", async || node.metric(REQUEST_BYTES_METRIC).await == 16 << 20).await;
+        wait_until("all room is taken", async || node.read_metric(REQUEST_BYTES_METRIC).await == 16 << 20)
+            .await;
         requests
             .send(v1::SubscribeRequest { request: Some(RequestKind::Credit(v1::Credit { bytes: 1 << 20 })) })
             .await
@@ -229,8 +233,8 @@ async fn exhausted_publish_memory_blocks_only_publishers() {
         }
         node.cluster().get_lag(v1::GetLagRequest {}).await.unwrap();
         assert!(node.health().await.is_some());
-        assert_eq!(node.metric(REQUEST_BYTES_METRIC).await, 16 << 20, "all of that while it was full");
-        let publish_result = node.publish(publish_request(STREAM, vec![value_event("x")])).await;
+        assert_eq!(node.read_metric(REQUEST_BYTES_METRIC).await, 16 << 20, "all of that while it was full");
+        let publish_result = node.publish(publish_request(STREAM, vec![event_with_value("x")])).await;
         assert_reason(publish_result, Overloaded, "a publish");
     };
     tokio::select! {
@@ -252,29 +256,30 @@ async fn exhausted_publish_memory_blocks_only_publishers() {
     assert_eq!(error.reason, InvalidArgument);
 }
 
-/// Publishes with the maximum number of events or partitions succeed, and release their whole budget.
+/// A publish request with the maximum number of events or partitions succeeds, and afterwards releases all the memory
+/// that it reserved.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn largest_publishes_succeed_and_release_memory_budget() {
-    let node = start_small_node().await;
+    let node = start_low_memory_node().await;
     node.create_stream(STREAM, PARTITIONS).await;
-    let one_per_partition =
-        (0..PARTITIONS).map(|partition| v1::Event { partition: Some(partition), ..value_event("x") });
+    let one_event_per_partition =
+        (0..PARTITIONS).map(|partition| v1::Event { partition: Some(partition), ..event_with_value("x") });
     let publish_requests = [
-        publish_request(STREAM, one_per_partition.collect()),
+        publish_request(STREAM, one_event_per_partition.collect()),
         publish_request(STREAM, vec![v1::Event { partition: Some(3), ..v1::Event::default() }; 10_000]),
     ];
     for request_message in publish_requests {
         let events = request_message.events.len();
         let results = node.publish(request_message).await.unwrap();
-        assert_eq!(results.iter().filter_map(position).count(), events);
+        assert_eq!(results.iter().filter_map(published_position).count(), events);
     }
-    wait_until("all room is given back", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
+    wait_until("all room is given back", async || node.read_metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
 /// A cursor with the maximum number of lanes uses memory for as long as its subscription is open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_cursors_count_against_budget() {
-    let node = start_small_node().await;
+    let node = start_low_memory_node().await;
     let stream = node.create_stream(STREAM, 1).await.id;
     let mut cursor = Cursor::start(StreamId(stream));
     for lane in 0..CURSOR_LANES as u32 {

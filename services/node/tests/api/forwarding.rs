@@ -47,11 +47,14 @@ fn responding_node(metadata: &MetadataMap) -> &str {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwards_call_to_named_node() {
     let (mut nodes, _sockets) = start_with_unreachable_addresses().await;
-    let mut us = nodes[0].cluster();
-    let local_response = us.get_topology(v1::GetTopologyRequest {}).await.unwrap();
+    let mut us_cluster_client = nodes[0].cluster();
+    let local_response = us_cluster_client.get_topology(v1::GetTopologyRequest {}).await.unwrap();
     assert_eq!((local_response.get_ref().node, responding_node(local_response.metadata())), (1, "1"));
     for (target, region) in [("1", "us"), ("2", "eu")] {
-        let response = us.get_topology(request_for_node(target, v1::GetTopologyRequest {})).await.unwrap();
+        let response = us_cluster_client
+            .get_topology(request_for_node(target, v1::GetTopologyRequest {}))
+            .await
+            .unwrap();
         assert_eq!(
             (response.get_ref().region.as_str(), responding_node(response.metadata())),
             (region, target)
@@ -59,18 +62,20 @@ async fn forwards_call_to_named_node() {
     }
     // Errors come from the target node, with their reason intact.
     let list_lanes_request = v1::ListLanesRequest { stream: Some(stream_ref("nothing")) };
-    let status = us.list_lanes(request_for_node("2", list_lanes_request)).await.unwrap_err();
+    let status = us_cluster_client.list_lanes(request_for_node("2", list_lanes_request)).await.unwrap_err();
     assert_eq!(responding_node(status.metadata()), "2");
     assert_eq!(api_error(status).reason, Reason::StreamNotFound);
 
     for (target, reason) in [("7", Reason::NodeNotFound), ("eu", Reason::InvalidArgument)] {
-        let status = us.get_lag(request_for_node(target, v1::GetLagRequest {})).await.unwrap_err();
+        let status =
+            us_cluster_client.get_lag(request_for_node(target, v1::GetLagRequest {})).await.unwrap_err();
         assert_eq!(responding_node(status.metadata()), "1");
         assert_eq!(api_error(status).reason, reason);
     }
     // The peer listener does not forward a second time, and rejects requests from other clusters.
-    let peer = format!("http://{}", nodes[1].config.listen.peer);
-    let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
+    let peer_client = format!("http://{}", nodes[1].config.listen.peer);
+    let mut peer_client =
+        ClusterServiceClient::new(Endpoint::from_shared(peer_client).unwrap().connect_lazy());
     let cluster = local_response.get_ref().cluster_uuid.clone();
     for (target, cluster, reason) in [
         ("2", Some(cluster.as_str()), None),
@@ -82,13 +87,14 @@ async fn forwards_call_to_named_node() {
         if let Some(cluster) = cluster {
             request.metadata_mut().insert(CLUSTER_METADATA_KEY, cluster.parse().unwrap());
         }
-        let actual_reason = peer.get_topology(request).await.err().map(|status| api_error(status).reason);
+        let actual_reason =
+            peer_client.get_topology(request).await.err().map(|status| api_error(status).reason);
         assert_eq!(actual_reason, reason, "{target} {cluster:?}");
     }
 
     nodes[1].request_stop();
     nodes[1].wait_stopped().await;
-    let status = us.get_lag(request_for_node("2", v1::GetLagRequest {})).await.unwrap_err();
+    let status = us_cluster_client.get_lag(request_for_node("2", v1::GetLagRequest {})).await.unwrap_err();
     let error = api_error(status);
     assert_eq!(error.reason, Reason::NodeUnreachable);
     let address = format!("http://{}", nodes[1].config.listen.peer);
@@ -107,8 +113,8 @@ async fn client_reaches_all_regions_through_one_address() {
         publisher.send(Event::new(number.to_string())).await.unwrap().await.unwrap();
     }
     let admin = client.admin();
-    let remote_copy = |region: &str, node| RemoteCopy::at(region, "orders", admin.at([NodeId(node)]));
-    let region_copies = [remote_copy("us", 1), remote_copy("eu", 2)];
+    let remote_copy_at = |region: &str, node| RemoteCopy::at(region, "orders", admin.at([NodeId(node)]));
+    let region_copies = [remote_copy_at("us", 1), remote_copy_at("eu", 2)];
     wait_until("both regions hold the same", async || {
         let report = verify("orders", &region_copies).await;
         report.agree && report.events == 100
@@ -127,18 +133,18 @@ async fn client_reaches_all_regions_through_one_address() {
 async fn both_nodes_report_unreachable_address() {
     let (nodes, _sockets) = start_with_unreachable_addresses().await;
     for (node, checked_node) in [(0, 1), (0, 0), (1, 0), (1, 1)] {
-        let unreached = async || {
+        let list_unreached = async || {
             let topology = nodes[node].cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap();
             topology.into_inner().nodes.swap_remove(checked_node).unreached
         };
-        wait_until("it is known", async || !unreached().await.is_empty()).await;
-        let [unreached] = &unreached().await[..] else {
+        wait_until("it is known", async || !list_unreached().await.is_empty()).await;
+        let [unreached] = &list_unreached().await[..] else {
             panic!("only the client address should be unreachable")
         };
         assert_eq!(unreached.address, nodes[node].config.cluster.nodes[checked_node].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
         let metric_name =
             format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", checked_node + 1);
-        assert_eq!(nodes[node].metric(&metric_name).await, 1);
+        assert_eq!(nodes[node].read_metric(&metric_name).await, 1);
     }
 }

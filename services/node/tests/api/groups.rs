@@ -44,9 +44,9 @@ fn next_heartbeat(member: &str, response: &v1::HeartbeatResponse) -> v1::Heartbe
 }
 
 fn held_partitions(response: &v1::HeartbeatResponse) -> Vec<v1::HeldPartition> {
-    let to_held =
+    let to_held_partition =
         |row: &v1::AssignedPartition| v1::HeldPartition { partition: row.partition, epoch: row.epoch };
-    response.partitions.iter().map(to_held).collect()
+    response.partitions.iter().map(to_held_partition).collect()
 }
 
 async fn heartbeat(
@@ -60,14 +60,14 @@ async fn heartbeat(
 async fn commit(
     node: &TestNode,
     member: &str,
-    holds: &[v1::HeldPartition],
+    held_partition_list: &[v1::HeldPartition],
     cursor: &Cursor,
 ) -> Result<Vec<u32>, ApiError> {
     let request = v1::CommitRequest {
         stream: Some(stream_ref("a")),
         group: GROUP.into(),
         member: member.into(),
-        holds: holds.to_vec(),
+        holds: held_partition_list.to_vec(),
         cursor: cursor.to_bytes().into(),
         ..v1::CommitRequest::default()
     };
@@ -75,7 +75,7 @@ async fn commit(
 }
 
 /// A cursor just after the first event that `region` wrote to partition 0.
-fn cursor_after_first(stream: u64, region: u16) -> Cursor {
+fn cursor_after_first_event(stream: u64, region: u16) -> Cursor {
     let mut cursor = Cursor::start(StreamId(stream));
     cursor.set(Origin::first(RegionId(region)), Partition(0), Offset(1));
     cursor
@@ -102,8 +102,9 @@ async fn wait_for_groups(node: &TestNode, rows: &[&str]) {
         let request =
             v1::ListGroupsRequest { stream: Some(stream_ref("a")), ..v1::ListGroupsRequest::default() };
         let listed_groups = group_client(node).list_groups(request).await.unwrap().into_inner().groups;
-        let row = |row: &v1::GroupSummary| format!("{} {} {}", row.group, row.active_region, row.members);
-        listed_groups.iter().map(row).collect::<Vec<_>>() == rows
+        let format_row =
+            |row: &v1::GroupSummary| format!("{} {} {}", row.group, row.active_region, row.members);
+        listed_groups.iter().map(format_row).collect::<Vec<_>>() == rows
     })
     .await;
 }
@@ -115,7 +116,9 @@ async fn late_heartbeat_does_not_rejoin_member() {
     let join_response = heartbeat(&node, join_request("m")).await.unwrap();
     assert_eq!(join_response.partitions.len(), 2);
     assert_eq!(
-        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first(stream, 1)).await.unwrap(),
+        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first_event(stream, 1))
+            .await
+            .unwrap(),
         [0; 0]
     );
     assert_reason(delete_group(&node).await, GroupInUse, "it has a member");
@@ -149,8 +152,8 @@ async fn rejects_invalid_foreign_and_stale_requests() {
     let node = TestNode::start().await;
     let (stream, other_stream) = (node.create_stream("a", 2).await.id, node.create_stream("b", 2).await.id);
     let join_response = heartbeat(&node, join_request("m")).await.unwrap();
-    let foreign_cursor = || From::Cursor(Cursor::start(StreamId(other_stream)).to_bytes().into());
-    let join_from =
+    let make_foreign_cursor = || From::Cursor(Cursor::start(StreamId(other_stream)).to_bytes().into());
+    let join_request_starting_at =
         |from| v1::HeartbeatRequest { start: Some(v1::GroupStart { from: Some(from) }), ..join_request("n") };
     let global_scope = v1::GroupScope::Global.into();
     for (case, reason, invalid_request) in [
@@ -168,17 +171,21 @@ async fn rejects_invalid_foreign_and_stale_requests() {
             v1::HeartbeatRequest { session_timeout_ms: 999, ..join_request("n") },
         ),
         ("another scope", InvalidArgument, v1::HeartbeatRequest { scope: global_scope, ..join_request("n") }),
-        ("another stream's cursor", BadCursor, join_from(foreign_cursor())),
-        ("no cursor", BadCursor, join_from(From::Cursor(vec![1, 2, 3].into()))),
+        ("another stream's cursor", BadCursor, join_request_starting_at(make_foreign_cursor())),
+        ("no cursor", BadCursor, join_request_starting_at(From::Cursor(vec![1, 2, 3].into()))),
     ] {
         assert_reason(heartbeat(&node, invalid_request).await, reason, case);
     }
     wait_for_groups(&node, &["billing us 1"]).await;
 
-    let (holds, handled_cursor) = (held_partitions(&join_response), cursor_after_first(stream, 1));
-    let foreign_commit = commit(&node, "m", &holds, &cursor_after_first(other_stream, 1)).await;
-    assert_reason(foreign_commit, BadCursor, "another stream's cursor");
-    assert_reason(commit(&node, "m", &holds, &cursor_after_first(stream, 9)).await, NotReady, "of no region");
+    let (holds, handled_cursor) = (held_partitions(&join_response), cursor_after_first_event(stream, 1));
+    let other_stream_commit = commit(&node, "m", &holds, &cursor_after_first_event(other_stream, 1)).await;
+    assert_reason(other_stream_commit, BadCursor, "another stream's cursor");
+    assert_reason(
+        commit(&node, "m", &holds, &cursor_after_first_event(stream, 9)).await,
+        NotReady,
+        "of no region",
+    );
     assert_eq!(commit(&node, "n", &holds, &handled_cursor).await.unwrap(), [0, 1], "another member's");
     let unassigned_partitions = [
         v1::HeldPartition { partition: 0, epoch: holds[0].epoch + 1 },
@@ -187,10 +194,14 @@ async fn rejects_invalid_foreign_and_stale_requests() {
     assert_eq!(commit(&node, "m", &unassigned_partitions, &handled_cursor).await.unwrap(), [0, 7]);
     assert_eq!(commit(&node, "m", &holds, &handled_cursor).await.unwrap(), [0; 0]);
 
-    let start = || From::Earliest(v1::Earliest {});
-    assert_reason(reset_group(&node, GROUP, start()).await, GroupInUse, "it has a member");
-    assert_reason(reset_group(&node, GROUP, foreign_cursor()).await, BadCursor, "another stream's cursor");
-    assert_reason(reset_group(&node, "mails", start()).await, GroupNotFound, "no such group");
+    let from_earliest = || From::Earliest(v1::Earliest {});
+    assert_reason(reset_group(&node, GROUP, from_earliest()).await, GroupInUse, "it has a member");
+    assert_reason(
+        reset_group(&node, GROUP, make_foreign_cursor()).await,
+        BadCursor,
+        "another stream's cursor",
+    );
+    assert_reason(reset_group(&node, "mails", from_earliest()).await, GroupNotFound, "no such group");
     let stream = Some(stream_ref("a"));
     let request =
         v1::ListGroupsRequest { stream, page_token: "x".to_owned(), ..v1::ListGroupsRequest::default() };
@@ -208,7 +219,7 @@ async fn commit_stores_metadata_and_may_rewind() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await.id;
     let join_response = heartbeat(&node, join_request("m")).await.unwrap();
-    let (lane, _) = cursor_after_first(stream, 1).lanes().next().unwrap();
+    let (lane, _) = cursor_after_first_event(stream, 1).lanes().next().unwrap();
     let commit_with_note = |next_offset, note: &str| {
         let mut cursor = Cursor::start(StreamId(stream));
         cursor.set(lane.origin, lane.partition, Offset(next_offset));
@@ -224,19 +235,23 @@ async fn commit_stores_metadata_and_may_rewind() {
     };
     let send_commit =
         async |request: v1::CommitRequest| group_client(&node).commit(request).await.map_err(api_error);
-    let committed_lanes = async || {
+    let fetch_committed_lanes = async || {
         let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
         let group = group_client(&node).get_group(request).await.unwrap().into_inner().group.unwrap();
-        let row = |row: v1::CommittedLane| (row.lane.unwrap(), row.next, row.note, row.committed_ms > 0);
-        group.committed.into_iter().map(row).collect::<Vec<_>>()
+        let to_tuple = |row: v1::CommittedLane| (row.lane.unwrap(), row.next, row.note, row.committed_ms > 0);
+        group.committed.into_iter().map(to_tuple).collect::<Vec<_>>()
     };
-    assert!(committed_lanes().await.is_empty());
+    assert!(fetch_committed_lanes().await.is_empty());
     let expected_commit =
         |next_offset: u64, note: &str| [(v1::Lane::from(lane), next_offset, note.to_owned(), true)];
     send_commit(commit_with_note(7, "seven")).await.unwrap();
-    assert_eq!(committed_lanes().await, expected_commit(7, "seven"));
+    assert_eq!(fetch_committed_lanes().await, expected_commit(7, "seven"));
     send_commit(commit_with_note(0, "again")).await.unwrap();
-    assert_eq!(committed_lanes().await, expected_commit(0, "again"), "at the start, and that was committed");
+    assert_eq!(
+        fetch_committed_lanes().await,
+        expected_commit(0, "again"),
+        "at the start, and that was committed"
+    );
     assert_reason(send_commit(commit_with_note(1, &"x".repeat(4097))).await, InvalidArgument, "a long note");
     let memberless_commit = || v1::CommitRequest { member: String::new(), ..commit_with_note(3, "") };
     assert_eq!(
@@ -244,12 +259,12 @@ async fn commit_stores_metadata_and_may_rewind() {
         [0, 1],
         "the group has a member"
     );
-    assert_eq!(committed_lanes().await, expected_commit(0, "again"));
+    assert_eq!(fetch_committed_lanes().await, expected_commit(0, "again"));
     heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &join_response) })
         .await
         .unwrap();
     assert_eq!(send_commit(memberless_commit()).await.unwrap().into_inner().lost, [0; 0]);
-    assert_eq!(committed_lanes().await, expected_commit(3, ""));
+    assert_eq!(fetch_committed_lanes().await, expected_commit(3, ""));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -258,34 +273,45 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
     let old_stream_id = node.create_stream("a", 2).await.id;
     let join_response = heartbeat(&node, join_request("m")).await.unwrap();
     assert_eq!(
-        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first(old_stream_id, 1))
+        commit(&node, "m", &held_partitions(&join_response), &cursor_after_first_event(old_stream_id, 1))
             .await
             .unwrap(),
         [0; 0]
     );
     increase_partitions(&node, "a", 5).await;
-    let increased_response = heartbeat(&node, next_heartbeat("m", &join_response)).await.unwrap();
-    assert_eq!((increased_response.partitions.len(), increased_response.stream_partitions), (5, 5));
-    assert_eq!(increased_response.partitions[..2], join_response.partitions, "what it had it keeps");
-    assert_eq!(Cursor::from_bytes(&increased_response.cursor).unwrap(), cursor_after_first(old_stream_id, 1));
+    let response_after_increase = heartbeat(&node, next_heartbeat("m", &join_response)).await.unwrap();
+    assert_eq!((response_after_increase.partitions.len(), response_after_increase.stream_partitions), (5, 5));
+    assert_eq!(response_after_increase.partitions[..2], join_response.partitions, "what it had it keeps");
+    assert_eq!(
+        Cursor::from_bytes(&response_after_increase.cursor).unwrap(),
+        cursor_after_first_event(old_stream_id, 1)
+    );
 
     let request = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
     node.streams().delete_stream(request).await.unwrap();
     assert_reason(
-        heartbeat(&node, next_heartbeat("m", &increased_response)).await,
+        heartbeat(&node, next_heartbeat("m", &response_after_increase)).await,
         StreamNotFound,
         "deleted, and not made again",
     );
     let new_stream_id = node.create_stream("a", 1).await.id;
-    let lost_partitions =
-        commit(&node, "m", &held_partitions(&increased_response), &cursor_after_first(old_stream_id, 1))
-            .await
-            .unwrap();
+    let lost_partitions = commit(
+        &node,
+        "m",
+        &held_partitions(&response_after_increase),
+        &cursor_after_first_event(old_stream_id, 1),
+    )
+    .await
+    .unwrap();
     assert_eq!(lost_partitions, [0, 1, 2, 3, 4], "the member has not been notified yet");
-    let recreated_response = heartbeat(&node, next_heartbeat("m", &increased_response)).await.unwrap();
-    assert_eq!((recreated_response.stream_id, recreated_response.partitions.len()), (new_stream_id, 1));
+    let response_after_recreation =
+        heartbeat(&node, next_heartbeat("m", &response_after_increase)).await.unwrap();
     assert_eq!(
-        Cursor::from_bytes(&recreated_response.cursor).unwrap(),
+        (response_after_recreation.stream_id, response_after_recreation.partitions.len()),
+        (new_stream_id, 1)
+    );
+    assert_eq!(
+        Cursor::from_bytes(&response_after_recreation.cursor).unwrap(),
         Cursor::start(StreamId(new_stream_id))
     );
     wait_for_groups(&node, &["billing us 1"]).await;
@@ -297,35 +323,35 @@ async fn global_group_created_by_member_spans_regions() {
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 2).await;
     wait_until("eu has a group for itself", async || heartbeat(&eu, join_request("m")).await.is_ok()).await;
-    let global_request = |group: &str, member| v1::HeartbeatRequest {
+    let global_join_request = |group: &str, member| v1::HeartbeatRequest {
         group: group.into(),
         scope: v1::GroupScope::Global.into(),
         ..join_request(member)
     };
     assert_reason(
-        heartbeat(&us, global_request(GROUP, "m")).await,
+        heartbeat(&us, global_join_request(GROUP, "m")).await,
         GroupExists,
         "both would handle all events",
     );
 
-    let join_response = heartbeat(&us, global_request("mails", "m")).await.unwrap();
+    let join_response = heartbeat(&us, global_join_request("mails", "m")).await.unwrap();
     assert_eq!(join_response.partitions.len(), 2);
     // Joining from `eu` must work even if the global group has not yet been mirrored from `us`.
-    let standby_response = heartbeat(&eu, global_request("mails", "n")).await.unwrap();
+    let standby_response = heartbeat(&eu, global_join_request("mails", "n")).await.unwrap();
     assert_eq!((standby_response.active_region.as_str(), standby_response.partitions.len()), ("us", 0));
 
-    let next_heartbeat = || v1::HeartbeatRequest {
+    let build_next_heartbeat = || v1::HeartbeatRequest {
         generation: join_response.generation,
         holds: held_partitions(&join_response),
-        ..global_request("mails", "m")
+        ..global_join_request("mails", "m")
     };
-    let is_marked_repeated = async |region: u32| {
-        let response = heartbeat(&us, next_heartbeat()).await.unwrap();
+    let all_repeated_from_region = async |region: u32| {
+        let response = heartbeat(&us, build_next_heartbeat()).await.unwrap();
         response.partitions.len() == 2 && response.partitions.iter().all(|row| row.repeated_region == region)
     };
     eu.request_stop();
     eu.wait_stopped().await;
-    wait_until("what eu may handle now is marked", async || is_marked_repeated(2).await).await;
+    wait_until("what eu may handle now is marked", async || all_repeated_from_region(2).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -340,37 +366,40 @@ async fn same_name_groups_are_separate_unless_global() {
         .await;
         wait_for_groups(node, &[row]).await;
     }
-    let global_request = |group: &str| v1::CreateGroupRequest {
+    let create_global_group_request = |group: &str| v1::CreateGroupRequest {
         stream: Some(stream_ref("a")),
         group: group.into(),
         start: None,
         scope: v1::GroupScope::Global.into(),
     };
-    let result = group_client(&us).create_group(global_request(GROUP)).await.map_err(api_error);
+    let result = group_client(&us).create_group(create_global_group_request(GROUP)).await.map_err(api_error);
     assert_reason(result, GroupExists, "regions have it for themselves");
 
-    group_client(&us).create_group(global_request("mails")).await.unwrap();
-    let join_mails = |member| v1::HeartbeatRequest {
+    group_client(&us).create_group(create_global_group_request("mails")).await.unwrap();
+    let make_join_request = |member| v1::HeartbeatRequest {
         group: "mails".into(),
         scope: v1::GroupScope::Global.into(),
         ..join_request(member)
     };
-    assert_eq!(heartbeat(&us, join_mails("m")).await.unwrap().partitions.len(), 2);
+    assert_eq!(heartbeat(&us, make_join_request("m")).await.unwrap().partitions.len(), 2);
     for member in ["stays", "leaves"] {
         wait_until("eu stands by", async || {
-            heartbeat(&eu, join_mails(member)).await.is_ok_and(|response| response.active_region == "us")
+            heartbeat(&eu, make_join_request(member))
+                .await
+                .is_ok_and(|response| response.active_region == "us")
         })
         .await;
     }
-    heartbeat(&eu, v1::HeartbeatRequest { leaves: true, ..join_mails("leaves") }).await.unwrap();
+    heartbeat(&eu, v1::HeartbeatRequest { leaves: true, ..make_join_request("leaves") }).await.unwrap();
     us.request_stop();
     us.wait_stopped().await;
     wait_until("eu continues", async || {
-        heartbeat(&eu, join_mails("stays")).await.is_ok_and(|response| !response.partitions.is_empty())
+        heartbeat(&eu, make_join_request("stays")).await.is_ok_and(|response| !response.partitions.is_empty())
     })
     .await;
-    let late_heartbeat = heartbeat(&eu, v1::HeartbeatRequest { generation: 1, ..join_mails("leaves") }).await;
-    assert_reason(late_heartbeat, InvalidArgument, "it left while the other region had the group");
+    let late_heartbeat_result =
+        heartbeat(&eu, v1::HeartbeatRequest { generation: 1, ..make_join_request("leaves") }).await;
+    assert_reason(late_heartbeat_result, InvalidArgument, "it left while the other region had the group");
 }
 
 async fn describe_group(node: &TestNode, group: &str) -> v1::Group {
@@ -398,7 +427,9 @@ async fn promoted_group_fails_over_without_skipping() {
     assert_reason(set_scope(&us, v1::GroupScope::Global).await, GroupNotFound, "no such group");
     let join_response = heartbeat(&us, join_request("m")).await.unwrap();
     assert_eq!(
-        commit(&us, "m", &held_partitions(&join_response), &cursor_after_first(stream, 1)).await.unwrap(),
+        commit(&us, "m", &held_partitions(&join_response), &cursor_after_first_event(stream, 1))
+            .await
+            .unwrap(),
         [0; 0]
     );
 
@@ -434,7 +465,7 @@ async fn promoted_group_fails_over_without_skipping() {
     let standby_group = describe_group(&eu, GROUP).await;
     assert_eq!(
         Cursor::from_bytes(&standby_group.cursor).unwrap(),
-        cursor_after_first(stream, 1),
+        cursor_after_first_event(stream, 1),
         "as replicated"
     );
     assert!(standby_group.committed_ms > 0, "{standby_group:?}");
@@ -444,7 +475,7 @@ async fn promoted_group_fails_over_without_skipping() {
     })
     .await;
     let failover_response = heartbeat(&eu, request_from_latest()).await.unwrap();
-    assert_eq!(Cursor::from_bytes(&failover_response.cursor).unwrap(), cursor_after_first(stream, 1));
+    assert_eq!(Cursor::from_bytes(&failover_response.cursor).unwrap(), cursor_after_first_event(stream, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -475,8 +506,8 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
     })
     .await;
     let _global = connect(TEST_TIMEOUT).group_consumer("a", "mails", GroupOptions::default()).await.unwrap();
-    // Use a static member. On close it sends an ordinary heartbeat instead of leaving, which would create the group in
-    // `eu` if the member failed over.
+    // Use a static member, because on close it sends an ordinary heartbeat instead of leaving. If the member wrongly
+    // failed over, that heartbeat would create the group in `eu`.
     let options = || GroupOptions::default().instance("pod").session_timeout(Duration::from_secs(2));
     let regional_member = connect(TEST_TIMEOUT).group_consumer("a", GROUP, options()).await.unwrap();
 
@@ -553,15 +584,20 @@ async fn resets_to_time_or_cursor_and_reports_lag() {
         let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
         group_client(&node).get_group(request).await.unwrap().into_inner().group.unwrap().lag.unwrap()
     };
-    let full_lag = get_group_lag().await;
-    assert!(full_lag.events == 3 && full_lag.bytes > 0 && full_lag.oldest_ms >= 20, "{full_lag:?}");
+    let whole_stream_lag = get_group_lag().await;
+    assert!(
+        whole_stream_lag.events == 3 && whole_stream_lag.bytes > 0 && whole_stream_lag.oldest_ms >= 20,
+        "{whole_stream_lag:?}"
+    );
     reset_group(&node, GROUP, From::TimeMs(between_publishes_ms)).await.unwrap();
     let last_event_lag = get_group_lag().await;
     assert!(
-        last_event_lag.events == 1 && (1..full_lag.bytes).contains(&last_event_lag.bytes),
+        last_event_lag.events == 1 && (1..whole_stream_lag.bytes).contains(&last_event_lag.bytes),
         "{last_event_lag:?}"
     );
-    reset_group(&node, GROUP, From::Cursor(cursor_after_first(stream, 1).to_bytes().into())).await.unwrap();
+    reset_group(&node, GROUP, From::Cursor(cursor_after_first_event(stream, 1).to_bytes().into()))
+        .await
+        .unwrap();
     assert_eq!(get_group_lag().await.events, 2);
     reset_group(&node, GROUP, From::Latest(v1::Latest {})).await.unwrap();
     let caught_up_lag = get_group_lag().await;
@@ -577,7 +613,7 @@ async fn same_instance_id_fences_previous_member() {
     let new_member_response = heartbeat(&node, with_instance(join_request("new"))).await.unwrap();
     assert_eq!(new_member_response.partitions.len(), 2, "at once");
     assert_eq!(
-        commit(&node, "old", &held_partitions(&old_member_response), &cursor_after_first(stream, 1))
+        commit(&node, "old", &held_partitions(&old_member_response), &cursor_after_first_event(stream, 1))
             .await
             .unwrap(),
         [0, 1]
@@ -592,15 +628,17 @@ async fn same_instance_id_fences_previous_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_grant_allows_only_that_group() {
     let node = access::start_with_auth().await;
-    let owner = access::owner_admin(&node);
-    owner.create_stream("a", access::stream_settings(1)).await.unwrap();
+    let owner_client = access::owner_admin(&node);
+    owner_client.create_stream("a", access::stream_settings(1)).await.unwrap();
     let publisher = access::client_with_key(&node, &access::read_owner_key(&node))
         .publisher("a", Default::default())
         .await;
     publisher.unwrap().send(Event::new("x")).await.unwrap().await.unwrap();
     let roles = [("consumer", "default/a@billing"), ("consumer", "default/a@mails")];
-    let client =
-        access::client_with_key(&node, &access::create_service_account(&owner, "billing", &roles).await);
+    let client = access::client_with_key(
+        &node,
+        &access::create_service_account(&owner_client, "billing", &roles).await,
+    );
 
     let mut member = client.group_consumer("a", GROUP, GroupOptions::default()).await.unwrap();
     assert_eq!(member.next().await.unwrap().unwrap().offset, Offset(0));
@@ -614,7 +652,7 @@ async fn group_grant_allows_only_that_group() {
     };
     worker.run(handle_job).await.unwrap();
     for group in [GROUP, "mails"] {
-        assert_eq!(owner.get_group("a", group).await.unwrap().lag.unwrap().events, 0, "{group}");
+        assert_eq!(owner_client.get_group("a", group).await.unwrap().lag.unwrap().events, 0, "{group}");
     }
 
     let error = client.group_consumer("a", "other", GroupOptions::default()).await.map(drop).unwrap_err();

@@ -18,7 +18,7 @@ use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Timestamp;
 use meridian_wire::{Reason, v1};
 
-use crate::kafka_client::{KafkaClient, topic, with_kafka};
+use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
 use crate::support::*;
 
@@ -40,7 +40,7 @@ async fn stop_node(node: &mut TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acks_all_fails_while_min_regions_is_not_met() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     create_test_stream(&us, v1::StreamSettings { min_regions: 2, ..Default::default() }).await;
     let mut client = KafkaClient::connect(&us).await;
@@ -51,14 +51,14 @@ async fn acks_all_fails_while_min_regions_is_not_met() {
     assert_eq!(client.produce("a", batch(), 1000).await, Err(ResponseError::NotEnoughReplicas));
     assert_eq!(us.end_offset("a", 0).await, 2, "the retry is not stored");
     client.send_produce("a", batch(), 1, 3000).await;
-    assert_eq!(client.receive_produce().await, Ok(2), "acks=1 asks for this region alone");
+    assert_eq!(client.receive_produce_response().await, Ok(2), "acks=1 asks for this region alone");
     eu.restart().await;
     assert_eq!(client.produce("a", batch(), LONG_TIMEOUT_MS).await, Ok(3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throttled_producer_waits_and_keeps_order() {
-    let node = TestNode::start_with(with_kafka).await;
+    let node = TestNode::start_with(add_kafka_listener).await;
     node.create_stream("a", 1).await;
     let endpoint = format!("http://{}", node.config.listen.client);
     let admin = Client::connect(vec![endpoint], ClientOptions::default()).unwrap().admin();
@@ -84,7 +84,7 @@ async fn throttled_producer_waits_and_keeps_order() {
     assert_eq!(node.end_offset("a", 0).await, 1);
     admin.put_quota(ingress_quota(1 << 20)).await.unwrap();
     for offset in 1..=3 {
-        assert_eq!(client.receive_produce().await, Ok(offset));
+        assert_eq!(client.receive_produce_response().await, Ok(offset));
     }
 }
 
@@ -93,7 +93,7 @@ async fn gap_is_fetched_remotely_or_reported() {
     const MISSED_VALUE: &str = "missed-in-eu";
     let settings = |config: &mut NodeConfig| {
         enable_fast_retention(config);
-        with_kafka(config);
+        add_kafka_listener(config);
         config.storage.held_for_regions = ByteSize(0);
     };
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], settings).await;
@@ -123,7 +123,8 @@ async fn gap_is_fetched_remotely_or_reported() {
         "an offset is valid in every region"
     );
 
-    // Wait for physical deletion, because mirrors can briefly still read expired events from disk and memory.
+    // Wait until the events are removed from the volume's files, because mirrors can briefly still read expired events
+    // from disk and memory.
     let dir = us.config.file.parent().unwrap().to_owned();
     let grep_volume = || {
         Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED_VALUE]).arg(&dir).status().unwrap()
@@ -151,20 +152,22 @@ async fn gap_is_fetched_remotely_or_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     us.create_stream("a", 1).await;
     stop_node(&mut us).await;
-    let topics = ["a", "none"].map(|name| MetadataRequestTopic::default().with_name(Some(topic(name))));
+    let topics =
+        ["a", "none"].map(|name| MetadataRequestTopic::default().with_name(Some(to_topic_name(name))));
     let request = MetadataRequest::default().with_topics(Some(topics.to_vec()));
     let response = KafkaClient::connect(&eu).await.call(9, request).await;
     let error_codes: Vec<i16> = response.topics.iter().map(|topic| topic.error_code).collect();
     assert_eq!(error_codes, [0, ResponseError::UnknownTopicOrPartition.code()]);
-    // The node reports `StreamNotFound` only while its lease guarantees that its catalog is current. After that, it
-    // returns a retriable error.
+    // The node reports `StreamNotFound` only while its read lease guarantees that its catalog is current. Once the
+    // lease expires, the node returns the retriable `CatalogUnavailable` instead.
     wait_until("a publish to an unknown stream fails at once, and can be retried", async || {
         let started_at = Instant::now();
-        let reason = eu.publish(publish_request("none", vec![value_event("x")])).await.unwrap_err().reason;
+        let reason =
+            eu.publish(publish_request("none", vec![event_with_value("x")])).await.unwrap_err().reason;
         assert!([Reason::StreamNotFound, Reason::CatalogUnavailable].contains(&reason), "{reason:?}");
         reason == Reason::CatalogUnavailable && started_at.elapsed() < Duration::from_millis(500)
     })
@@ -175,7 +178,7 @@ async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
 async fn allows_long_transaction_and_describes_producer() {
     const HOUR_MS: i32 = 3_600_000;
     let node = TestNode::start_with(|config| {
-        with_kafka(config);
+        add_kafka_listener(config);
         config.kafka.max_transaction_timeout = Span::millis(3_600_000);
     })
     .await;
@@ -183,19 +186,20 @@ async fn allows_long_transaction_and_describes_producer() {
     node.publish_values("a", 0, &["plain"]).await;
     let mut client = KafkaClient::connect(&node).await;
     let id = TransactionalId(StrBytes::from_static_str("sink"));
-    let init_request = |timeout_ms| {
+    let build_init_request = |timeout_ms| {
         InitProducerIdRequest::default()
             .with_transactional_id(Some(id.clone()))
             .with_transaction_timeout_ms(timeout_ms)
     };
     assert_eq!(
-        client.call(4, init_request(HOUR_MS + 1)).await.error_code,
+        client.call(4, build_init_request(HOUR_MS + 1)).await.error_code,
         ResponseError::InvalidTransactionTimeout.code()
     );
-    let producer = client.call(4, init_request(HOUR_MS)).await;
+    let producer = client.call(4, build_init_request(HOUR_MS)).await;
     assert_eq!(producer.error_code, 0);
     let (producer, epoch) = (producer.producer_id, producer.producer_epoch);
-    let partitions = AddPartitionsToTxnTopic::default().with_name(topic("a")).with_partitions(vec![0]);
+    let partitions =
+        AddPartitionsToTxnTopic::default().with_name(to_topic_name("a")).with_partitions(vec![0]);
     let add_partitions_request = AddPartitionsToTxnRequest::default()
         .with_v3_and_below_transactional_id(id.clone())
         .with_v3_and_below_producer_id(producer)
@@ -206,7 +210,8 @@ async fn allows_long_transaction_and_describes_producer() {
     assert_eq!(client.produce("a", batch, LONG_TIMEOUT_MS).await, Ok(1));
 
     let describe_producers = async |client: &mut KafkaClient| {
-        let topic_request = TopicRequest::default().with_name(topic("a")).with_partition_indexes(vec![0]);
+        let topic_request =
+            TopicRequest::default().with_name(to_topic_name("a")).with_partition_indexes(vec![0]);
         let response =
             client.call(0, DescribeProducersRequest::default().with_topics(vec![topic_request])).await;
         let producers = response.topics[0].partitions[0].active_producers.iter();
@@ -229,7 +234,7 @@ async fn allows_long_transaction_and_describes_producer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn finds_max_timestamp_far_from_end() {
-    let node = TestNode::start_with(with_kafka).await;
+    let node = TestNode::start_with(add_kafka_listener).await;
     node.create_stream("a", 1).await;
     let mut client = KafkaClient::connect(&node).await;
     for timestamps in [1..3, 90_000..90_003, 10..3000, 3000..6000] {

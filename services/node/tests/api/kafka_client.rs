@@ -20,14 +20,14 @@ use crate::support::{TEST_TIMEOUT, TestNode};
 const PRODUCE_VERSION: i16 = 9;
 
 /// Gives a node a Kafka listener.
-pub fn with_kafka(config: &mut NodeConfig) {
+pub fn add_kafka_listener(config: &mut NodeConfig) {
     let used_addresses = [config.listen.client, config.listen.peer, config.listen.admin];
     let ports = meridian_node::ports::reserve_free(used_addresses.len() + 1).unwrap();
     let mut addresses = ports.into_iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
     config.listen.kafka = addresses.find(|address| !used_addresses.contains(address));
 }
 
-pub fn topic(topic_name: &'static str) -> TopicName {
+pub fn to_topic_name(topic_name: &'static str) -> TopicName {
     TopicName(StrBytes::from_static_str(topic_name))
 }
 
@@ -68,14 +68,15 @@ impl KafkaClient {
     /// Sends a batch without waiting for the response.
     pub async fn send_produce(&mut self, topic_name: &'static str, batch: Bytes, acks: i16, timeout_ms: i32) {
         let partition = PartitionProduceData::default().with_records(Some(batch));
-        let topic_data =
-            TopicProduceData::default().with_name(topic(topic_name)).with_partition_data(vec![partition]);
+        let topic_data = TopicProduceData::default()
+            .with_name(to_topic_name(topic_name))
+            .with_partition_data(vec![partition]);
         let request = ProduceRequest::default().with_acks(acks).with_timeout_ms(timeout_ms);
         self.send(PRODUCE_VERSION, request.with_topic_data(vec![topic_data])).await;
     }
 
     /// Receives the next produce response and returns its base offset.
-    pub async fn receive_produce(&mut self) -> Result<i64, ResponseError> {
+    pub async fn receive_produce_response(&mut self) -> Result<i64, ResponseError> {
         let response: <ProduceRequest as Request>::Response = self.receive(PRODUCE_VERSION).await;
         let partition = &response.responses[0].partition_responses[0];
         ResponseError::try_from_code(partition.error_code).map_or(Ok(partition.base_offset), Err)
@@ -89,22 +90,23 @@ impl KafkaClient {
         timeout_ms: i32,
     ) -> Result<i64, ResponseError> {
         self.send_produce(topic_name, batch, -1, timeout_ms).await;
-        self.receive_produce().await
+        self.receive_produce_response().await
     }
 
     /// The base offsets of the batches that one fetch returns.
     pub async fn fetch(&mut self, topic_name: &'static str, offset: i64) -> Result<Vec<u64>, ResponseError> {
         let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
         let topic_request =
-            FetchTopic::default().with_topic(topic(topic_name)).with_partitions(vec![partition]);
+            FetchTopic::default().with_topic(to_topic_name(topic_name)).with_partitions(vec![partition]);
         let request =
             FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![topic_request]);
         let partition = self.call(12, request).await.responses.remove(0).partitions.remove(0);
         let (mut records, mut base_offsets) = (partition.records.unwrap_or_default(), Vec::new());
         while !records.is_empty() {
-            let length =
-                u32::from_be_bytes(records[layout::BATCH_LENGTH..layout::LEADER_EPOCH].try_into().unwrap());
-            let batch = records.split_to(layout::LEADER_EPOCH + length as usize);
+            let batch_length = u32::from_be_bytes(
+                records[layout::BATCH_LENGTH_OFFSET..layout::LEADER_EPOCH].try_into().unwrap(),
+            );
+            let batch = records.split_to(layout::LEADER_EPOCH + batch_length as usize);
             base_offsets.push(BatchView::new(&batch).unwrap().base_offset().0);
         }
         ResponseError::try_from_code(partition.error_code).map_or(Ok(base_offsets), Err)
@@ -114,7 +116,7 @@ impl KafkaClient {
     pub async fn offset_at(&mut self, topic_name: &'static str, timestamp: i64) -> i64 {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
         let topic_request =
-            ListOffsetsTopic::default().with_name(topic(topic_name)).with_partitions(vec![partition]);
+            ListOffsetsTopic::default().with_name(to_topic_name(topic_name)).with_partitions(vec![partition]);
         let response = self.call(7, ListOffsetsRequest::default().with_topics(vec![topic_request])).await;
         let partition = &response.topics[0].partitions[0];
         assert_eq!(partition.error_code, 0);

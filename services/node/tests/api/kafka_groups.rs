@@ -18,7 +18,7 @@ use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 
 use crate::access::{create_service_account, owner_admin, read_owner_key, stream_settings};
-use crate::kafka_client::{KafkaClient, topic, with_kafka};
+use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::support::*;
 
 fn app_group() -> GroupId {
@@ -29,7 +29,7 @@ fn app_group() -> GroupId {
 async fn start_kafka_node() -> TestNode {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
-        with_kafka(config);
+        add_kafka_listener(config);
     })
     .await;
     for stream in ["orders", "logs"] {
@@ -77,7 +77,7 @@ async fn join_group(client: &mut KafkaClient, topic: &'static str) -> JoinGroupR
     }
 }
 
-async fn heartbeat(client: &mut KafkaClient, join_response: &JoinGroupResponse) -> i16 {
+async fn send_heartbeat(client: &mut KafkaClient, join_response: &JoinGroupResponse) -> i16 {
     let request = HeartbeatRequest::default()
         .with_group_id(app_group())
         .with_generation_id(join_response.generation_id)
@@ -96,14 +96,18 @@ async fn same_group_id_is_isolated_unless_stream_is_shared() {
     let mut search_client = connect_as_service(&node, "search", "default/logs").await;
     let mut invoices_client = connect_as_service(&node, "invoices", "default/orders@app").await;
     let first_join = join_group(&mut search_client, "logs").await;
-    let second_join = join_group(&mut invoices_client, "orders").await;
-    for join_response in [&first_join, &second_join] {
+    let invoices_join_response = join_group(&mut invoices_client, "orders").await;
+    for join_response in [&first_join, &invoices_join_response] {
         assert_eq!(
             (join_response.error_code, &join_response.leader, join_response.members.len()),
             (0, &join_response.member_id, 1)
         );
     }
-    assert_eq!(heartbeat(&mut search_client, &first_join).await, 0, "the other team causes no rebalance");
+    assert_eq!(
+        send_heartbeat(&mut search_client, &first_join).await,
+        0,
+        "the other team causes no rebalance"
+    );
     assert_eq!(visible_members(&mut search_client).await, 1);
     assert_eq!(visible_members(&mut connect(&node, &read_owner_key(&node)).await).await, 2);
 
@@ -112,10 +116,10 @@ async fn same_group_id_is_isolated_unless_stream_is_shared() {
     let join_task = tokio::spawn(async move { join_group(&mut rotated_client, "orders").await });
     let rebalance_code = ResponseError::RebalanceInProgress.code();
     wait_until("it joins the group of its stream", async || {
-        heartbeat(&mut invoices_client, &second_join).await == rebalance_code
+        send_heartbeat(&mut invoices_client, &invoices_join_response).await == rebalance_code
     })
     .await;
-    assert_eq!(heartbeat(&mut search_client, &first_join).await, 0);
+    assert_eq!(send_heartbeat(&mut search_client, &first_join).await, 0);
     join_task.abort();
 }
 
@@ -129,9 +133,10 @@ async fn audits_rejected_join() {
     );
 
     let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
-    let auditor = Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
-    let auditor = auditor.with_api_key(&read_owner_key(&node).parse().unwrap());
-    let mut audit_consumer = auditor.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
+    let audit_client =
+        Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
+    let audit_client = audit_client.with_api_key(&read_owner_key(&node).parse().unwrap());
+    let mut audit_consumer = audit_client.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
     let find_rejection_event = async {
         loop {
             let Item::Event(event) = audit_consumer.next().await.unwrap() else { continue };
@@ -148,7 +153,7 @@ async fn audits_rejected_join() {
 }
 
 /// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.
-async fn retry_until_coordinator(mut request: impl AsyncFnMut() -> i16) -> i16 {
+async fn retry_while_not_coordinator(mut request: impl AsyncFnMut() -> i16) -> i16 {
     let mut error_code = 0;
     wait_until("the node coordinates the group", async || {
         error_code = request().await;
@@ -185,14 +190,17 @@ async fn sync_group(
 
 async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrBytes, generation: i32) -> i16 {
     let partitions = vec![OffsetCommitRequestPartition::default()];
-    let offsets = OffsetCommitRequestTopic::default().with_name(topic(stream)).with_partitions(partitions);
+    let offsets =
+        OffsetCommitRequestTopic::default().with_name(to_topic_name(stream)).with_partitions(partitions);
     let request = OffsetCommitRequest::default()
         .with_group_id(app_group())
         .with_generation_id_or_member_epoch(generation)
         .with_member_id(member.clone())
         .with_topics(vec![offsets]);
-    retry_until_coordinator(async || client.call(9, request.clone()).await.topics[0].partitions[0].error_code)
-        .await
+    retry_while_not_coordinator(async || {
+        client.call(9, request.clone()).await.topics[0].partitions[0].error_code
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -216,7 +224,7 @@ async fn classic_members_survive_a_coordinator_restart() {
             commit(&mut client, stream, &join_response.member_id, join_response.generation_id).await,
             0
         );
-        assert_eq!(heartbeat(&mut client, &join_response).await, 0, "there is no rebalance");
+        assert_eq!(send_heartbeat(&mut client, &join_response).await, 0, "there is no rebalance");
         assert_eq!(sync_group(&mut client, &join_response, "ignored").await, stream.as_bytes());
         assert_eq!(visible_members(&mut client).await, 1, "the teams still have separate groups");
     }
@@ -235,7 +243,8 @@ async fn member_that_left_is_not_restored() {
 
     restart(&mut node).await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
-    let error_code = retry_until_coordinator(async || heartbeat(&mut client, &join_response).await).await;
+    let error_code =
+        retry_while_not_coordinator(async || send_heartbeat(&mut client, &join_response).await).await;
     assert_eq!(error_code, ResponseError::UnknownMemberId.code());
 }
 
@@ -248,11 +257,11 @@ async fn consumer_protocol_member_survives_a_coordinator_restart() {
     let first_join = request
         .clone()
         .with_rebalance_timeout_ms(60_000)
-        .with_subscribed_topic_names(Some(vec![topic("orders"), topic("logs")]))
+        .with_subscribed_topic_names(Some(vec![to_topic_name("orders"), to_topic_name("logs")]))
         .with_topic_partitions(Some(Vec::new()));
     let mut client = connect(&node, &read_owner_key(&node)).await;
     assert_eq!(
-        retry_until_coordinator(async || client.call(1, first_join.clone()).await.error_code).await,
+        retry_while_not_coordinator(async || client.call(1, first_join.clone()).await.error_code).await,
         0
     );
     let join_response = client.call(1, first_join).await;

@@ -5,7 +5,7 @@ use meridian_wire::{Reason, v1};
 
 use crate::support::*;
 
-async fn get_latest(
+async fn fetch_latest_cursor(
     node: &TestNode,
     stream: &str,
 ) -> Result<(v1::LatestResponse, Cursor), meridian_wire::ApiError> {
@@ -21,7 +21,7 @@ async fn latest_cursor_covers_acknowledged_events() {
     let stream = node.create_stream("a", 2).await;
     node.create_stream("other", 8).await;
     let us_origin = Origin::first(RegionId(1));
-    let (empty_response, cursor) = get_latest(&node, "a").await.unwrap();
+    let (empty_response, cursor) = fetch_latest_cursor(&node, "a").await.unwrap();
     assert_eq!(
         (empty_response.stream_id, empty_response.partitions, empty_response.confirmed),
         (stream.id, 2, Some(us_origin.into()))
@@ -31,11 +31,11 @@ async fn latest_cursor_covers_acknowledged_events() {
     for end in 1..=50 {
         node.publish_values("a", (end % 2) as u32, &["x"]).await;
         node.publish_values("other", (end % 8) as u32, &["x"]).await;
-        let (_, cursor) = get_latest(&node, "a").await.unwrap();
+        let (_, cursor) = fetch_latest_cursor(&node, "a").await.unwrap();
         let end_offsets = [0, 1].map(|partition| cursor.next(us_origin, Partition(partition)));
         assert_eq!(end_offsets, [Offset(end / 2), Offset(end.div_ceil(2))]);
         assert!(cursor.lanes().all(|(lane, _)| lane.stream.0 == stream.id), "no other stream's lanes");
     }
-    assert_eq!(get_latest(&node, "absent").await.unwrap_err().reason, Reason::StreamNotFound);
-    assert_eq!(get_latest(&node, "").await.unwrap_err().reason, Reason::BadName);
+    assert_eq!(fetch_latest_cursor(&node, "absent").await.unwrap_err().reason, Reason::StreamNotFound);
+    assert_eq!(fetch_latest_cursor(&node, "").await.unwrap_err().reason, Reason::BadName);
 }

@@ -17,14 +17,14 @@ use crate::support::*;
 /// A key and its value. A `None` value is a tombstone.
 type KeyValue = (Option<Bytes>, Option<Bytes>);
 
-fn entry(key: &'static str, value: Option<&'static str>) -> KeyValue {
+fn key_value(key: &'static str, value: Option<&'static str>) -> KeyValue {
     (Some(key.into()), value.map(Bytes::from))
 }
 
 async fn publish(node: &TestNode, events: &[KeyValue]) {
     let events = events.iter().cloned().map(|(key, value)| v1::Event { key, value, ..v1::Event::default() });
     for result in node.publish(publish_request("a", events.collect())).await.unwrap() {
-        assert!(position(&result).is_some(), "{result:?}");
+        assert!(published_position(&result).is_some(), "{result:?}");
     }
 }
 
@@ -91,19 +91,24 @@ impl LatestByKeyReader {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_latest_per_key_then_new_events() {
-    let nodes =
-        TestNode::start_regions(&["us", "eu"], |config| config.limits.latest_by_key_bytes = ByteSize::mib(1))
-            .await;
+    let nodes = TestNode::start_regions(&["us", "eu"], |config| {
+        config.limits.latest_by_key_bytes = ByteSize::from_mib(1)
+    })
+    .await;
     let [us, eu] = &nodes[..] else { panic!("two") };
     us.create_stream("a", 1).await;
     let keyless_entry = (None, Some(Bytes::from("keyless")));
-    let (old_entry, b, c, a) =
-        (entry("1", Some("old")), entry("2", Some("b")), entry("3", Some("c")), entry("1", Some("a")));
+    let (old_entry, b, c, a) = (
+        key_value("1", Some("old")),
+        key_value("2", Some("b")),
+        key_value("3", Some("c")),
+        key_value("1", Some("a")),
+    );
     publish(us, &[old_entry, b.clone(), keyless_entry.clone(), c, a]).await;
-    publish(us, &[entry("3", None)]).await;
+    publish(us, &[key_value("3", None)]).await;
     // Sleep so that the next event gets a later timestamp: both regions share one millisecond clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
-    let eu_entry = entry("1", Some("from eu"));
+    let eu_entry = key_value("1", Some("from eu"));
     publish(eu, std::slice::from_ref(&eu_entry)).await;
     wait_until("us holds all", async || {
         let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
@@ -115,7 +120,7 @@ async fn reads_latest_per_key_then_new_events() {
     let mut reader = LatestByKeyReader::open(us, "a", None, Format::Unspecified).await;
     let (initial_entries, cursor) = reader.read_until_caught_up().await;
     assert_eq!(initial_entries, [keyless_entry.clone(), eu_entry.clone(), b]);
-    let (tombstone, d) = (entry("2", None), entry("4", Some("d")));
+    let (tombstone, d) = (key_value("2", None), key_value("4", Some("d")));
     publish(us, &[tombstone.clone(), d.clone()]).await;
     assert_eq!(reader.read_until_caught_up().await.0, [tombstone.clone(), d.clone()]);
     // A resumed reader receives the tombstones written since its cursor.
@@ -142,9 +147,9 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let [us, eu] = &nodes[..] else { panic!("two") };
     us.create_stream("a", 1).await;
-    let surviving_entry = entry("2", Some("kept"));
+    let surviving_entry = key_value("2", Some("kept"));
     for (node, event) in
-        [(us, entry("1", Some("old"))), (eu, entry("1", None)), (us, surviving_entry.clone())]
+        [(us, key_value("1", Some("old"))), (eu, key_value("1", None)), (us, surviving_entry.clone())]
     {
         publish(node, &[event]).await;
         tokio::time::sleep(Duration::from_millis(5)).await;

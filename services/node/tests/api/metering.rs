@@ -13,7 +13,7 @@ use meridian_wire::{Message as _, Reason, v1};
 use crate::access::{
     self, create_service_account, owner_admin, read_owner_key, stream_settings, with_api_key,
 };
-use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, earliest};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
 
 const METERING_WINDOW: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ async fn wait_until_sealed(admin: &Admin) {
 }
 
 /// A stream's usage of `meter`, grouped by the dimension `by`.
-async fn usage_by(admin: &Admin, stream: &str, meter: &str, by: &str) -> BTreeMap<String, u64> {
+async fn usage_by_dimension(admin: &Admin, stream: &str, meter: &str, by: &str) -> BTreeMap<String, u64> {
     let (tenant, stream, by) = ("default".to_owned(), stream.to_owned(), vec![by.to_owned()]);
     let rows =
         admin.usage(v1::GetUsageRequest { tenant, stream, by, ..Default::default() }).await.unwrap().rows;
@@ -51,7 +51,7 @@ async fn usage_by(admin: &Admin, stream: &str, meter: &str, by: &str) -> BTreeMa
 }
 
 async fn total_usage(admin: &Admin, stream: &str, meter: &str) -> u64 {
-    usage_by(admin, stream, meter, "region").await.values().sum()
+    usage_by_dimension(admin, stream, meter, "region").await.values().sum()
 }
 
 /// Total size of a stream's lanes.
@@ -61,7 +61,7 @@ async fn stored_bytes(admin: &Admin, stream: &str) -> u64 {
 
 /// Reads a stream from the start and returns the number of bytes received.
 async fn read_stream_bytes(node: &TestNode, stream: &str) -> u64 {
-    let (batches, _) = SubscriptionReader::open(node, stream, earliest(), AMPLE_CREDIT_BYTES)
+    let (batches, _) = SubscriptionReader::open(node, stream, from_earliest(), AMPLE_CREDIT_BYTES)
         .await
         .read_until_caught_up()
         .await;
@@ -84,10 +84,10 @@ async fn ingress_excludes_old_events_and_retries() {
     node.create_stream("old", 2).await;
     node.publish_values("old", 0, &["before", "metering"]).await;
     let bytes_before_metering = stored_bytes(&admin, "old").await;
-    let usage_error = admin.usage(Default::default()).await.unwrap_err();
+    let not_metered_error = admin.usage(Default::default()).await.unwrap_err();
     assert!(
-        matches!(&usage_error, SdkError::Refused(error) if error.reason == Reason::NotMetered),
-        "{usage_error}"
+        matches!(&not_metered_error, SdkError::Refused(error) if error.reason == Reason::NotMetered),
+        "{not_metered_error}"
     );
     start_metering(&admin).await;
     assert_eq!(total_usage(&admin, "old", "ingress").await, 0);
@@ -114,40 +114,49 @@ async fn ingress_excludes_old_events_and_retries() {
     assert!(total_usage(&admin, "old", "storage").await >= bytes_before_metering);
     assert!(total_usage(&admin, "old", "streams").await > 0);
     assert_no_alarm(&admin).await;
-    assert_eq!(node.metric("meridian_usage_reports_waiting").await, 0);
-    assert!(node.metric("meridian_usage_unsealed_seconds").await < TEST_TIMEOUT.as_secs());
+    assert_eq!(node.read_metric("meridian_usage_reports_waiting").await, 0);
+    assert!(node.read_metric("meridian_usage_unsealed_seconds").await < TEST_TIMEOUT.as_secs());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attributes_traffic_to_principals() {
     let node = TestNode::start_mid_month(|config| config.auth.required = true).await;
-    let owner = owner_admin(&node);
-    start_metering(&owner).await;
-    owner.create_stream("orders", stream_settings(1)).await.unwrap();
-    let publisher_key = create_service_account(&owner, "shop", &[("publisher", "default/orders")]).await;
-    let consumer_key = create_service_account(&owner, "depot", &[("consumer", "default/orders")]).await;
+    let owner_client = owner_admin(&node);
+    start_metering(&owner_client).await;
+    owner_client.create_stream("orders", stream_settings(1)).await.unwrap();
+    let publisher_key =
+        create_service_account(&owner_client, "shop", &[("publisher", "default/orders")]).await;
+    let consumer_key =
+        create_service_account(&owner_client, "depot", &[("consumer", "default/orders")]).await;
     let mut readers = Vec::new();
     for key in [&consumer_key, &consumer_key, &read_owner_key(&node)] {
         readers.push(access::subscribe(&node.channel, "orders", Some(key)).await);
     }
-    let request = with_api_key(publish_request("orders", vec![value_event("a parcel")]), &publisher_key);
+    let request = with_api_key(publish_request("orders", vec![event_with_value("a parcel")]), &publisher_key);
     node.events().publish(request).await.unwrap();
     for (_, responses) in &mut readers {
         while !matches!(responses.message().await.unwrap().unwrap().response, Some(Response::Batch(_))) {}
     }
-    wait_until_sealed(&owner).await;
+    wait_until_sealed(&owner_client).await;
 
-    let bytes = stored_bytes(&owner, "orders").await;
-    let usage_by_principal = async |meter| usage_by(&owner, "orders", meter, "principal").await;
-    assert_eq!(usage_by_principal("ingress").await, [("service:shop".to_owned(), bytes)].into());
-    let expected_egress = [("service:depot".to_owned(), 2 * bytes), ("user:owner".to_owned(), bytes)];
+    let orders_stored_bytes = stored_bytes(&owner_client, "orders").await;
+    let usage_by_principal =
+        async |meter| usage_by_dimension(&owner_client, "orders", meter, "principal").await;
+    assert_eq!(
+        usage_by_principal("ingress").await,
+        [("service:shop".to_owned(), orders_stored_bytes)].into()
+    );
+    let expected_egress = [
+        ("service:depot".to_owned(), 2 * orders_stored_bytes),
+        ("user:owner".to_owned(), orders_stored_bytes),
+    ];
     assert_eq!(usage_by_principal("egress").await, expected_egress.into());
     assert_eq!(usage_by_principal("requests").await["service:shop"], 1);
     // The audit and usage streams have grown too, but are not billed.
     let by_tenant_request = v1::GetUsageRequest { by: vec!["tenant".into()], ..Default::default() };
-    let rows = owner.usage(by_tenant_request).await.unwrap().rows;
+    let rows = owner_client.usage(by_tenant_request).await.unwrap().rows;
     assert_eq!(rows.iter().map(|row| row.keys[0].as_str()).collect::<Vec<_>>(), ["default"]);
-    assert_no_alarm(&owner).await;
+    assert_no_alarm(&owner_client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,14 +176,14 @@ async fn bills_short_lived_stream_until_deletion() {
     for admin in [&us, &eu] {
         wait_until_sealed(admin).await;
         let expected_usage = |region: &str| BTreeMap::from([(region.to_owned(), batch.len() as u64)]);
-        assert_eq!(usage_by(admin, "brief", "ingress", "region").await, expected_usage("us"));
-        assert_eq!(usage_by(admin, "brief", "transfer", "region").await, expected_usage("eu"));
+        assert_eq!(usage_by_dimension(admin, "brief", "ingress", "region").await, expected_usage("us"));
+        assert_eq!(usage_by_dimension(admin, "brief", "transfer", "region").await, expected_usage("eu"));
     }
-    let storage_usage =
+    let query_storage_usage =
         async || (total_usage(&us, "brief", "storage").await, total_usage(&us, "brief", "streams").await);
-    let usage_at_deletion = storage_usage().await;
+    let usage_at_deletion = query_storage_usage().await;
     wait_until_sealed(&us).await;
-    assert_eq!(storage_usage().await, usage_at_deletion);
+    assert_eq!(query_storage_usage().await, usage_at_deletion);
     assert_no_alarm(&eu).await;
 }
 
@@ -189,8 +198,8 @@ async fn trim_keeps_ingress_and_stops_storage_usage() {
     node.create_stream("orders", 1).await;
     node.publish_values("orders", 0, &["one", "two"]).await;
     wait_until_sealed(&admin).await;
-    let bytes = stored_bytes(&admin, "orders").await;
-    let (_, end) = SubscriptionReader::open(&node, "orders", earliest(), AMPLE_CREDIT_BYTES)
+    let stream_stored_bytes = stored_bytes(&admin, "orders").await;
+    let (_, end) = SubscriptionReader::open(&node, "orders", from_earliest(), AMPLE_CREDIT_BYTES)
         .await
         .read_until_caught_up()
         .await;
@@ -202,15 +211,15 @@ async fn trim_keeps_ingress_and_stops_storage_usage() {
     assert!(storage_usage_total > 0);
     assert_eq!(
         (total_usage(&admin, "orders", "storage").await, total_usage(&admin, "orders", "ingress").await),
-        (storage_usage_total, bytes)
+        (storage_usage_total, stream_stored_bytes)
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_neither_loses_nor_duplicates_usage() {
     let mut nodes = TestNode::start_regions_mid_month(&["us", "eu"]).await;
-    let us = admin_client(&nodes[0]);
-    start_metering(&us).await;
+    let us_admin = admin_client(&nodes[0]);
+    start_metering(&us_admin).await;
     nodes[0].create_stream("orders", 1).await;
     // Stop the second region, so that the first must save its last usage report and resend it after restarting.
     nodes[1].request_stop();
@@ -225,24 +234,24 @@ async fn restart_neither_loses_nor_duplicates_usage() {
     futures::future::join_all(nodes.iter_mut().map(TestNode::restart)).await;
     nodes[0].publish_values("orders", 0, &["three"]).await;
     expected_egress += read_stream_bytes(&nodes[0], "orders").await;
-    wait_until_sealed(&us).await;
-    assert_eq!(total_usage(&us, "orders", "ingress").await, stored_bytes(&us, "orders").await);
-    assert_eq!(total_usage(&us, "orders", "egress").await, expected_egress);
+    wait_until_sealed(&us_admin).await;
+    assert_eq!(total_usage(&us_admin, "orders", "ingress").await, stored_bytes(&us_admin, "orders").await);
+    assert_eq!(total_usage(&us_admin, "orders", "egress").await, expected_egress);
     wait_until("the other region has what was saved", async || !saved_reports_path.exists()).await;
-    assert_no_alarm(&us).await;
+    assert_no_alarm(&us_admin).await;
 }
 
 /// The time of the first usage reading in `system/usage` that shows a lane of `bytes` bytes.
 async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
     let stream =
         Some(v1::StreamRef { tenant: "system".into(), stream: meridian_access::USAGE_STREAM.into() });
-    let start = v1::SubscribeStart {
+    let subscribe_start = v1::SubscribeStart {
         stream,
-        from: Some(earliest()),
+        from: Some(from_earliest()),
         credit_bytes: AMPLE_CREDIT_BYTES,
         ..Default::default()
     };
-    let (batches, _) = SubscriptionReader::start(node, start).await.read_until_caught_up().await;
+    let (batches, _) = SubscriptionReader::start(node, subscribe_start).await.read_until_caught_up().await;
     let decode_records =
         |batch: v1::Batch| meridian_batch::decode(batch.batch, &meridian_batch::Limits::DEFAULT).unwrap();
     batches.into_iter().flat_map(decode_records).find_map(|record| {
@@ -261,15 +270,19 @@ async fn takes_final_reading_before_stopping() {
         .await;
     node.create_stream("orders", 1).await;
     node.publish_values("orders", 0, &["one"]).await;
-    let bytes = stored_bytes(&admin, "orders").await;
-    wait_until("the shard is read", async || first_reading_time(&node, bytes).await.is_some()).await;
+    let stream_stored_bytes = stored_bytes(&admin, "orders").await;
+    wait_until("the shard is read", async || first_reading_time(&node, stream_stored_bytes).await.is_some())
+        .await;
     node.publish_values("orders", 0, &["two"]).await;
-    let bytes = stored_bytes(&admin, "orders").await;
+    let stream_stored_bytes = stored_bytes(&admin, "orders").await;
     node.request_stop();
     node.wait_stopped().await;
     let stopped_at_ms = MidMonthClock.now().0;
 
     node.restart().await;
-    wait_until("the usage is reported", async || first_reading_time(&node, bytes).await.is_some()).await;
-    assert!(first_reading_time(&node, bytes).await <= Some(stopped_at_ms));
+    wait_until("the usage is reported", async || {
+        first_reading_time(&node, stream_stored_bytes).await.is_some()
+    })
+    .await;
+    assert!(first_reading_time(&node, stream_stored_bytes).await <= Some(stopped_at_ms));
 }

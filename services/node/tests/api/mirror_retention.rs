@@ -5,14 +5,14 @@ use meridian_wire::v1;
 
 use crate::support::*;
 
-/// Makes expired events disappear promptly, so that other regions cannot read them either.
+/// Configures a node to delete expired events promptly, so that they are also unavailable to other regions.
 pub fn enable_fast_retention(config: &mut NodeConfig) {
     config.storage.retention_check_every = Span::millis(100);
     config.storage.dropped_leaves_within = Span::millis(0);
 }
 
 /// The node's retention state for the lane written in `us`.
-async fn us_lane(node: &TestNode, stream: &str) -> v1::KeptLane {
+async fn us_lane_retention(node: &TestNode, stream: &str) -> v1::KeptLane {
     let request = v1::GetRetentionRequest { stream: Some(stream_ref(stream)), what_if: None };
     let Ok(response) = node.cluster().get_retention(request).await else { return v1::KeptLane::default() };
     let lanes = response.into_inner().lanes.into_iter();
@@ -21,7 +21,7 @@ async fn us_lane(node: &TestNode, stream: &str) -> v1::KeptLane {
 
 pub async fn wait_for_offset_range(node: &TestNode, stream: &str, first_offset: u64, end_offset: u64) {
     wait_until(&format!("{stream} is there from {first_offset} to {end_offset}"), async || {
-        let lane = us_lane(node, stream).await;
+        let lane = us_lane_retention(node, stream).await;
         (lane.first, lane.next) == (first_offset, end_offset)
     })
     .await;
@@ -42,8 +42,8 @@ async fn retains_events_until_mirrored() {
     eu.request_stop();
     eu.wait_stopped().await;
     us.publish_values("a", 0, &["x"; 10]).await;
-    wait_until("it is kept for eu", async || us.metric("meridian_held_bytes").await > 0).await;
-    let retained_lane = us_lane(&us, "a").await;
+    wait_until("it is kept for eu", async || us.read_metric("meridian_held_bytes").await > 0).await;
+    let retained_lane = us_lane_retention(&us, "a").await;
     assert!(
         retained_lane.first <= 3 && retained_lane.kept_from == 12 && retained_lane.is_held,
         "{retained_lane:?}"

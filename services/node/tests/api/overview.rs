@@ -51,7 +51,7 @@ async fn overview_covers_all_regions_and_keeps_last_report() {
     let mut nodes = TestNode::start_regions(&["us", "us-too", "eu", "ap"], merge_us_regions).await;
     nodes[0].create_stream("orders", 4).await;
     wait_until("eu knows the stream", async || {
-        nodes[2].publish(publish_request("orders", vec![value_event("x")])).await.is_ok()
+        nodes[2].publish(publish_request("orders", vec![event_with_value("x")])).await.is_ok()
     })
     .await;
     wait_until("us knows all of all", async || {
@@ -107,19 +107,19 @@ async fn serves_node_config_and_metrics_through_peer() {
         request.metadata_mut().insert(NODE_METADATA_KEY, "2".parse().unwrap());
         nodes[0].cluster().get_node(request).await.unwrap().into_inner()
     };
-    let info = get_node().await;
-    let node = info.node.unwrap();
+    let node_response = get_node().await;
+    let node = node_response.node.unwrap();
     assert_eq!((node.id, node.region.as_str(), node.live), (2, "eu", Some(true)));
     let config = &nodes[1].config;
-    assert_eq!(&NodeConfig::parse(&config.file, &info.configuration).unwrap(), config);
-    let metric_names = |text: &str| {
+    assert_eq!(&NodeConfig::parse(&config.file, &node_response.configuration).unwrap(), config);
+    let extract_type_lines = |text: &str| {
         let lines = text.lines().filter(|line| line.starts_with("# TYPE "));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     // A series appears only once its value is known, which can take a moment after startup.
     wait_until("both show the same", async || {
-        let served_metrics = metric_names(&nodes[1].admin_request("GET", "/metrics").await);
-        !served_metrics.is_empty() && served_metrics == metric_names(&get_node().await.metrics)
+        let served_metrics = extract_type_lines(&nodes[1].admin_request("GET", "/metrics").await);
+        !served_metrics.is_empty() && served_metrics == extract_type_lines(&get_node().await.metrics)
     })
     .await;
 }
@@ -129,26 +129,33 @@ async fn reports_disk_file_and_memory_condition() {
     let node = TestNode::start().await;
     let get_node = async |measure| {
         let request = v1::GetNodeRequest { measure, log_lines: 0 };
-        let info = node.cluster().get_node(request).await.unwrap().into_inner();
-        assert!(info.log.is_empty(), "the log was not requested");
-        info.condition.unwrap()
+        let node_info = node.cluster().get_node(request).await.unwrap().into_inner();
+        assert!(node_info.log.is_empty(), "the log was not requested");
+        node_info.condition.unwrap()
     };
-    let info = get_node(true).await;
-    let disk_syncs = info.disk_syncs.expect("the disk was probed");
+    let node_info = get_node(true).await;
+    let disk_syncs = node_info.disk_syncs.expect("the disk was probed");
     assert!(
         disk_syncs.count > 0 && disk_syncs.median_us > 0 && disk_syncs.p99_us >= disk_syncs.median_us,
         "{disk_syncs:?}"
     );
-    assert!(info.asked_at_ms > 0 && info.answered_at_ms >= info.asked_at_ms);
-    assert!(info.open_files < info.most_open_files && info.open_files.is_some(), "{info:?}");
-    assert!(info.memory_bound_bytes.is_some() && info.memory_bytes.is_some(), "{info:?}");
-    assert!(info.max_feature_level >= 5 && info.quarantined_frames == 0 && info.certificates.is_empty());
+    assert!(node_info.asked_at_ms > 0 && node_info.answered_at_ms >= node_info.asked_at_ms);
+    assert!(
+        node_info.open_files < node_info.most_open_files && node_info.open_files.is_some(),
+        "{node_info:?}"
+    );
+    assert!(node_info.memory_bound_bytes.is_some() && node_info.memory_bytes.is_some(), "{node_info:?}");
+    assert!(
+        node_info.max_feature_level >= 5
+            && node_info.quarantined_frames == 0
+            && node_info.certificates.is_empty()
+    );
     assert!(
         get_node(false).await.disk_syncs.is_some_and(|latest_syncs| latest_syncs.count >= disk_syncs.count),
         "it is remembered"
     );
     let snapshot = get_overview(&node).await;
-    assert_eq!((snapshot.feature_level, snapshot.catalog_voters), (info.max_feature_level, vec![1]));
+    assert_eq!((snapshot.feature_level, snapshot.catalog_voters), (node_info.max_feature_level, vec![1]));
 }
 
 /// A proxy in front of a peer listener that imitates release 0.1.0 by rejecting newer services.
@@ -208,6 +215,6 @@ async fn shows_partial_data_for_0_1_0_region() {
         (find_link(&snapshot, "us", "eu").reported_by.as_str(), find_link(&snapshot, "us", "eu").rate),
         ("eu", None)
     );
-    // The proxied region's own requests are unaffected.
+    // The proxy makes `eu` look like release 0.1.0 only to `us`, so `eu` still gets the report of `us`.
     assert!(find_region(&get_overview(&nodes[1]).await, "us").unreachable.is_empty());
 }

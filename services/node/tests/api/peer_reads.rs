@@ -23,7 +23,7 @@ fn read_client(node: &TestNode) -> ReadServiceClient<Channel> {
 
 /// Builds the header of a peer read call. The node is both the sender and the target, because it is alone in its
 /// region.
-async fn read_call(node: &TestNode) -> v1::ReadCall {
+async fn valid_read_call(node: &TestNode) -> v1::ReadCall {
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     let from = v1::Hello {
         cluster_uuid: topology.cluster_uuid.clone(),
@@ -38,7 +38,7 @@ async fn read_call(node: &TestNode) -> v1::ReadCall {
     v1::ReadCall { from: Some(from), to_node: 1 }
 }
 
-fn shards() -> Vec<ShardId> {
+fn all_shard_ids() -> Vec<ShardId> {
     (0..SHARD_COUNT).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }).collect()
 }
 
@@ -49,9 +49,9 @@ fn shard_refs(shards: &[ShardId]) -> Vec<v1::ShardRef> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_unknown_or_misaddressed_peers() {
     let node = TestNode::start().await;
-    let valid_call = read_call(&node).await;
-    let read_extents = async |call: Option<v1::ReadCall>| {
-        let request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
+    let valid_call = valid_read_call(&node).await;
+    let read_extents = async |altered_call: Option<v1::ReadCall>| {
+        let request = v1::ReadExtentsRequest { call: altered_call, ..v1::ReadExtentsRequest::default() };
         read_client(&node).read_extents(request).await.map(drop).map_err(|status| status.code())
     };
     assert_eq!(read_extents(Some(valid_call.clone())).await, Ok(()));
@@ -62,12 +62,12 @@ async fn rejects_unknown_or_misaddressed_peers() {
         |hello: &mut v1::Hello| hello.node = 7,
         |hello: &mut v1::Hello| hello.region = "eu".to_owned(),
     ] {
-        let mut call = valid_call.clone();
-        change(call.from.as_mut().unwrap());
-        invalid_calls.push(Some(call));
+        let mut altered_call = valid_call.clone();
+        change(altered_call.from.as_mut().unwrap());
+        invalid_calls.push(Some(altered_call));
     }
-    for call in invalid_calls {
-        assert_eq!(read_extents(call.clone()).await, Err(Code::PermissionDenied), "{call:?}");
+    for altered_call in invalid_calls {
+        assert_eq!(read_extents(altered_call.clone()).await, Err(Code::PermissionDenied), "{altered_call:?}");
     }
 }
 
@@ -77,10 +77,10 @@ async fn serves_local_shards_and_reports_others() {
     let stream = node.create_stream("a", 2).await;
     node.create_stream("other", 2).await;
     node.publish_values("a", 0, &["one", "two", "three"]).await;
-    let (mut client, call) = (read_client(&node), Some(read_call(&node).await));
+    let (mut client, call) = (read_client(&node), Some(valid_read_call(&node).await));
     let foreign_shard = ShardId { origin: Origin::first(RegionId(9)), no: ShardNo(0) };
     let (shards, foreign_shard_refs) =
-        (shard_refs(&[shards(), vec![foreign_shard]].concat()), shard_refs(&[foreign_shard]));
+        (shard_refs(&[all_shard_ids(), vec![foreign_shard]].concat()), shard_refs(&[foreign_shard]));
 
     let request = v1::ReadExtentsRequest {
         call: call.clone(),
@@ -122,8 +122,8 @@ async fn serves_local_shards_and_reports_others() {
     let request = v1::DigestLaneRequest { stream: Some(stream_ref("a")), lane, start: 0, end: 3 };
     assert_eq!(node.cluster().digest_lane(request).await.unwrap().into_inner(), digest);
 
-    // Digest several ranges at once. Lanes that the node does not serve are reported as unreachable, also by
-    // `ClusterService`.
+    // Request the digests of several ranges at once. Both `ReadService` and `ClusterService` report a lane that the
+    // node does not serve as unreachable.
     let lane_range = |lane| v1::LaneRange { lane, start: 0, end: 3, of_batches: false };
     let request = v1::ReadDigestsRequest {
         call: call.clone(),
@@ -142,8 +142,9 @@ async fn serves_local_shards_and_reports_others() {
         collect_digests(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
     assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), expected_digests);
-    let other = lane.map(|lane| v1::Lane { stream_id: stream.id + 1, ..lane });
-    let request = v1::DigestLanesRequest { stream: Some(stream_ref("a")), ranges: vec![lane_range(other)] };
+    let other_stream_lane = lane.map(|lane| v1::Lane { stream_id: stream.id + 1, ..lane });
+    let request =
+        v1::DigestLanesRequest { stream: Some(stream_ref("a")), ranges: vec![lane_range(other_stream_lane)] };
     let result = node.cluster().digest_lanes(request).await.map(drop).map_err(api_error);
     assert_eq!(result.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
 
@@ -152,12 +153,12 @@ async fn serves_local_shards_and_reports_others() {
     let watch_request = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
     requests.send(watch_request).await.unwrap();
     let mut updates = client.watch_lanes(ReceiverStream::new(request_receiver)).await.unwrap().into_inner();
-    let mut next_report = async || {
+    let mut receive_report = async || {
         let response =
             tokio::time::timeout(TEST_TIMEOUT, updates.message()).await.expect("an update in time");
         response.unwrap().expect("the watch stays open")
     };
-    let report = next_report().await;
+    let report = receive_report().await;
     let no_lanes: Vec<v1::Lane> = vec![];
     assert_eq!(
         (report.here.len(), report.not_here, report.grown),
@@ -165,15 +166,15 @@ async fn serves_local_shards_and_reports_others() {
     );
     node.publish_values("other", 0, &["not watched"]).await;
     node.publish_values("a", 1, &["four"]).await;
-    let report = next_report().await;
+    let report = receive_report().await;
     let lanes: Vec<u32> = report.grown.iter().map(|lane| lane.partition).collect();
     assert_eq!((lanes, report.here.len()), (vec![1], 0));
     // A shard that was removed from the watch is no longer reported.
     let no = shard_of(StreamId(stream.id), Partition(1), SHARD_COUNT);
     let unwatched_shard = ShardId { origin: Origin::first(RegionId(1)), no };
-    let other =
+    let other_stream_lane =
         (2..64).map(Partition).find(|partition| shard_of(StreamId(stream.id), *partition, SHARD_COUNT) != no);
-    let other = other.expect("a partition of another shard").0;
+    let other_stream_lane = other_stream_lane.expect("a partition of another shard").0;
     let settings = Some(v1::StreamSettings { partitions: 64, ..v1::StreamSettings::default() });
     let update_request = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
@@ -191,11 +192,11 @@ async fn serves_local_shards_and_reports_others() {
     let watch_request =
         v1::WatchLanesRequest { watch: rewatched_shards.clone(), ..v1::WatchLanesRequest::default() };
     requests.send(watch_request).await.unwrap();
-    assert_eq!(next_report().await.here, rewatched_shards);
+    assert_eq!(receive_report().await.here, rewatched_shards);
     node.publish_values("a", 1, &["five"]).await;
-    node.publish_values("a", other, &["six"]).await;
-    let report = next_report().await;
-    assert_eq!(report.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other]);
+    node.publish_values("a", other_stream_lane, &["six"]).await;
+    let report = receive_report().await;
+    assert_eq!(report.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other_stream_lane]);
 }
 
 /// Collects the digest outcomes by range index, ignoring progress messages.
@@ -214,5 +215,5 @@ async fn collect_digests(mut responses: Streaming<v1::DigestLanesResponse>) -> B
 }
 
 fn shards_without(unwatched_shard: ShardId) -> Vec<ShardId> {
-    shards().into_iter().filter(|shard| *shard != unwatched_shard).collect()
+    all_shard_ids().into_iter().filter(|shard| *shard != unwatched_shard).collect()
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
-use meridian_node::config::{NodeConfig, PeerMode, Span, TlsSection};
+use meridian_node::config::{NodeConfig, PeerTlsMode, Span, TlsSection};
 use meridian_tls::{
     CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, NodeName, ServerIdentity,
     TlsFiles, Validity,
@@ -21,31 +21,32 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::support::{TestNode, api_error, assert_reason, publish_request, value_event, wait_until};
+use crate::support::{TestNode, api_error, assert_reason, event_with_value, publish_request, wait_until};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 fn new_authority() -> CertificateAuthority {
-    CertificateAuthority::new("example.com", Validity::lasting(DAY)).unwrap()
+    CertificateAuthority::new("example.com", Validity::from_now_for(DAY)).unwrap()
 }
 
 /// Issues a node certificate into `dir`.
 fn issue_certificate(authority: &CertificateAuthority, dir: &Path, name: NodeName) -> TlsFiles {
-    let ca = dir.join("ca.crt");
-    std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
-    let issued = authority.issue(&CertificateSubject::Node(name), Validity::lasting(DAY)).unwrap();
-    TlsFiles { ca: Some(ca), ..issued.write(dir, &format!("node-{}", name.node)).unwrap() }
+    let ca_path = dir.join("ca.crt");
+    std::fs::write(&ca_path, authority.certificate_and_key().certificate).unwrap();
+    let issued_certificate =
+        authority.issue(&CertificateSubject::Node(name), Validity::from_now_for(DAY)).unwrap();
+    TlsFiles { ca: Some(ca_path), ..issued_certificate.write(dir, &format!("node-{}", name.node)).unwrap() }
 }
 
 /// Configures a node to require TLS between nodes.
 fn enable_peer_tls(authority: &CertificateAuthority, config: &mut NodeConfig) {
     let name = NodeName { cluster: config.cluster.uuid, node: config.node.id };
-    let files = issue_certificate(authority, config.file.parent().unwrap(), name);
+    let certificate_files = issue_certificate(authority, config.file.parent().unwrap(), name);
     config.tls = TlsSection {
-        peer_cert: files.certificate,
-        peer_key: files.key,
-        peer_ca: files.ca,
-        peer_mode: Some(PeerMode::Require),
+        peer_cert: certificate_files.certificate,
+        peer_key: certificate_files.key,
+        peer_ca: certificate_files.ca,
+        peer_mode: Some(PeerTlsMode::Require),
         ..TlsSection::default()
     };
 }
@@ -83,17 +84,21 @@ async fn mirroring_survives_connection_renewal() {
     }
     wait_until("eu has it all", async || nodes[1].end_offset("orders", 0).await == published_count).await;
     // Wait, because the link may be renewing its connection at this moment.
-    wait_until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1)
-        .await;
+    wait_until("the link is live", async || {
+        nodes[1].read_metric("meridian_link_live{source=\"us\"}").await == 1
+    })
+    .await;
     for node in &nodes {
-        assert_eq!(node.metric("meridian_refused_handshakes{listener=\"peer\"}").await, 0);
-        let seconds_left =
-            node.metric("meridian_certificate_expires_seconds{listener=\"peer\",certificate=\"own\"}").await;
+        assert_eq!(node.read_metric("meridian_refused_handshakes{listener=\"peer\"}").await, 0);
+        let seconds_left = node
+            .read_metric("meridian_certificate_expires_seconds{listener=\"peer\",certificate=\"own\"}")
+            .await;
         assert!((80_000..=86_400).contains(&seconds_left), "{seconds_left}");
     }
 }
 
-/// Each node leads some of the shards, and forwards publishes for the others.
+/// Publishes cross the peer connection, because each node leads only some shards and forwards the publishes for the
+/// remaining shards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_survive_peer_connection_renewal() {
     let authority = new_authority();
@@ -107,14 +112,14 @@ async fn publishes_survive_peer_connection_renewal() {
     })
     .await;
     nodes[0].create_stream("orders", 8).await;
-    let handshake_count = async || nodes[0].metric("meridian_handshakes{listener=\"peer\"}").await;
+    let handshake_count = async || nodes[0].read_metric("meridian_handshakes{listener=\"peer\"}").await;
     let (handshakes_before, start) = (handshake_count().await, Instant::now());
     let publishers = (0..8).map(|partition| {
         let mut events = nodes[partition as usize % 2].events();
         tokio::spawn(async move {
             let mut published_count = 0;
             while start.elapsed() < Duration::from_secs(6) {
-                let event = v1::Event { partition: Some(partition), ..value_event("x") };
+                let event = v1::Event { partition: Some(partition), ..event_with_value("x") };
                 events.publish(publish_request("orders", vec![event])).await.unwrap();
                 published_count += 1;
             }
@@ -162,15 +167,15 @@ async fn greeting_must_match_certificate() {
         to_node: 1,
         ..v1::RaftHeader::default()
     };
-    let rejected = |method: &str, result: Result<(), Status>| {
+    let assert_rejected = |method: &str, result: Result<(), Status>| {
         let error: ApiError = api_error(result.expect_err(method));
         assert_eq!(error.reason, Reason::PeerRefused, "{method}: {error}");
         assert!(error.message.contains("node 1 presented the certificate of node 2"), "{method}: {error}");
     };
     let greet_result = PeerServiceClient::new(node_two_channel.clone()).greet(hello.clone()).await;
-    rejected("greet", greet_result.map(drop));
+    assert_rejected("greet", greet_result.map(drop));
     let hello_message = v1::LinkRequest { request: Some(v1::link_request::Request::Hello(hello.clone())) };
-    rejected(
+    assert_rejected(
         "link",
         PeerServiceClient::new(node_two_channel.clone())
             .link(tokio_stream::once(hello_message))
@@ -178,7 +183,7 @@ async fn greeting_must_match_certificate() {
             .map(drop),
     );
     let hello_message = v1::Word { word: Some(v1::word::Word::Hello(hello.clone())) };
-    rejected(
+    assert_rejected(
         "speak",
         RegionServiceClient::new(node_two_channel.clone())
             .speak(tokio_stream::once(hello_message))
@@ -187,23 +192,23 @@ async fn greeting_must_match_certificate() {
     );
     let address_check_result =
         AddressServiceClient::new(node_two_channel.clone()).check_addresses(hello.clone()).await;
-    rejected("check_addresses", address_check_result.map(drop));
+    assert_rejected("check_addresses", address_check_result.map(drop));
     let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
     let read_request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
-    rejected(
+    assert_rejected(
         "read",
         ReadServiceClient::new(node_two_channel.clone()).read_extents(read_request).await.map(drop),
     );
     let vote_request = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
-    rejected("vote", RaftServiceClient::new(node_two_channel).vote(vote_request).await.map(drop));
+    assert_rejected("vote", RaftServiceClient::new(node_two_channel).vote(vote_request).await.map(drop));
 
     // Clients from another cluster, and plaintext clients, fail at the TLS handshake.
-    let foreign_peer = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
-    let foreign_peer = peer_channel(&node, issue_certificate(&authority, dir, foreign_peer));
+    let foreign_peer_channel = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
+    let foreign_peer_channel = peer_channel(&node, issue_certificate(&authority, dir, foreign_peer_channel));
     let plaintext_channel =
         Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
     for (channel, expected) in
-        [(foreign_peer, "is not valid for this port"), (plaintext_channel, "plaintext on a TLS port")]
+        [(foreign_peer_channel, "is not valid for this port"), (plaintext_channel, "plaintext on a TLS port")]
     {
         let status = PeerServiceClient::new(channel).greet(v1::Hello::default()).await.unwrap_err();
         let (mut message, mut source) = (status.to_string(), std::error::Error::source(&status));
@@ -213,8 +218,8 @@ async fn greeting_must_match_certificate() {
         }
         assert!(message.contains(expected), "{expected}: {message}");
     }
-    let rejected = async || node.metric("meridian_refused_handshakes{listener=\"peer\"}").await;
-    wait_until("both are counted", async || rejected().await >= 2).await;
+    let assert_rejected = async || node.read_metric("meridian_refused_handshakes{listener=\"peer\"}").await;
+    wait_until("both are counted", async || assert_rejected().await >= 2).await;
 }
 
 /// A removed node is rejected even though its certificate is still valid.

@@ -23,11 +23,11 @@ struct PlainReader {
 impl PlainReader {
     async fn open(node: &TestNode, start: v1::SubscribeStart) -> Result<Self, Status> {
         let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..start };
-        let (requests, outgoing) = mpsc::channel(1024);
+        let (requests, request_stream) = mpsc::channel(1024);
         requests.send(v1::SubscribeRequest { request: Some(RequestKind::Start(start)) }).await.unwrap();
-        let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
+        let request_stream = tokio_stream::wrappers::ReceiverStream::new(request_stream);
         // Use tonic's default limit of 4 MiB per message.
-        let responses = EventServiceClient::new(node.connect()).subscribe(outgoing).await?;
+        let responses = EventServiceClient::new(node.connect()).subscribe(request_stream).await?;
         Ok(Self { requests, responses: responses.into_inner() })
     }
 
@@ -69,14 +69,14 @@ fn events_format_start(credit_bytes: u64) -> v1::SubscribeStart {
 async fn splits_batch_larger_than_message_limit() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
-    let event = value_event(&"x".repeat(700));
+    let event = event_with_value(&"x".repeat(700));
     node.publish(publish_request("a", vec![event; 10_000])).await.unwrap();
     node.publish_values("a", 0, &["after"]).await;
     let min_bytes: usize = 7_000_000;
     for (max_message_bytes, expected_batches) in [(0, 3), (16 << 20, 2)] {
-        let start =
+        let subscribe_start =
             v1::SubscribeStart { credit_bytes: 1 << 30, max_message_bytes, ..v1::SubscribeStart::default() };
-        let mut reader = PlainReader::open(&node, start).await.unwrap();
+        let mut reader = PlainReader::open(&node, subscribe_start).await.unwrap();
         let (mut batch_sizes, mut next_offset) = (Vec::new(), 0);
         loop {
             match reader.responses.message().await {
@@ -89,7 +89,8 @@ async fn splits_batch_larger_than_message_limit() {
                     Response::Mark(mark) if mark.caught_up => break,
                     _ => {}
                 },
-                // The client declared a higher message limit than it has, and so received an oversized message.
+                // The client declared a message size limit above the one that it enforces, and so rejects the
+                // oversized message that it receives.
                 Err(status) => {
                     assert_eq!(
                         (max_message_bytes > 0, status.code()),
@@ -121,7 +122,7 @@ async fn reads_events_without_batch_decoder() {
         headers: vec![header.clone()],
         timestamp_ms: Some(7),
         partition: Some(1),
-        ..value_event("one")
+        ..event_with_value("one")
     };
     node.publish(publish_request("a", vec![event])).await.unwrap();
     // Compress the batch, as a Kafka client would.
@@ -162,7 +163,8 @@ async fn reads_events_without_batch_decoder() {
     assert_eq!(events.iter().map(|(_, event)| event.offset).collect::<Vec<_>>(), [5000]);
 }
 
-/// A plain client cannot build cursors, so the node must send them during a long read.
+/// A plain gRPC client, without the SDK, cannot compute cursors from the events, so the node must send cursors during a
+/// long read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sends_cursors_while_events_flow() {
     let node = TestNode::start().await;

@@ -12,9 +12,12 @@ async fn returns_position_for_every_event() {
     let stream = node.create_stream("a", 4).await;
     let events: Vec<v1::Event> = (0..40)
         .map(|n| match n % 3 {
-            0 => v1::Event { key: Some(Bytes::from(format!("k{}", n % 7))), ..value_event(&n.to_string()) },
-            1 => v1::Event { partition: Some(n % 4), ..value_event(&n.to_string()) },
-            _ => value_event(&n.to_string()),
+            0 => v1::Event {
+                key: Some(Bytes::from(format!("k{}", n % 7))),
+                ..event_with_value(&n.to_string())
+            },
+            1 => v1::Event { partition: Some(n % 4), ..event_with_value(&n.to_string()) },
+            _ => event_with_value(&n.to_string()),
         })
         .collect();
     let mut end_offsets = [0u64; 4];
@@ -24,7 +27,7 @@ async fn returns_position_for_every_event() {
         assert_eq!(results.len(), events.len(), "one result for each event, in their order");
         let mut keyless_partition = None;
         for (event, result) in events.iter().zip(&results) {
-            let position = position(result).unwrap();
+            let position = published_position(result).unwrap();
             let lane = position.lane.unwrap();
             assert_eq!(
                 (lane.stream_id, lane.origin),
@@ -53,9 +56,17 @@ async fn returns_position_for_every_event() {
 async fn partial_failure_is_reported_per_event() {
     let node = TestNode::start().await;
     node.create_stream("a", 2).await;
-    let event_for = |partition| v1::Event { partition: Some(partition), ..value_event("x") };
+    let event_for_partition = |partition| v1::Event { partition: Some(partition), ..event_with_value("x") };
     let results = node
-        .publish(publish_request("a", vec![event_for(0), event_for(9), event_for(1), event_for(9)]))
+        .publish(publish_request(
+            "a",
+            vec![
+                event_for_partition(0),
+                event_for_partition(9),
+                event_for_partition(1),
+                event_for_partition(9),
+            ],
+        ))
         .await
         .unwrap();
     assert_eq!(results.len(), 4);
@@ -106,14 +117,14 @@ async fn pipelined_batches_keep_their_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_batch_stream_releases_its_budget() {
     let node = TestNode::start_with(|config| {
-        config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::mib(16);
+        config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::from_mib(16);
     })
     .await;
     let name = "n".repeat(249);
     node.create_stream(&name, 1).await;
-    let (requests, outgoing) = tokio::sync::mpsc::channel(64);
-    let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut responses = node.events().publish_batches(outgoing).await.unwrap().into_inner();
+    let (requests, request_stream) = tokio::sync::mpsc::channel(64);
+    let request_stream = tokio_stream::wrappers::ReceiverStream::new(request_stream);
+    let mut responses = node.events().publish_batches(request_stream).await.unwrap().into_inner();
     let batch = batch_of(&["x"], None);
     let sender_task = tokio::spawn({
         let name = name.clone();
@@ -130,6 +141,8 @@ async fn long_batch_stream_releases_its_budget() {
         responses.message().await.unwrap().unwrap();
     }
     let _open_request_stream = sender_task.await.unwrap();
-    wait_until("no bytes stay behind", async || node.metric("meridian_request_bytes_in_hand").await == 0)
-        .await;
+    wait_until("no bytes stay behind", async || {
+        node.read_metric("meridian_request_bytes_in_hand").await == 0
+    })
+    .await;
 }

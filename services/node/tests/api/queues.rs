@@ -27,11 +27,11 @@ mod teams;
 
 const MAX_WAIT_MS: u64 = 20_000;
 
-fn queues(node: &TestNode) -> QueueServiceClient<Channel> {
+fn queue_client(node: &TestNode) -> QueueServiceClient<Channel> {
     QueueServiceClient::new(node.channel.clone())
 }
 
-fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
+fn group_client(node: &TestNode) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(node.channel.clone())
 }
 
@@ -57,12 +57,12 @@ async fn receive(
 }
 
 async fn receive_one(node: &TestNode, request: v1::ReceiveRequest) -> v1::LeasedEvent {
-    let mut events = receive(queues(node), request).await.unwrap();
+    let mut events = receive(queue_client(node), request).await.unwrap();
     assert_eq!(events.len(), 1);
     events.remove(0)
 }
 
-async fn settle(
+async fn settle_event(
     mut queues: QueueServiceClient<Channel>,
     leased_event: &v1::LeasedEvent,
     outcome: Outcome,
@@ -88,22 +88,22 @@ async fn put_queue(node: &TestNode, settings: v1::QueueSettings) -> v1::PutQueue
         settings: Some(settings),
         ..v1::PutQueueRequest::default()
     };
-    queues(node).put_queue(request).await.unwrap().into_inner()
+    queue_client(node).put_queue(request).await.unwrap().into_inner()
 }
 
 async fn get_group(node: &TestNode) -> v1::Group {
     let request = v1::GetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
-    groups(node).get_group(request).await.unwrap().into_inner().group.unwrap()
+    group_client(node).get_group(request).await.unwrap().into_inner().group.unwrap()
 }
 
-async fn event_state(node: &TestNode, leased_event: &v1::LeasedEvent) -> v1::GetQueuedEventResponse {
+async fn get_queued_event(node: &TestNode, leased_event: &v1::LeasedEvent) -> v1::GetQueuedEventResponse {
     let request = v1::GetQueuedEventRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         lane: leased_event.lane,
         offset: leased_event.event.as_ref().unwrap().offset,
     };
-    queues(node).get_queued_event(request).await.unwrap().into_inner()
+    queue_client(node).get_queued_event(request).await.unwrap().into_inner()
 }
 
 fn leased_value(leased_event: &v1::LeasedEvent) -> &[u8] {
@@ -115,14 +115,14 @@ async fn concurrent_workers_handle_each_job_once() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 3).await;
     for partition in 0..3 {
-        // Publish one batch, to show that its events are distributed individually.
+        // Publish a partition's jobs as one batch, to show that the queue still leases each event separately.
         let job_event =
-            |job| v1::Event { partition: Some(partition), ..value_event(&format!("{partition}/{job}")) };
+            |job| v1::Event { partition: Some(partition), ..event_with_value(&format!("{partition}/{job}")) };
         node.publish(publish_request("jobs", (0..40).map(job_event).collect())).await.unwrap();
     }
     let (barrier, settled_count) = (Arc::new(Barrier::new(6)), Arc::new(AtomicUsize::new(0)));
     let workers = (0..6).map(|number| {
-        let (queues, barrier, settled_count) = (queues(&node), barrier.clone(), settled_count.clone());
+        let (queues, barrier, settled_count) = (queue_client(&node), barrier.clone(), settled_count.clone());
         tokio::spawn(async move {
             let mut handled_jobs = Vec::new();
             while settled_count.load(Ordering::Relaxed) < 120 {
@@ -137,7 +137,7 @@ async fn concurrent_workers_handle_each_job_once() {
                 }
                 assert_eq!(leased_event.tries, 1);
                 handled_jobs.push(leased_value(&leased_event).to_vec());
-                settle(queues.clone(), &leased_event, Outcome::Done(true)).await.unwrap();
+                settle_event(queues.clone(), &leased_event, Outcome::Done(true)).await.unwrap();
                 settled_count.fetch_add(1, Ordering::Relaxed);
             }
             handled_jobs
@@ -157,14 +157,14 @@ async fn concurrent_workers_handle_each_job_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lease_expires_and_survives_restart() {
+async fn short_lease_expires_and_long_lease_survives_restart() {
     let mut node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["long", "done", "short"]).await;
     let long_lease_job =
         receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
     let completed_job = receive_one(&node, receive_request("a")).await;
-    settle(queues(&node), &completed_job, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&node), &completed_job, Outcome::Done(true)).await.unwrap();
     let short_lease_job =
         receive_one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..receive_request("a") }).await;
     assert_eq!(
@@ -173,20 +173,21 @@ async fn lease_expires_and_survives_restart() {
     );
     let redelivered_job = receive_one(&node, receive_request("b")).await;
     assert_eq!((leased_value(&redelivered_job), redelivered_job.tries), (&b"short"[..], 2));
-    let expired_settle_result = settle(queues(&node), &short_lease_job, Outcome::Done(true)).await;
+    let expired_settle_result =
+        settle_event(queue_client(&node), &short_lease_job, Outcome::Done(true)).await;
     assert_reason(expired_settle_result, Reason::LeaseLost, "it is another's");
-    settle(queues(&node), &redelivered_job, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&node), &redelivered_job, Outcome::Done(true)).await.unwrap();
 
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
-    let job_state = event_state(&node, &long_lease_job).await;
+    let job_state = get_queued_event(&node, &long_lease_job).await;
     assert_eq!((job_state.state(), job_state.worker.as_str()), (State::Leased, "a"));
     node.publish_values("jobs", 0, &["new"]).await;
     let new_job = receive_one(&node, receive_request("b")).await;
     assert_eq!(leased_value(&new_job), b"new", "what is done or leased does not come again");
-    settle(queues(&node), &long_lease_job, Outcome::Done(true)).await.unwrap();
-    settle(queues(&node), &new_job, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&node), &long_lease_job, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&node), &new_job, Outcome::Done(true)).await.unwrap();
     assert_eq!(get_group(&node).await.lag.unwrap().events, 0);
 }
 
@@ -208,12 +209,12 @@ async fn queue_resumes_after_restart_without_requests() {
 
 /// Reads all events of a stream.
 async fn read_all(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
-    let start = v1::SubscribeStart {
+    let subscribe_start = v1::SubscribeStart {
         stream: Some(stream_ref(stream)),
         format: v1::subscribe_start::Format::Events.into(),
         ..v1::SubscribeStart::default()
     };
-    let mut responses = node.events().read(start).await.unwrap().into_inner();
+    let mut responses = node.events().read(subscribe_start).await.unwrap().into_inner();
     let mut stored_events = Vec::new();
     loop {
         let response =
@@ -234,9 +235,11 @@ async fn dead_letters_large_event_intact() {
     let request = v1::CreateStreamRequest { stream: Some(stream_ref("jobs")), settings, timeout_ms: 0 };
     node.streams().create_stream(request).await.unwrap();
     put_queue(&node, v1::QueueSettings::default()).await;
-    node.publish(publish_request("jobs", vec![value_event(&"x".repeat(2 * EVENT_BYTES))])).await.unwrap();
+    node.publish(publish_request("jobs", vec![event_with_value(&"x".repeat(2 * EVENT_BYTES))]))
+        .await
+        .unwrap();
     let leased_event = receive_one(&node, receive_request("a")).await;
-    settle(queues(&node), &leased_event, Outcome::Reject("too much".into())).await.unwrap();
+    settle_event(queue_client(&node), &leased_event, Outcome::Reject("too much".into())).await.unwrap();
     wait_until("it is in the dead letters", async || {
         let group = get_group(&node).await;
         group.lag.unwrap().events == 0 && group.queue_counts.unwrap().dead == 1
@@ -262,16 +265,20 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
         if leased_value(&leased_event) == b"impossible" {
             // The job with the value `impossible` is delivered while the other job waits for its retry. Reject it
             // permanently.
-            settle(queues(&node), &leased_event, Outcome::Reject("no such customer".into())).await.unwrap();
+            settle_event(queue_client(&node), &leased_event, Outcome::Reject("no such customer".into()))
+                .await
+                .unwrap();
             leased_event = receive_one(&node, receive_request("a")).await;
         }
         assert_eq!((leased_value(&leased_event), leased_event.tries), (&b"fails"[..], tries));
         let give_back = v1::GiveBack { reason: "the bank is closed".into(), ..v1::GiveBack::default() };
-        settle(queues(&node), &leased_event, Outcome::GiveBack(give_back)).await.unwrap();
+        settle_event(queue_client(&node), &leased_event, Outcome::GiveBack(give_back)).await.unwrap();
     }
-    if state_at(&node, 1).await != State::Dead {
+    if queue_state_at_offset(&node, 1).await != State::Dead {
         let leased_event = receive_one(&node, receive_request("a")).await;
-        settle(queues(&node), &leased_event, Outcome::Reject("no such customer".into())).await.unwrap();
+        settle_event(queue_client(&node), &leased_event, Outcome::Reject("no such customer".into()))
+            .await
+            .unwrap();
     }
     wait_until("both are in the dead letters", async || {
         let group = get_group(&node).await;
@@ -279,7 +286,7 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     })
     .await;
     let dead_letters = read_all(&node, "jobs.billing.dead").await;
-    let header = |dead_letter: &v1::StoredEvent, key: &str| {
+    let header_value = |dead_letter: &v1::StoredEvent, key: &str| {
         let header = dead_letter.headers.iter().find(|header| header.key == key).expect("a header");
         String::from_utf8(header.value.clone().unwrap().to_vec()).unwrap()
     };
@@ -287,7 +294,7 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
         .iter()
         .map(|dead_letter| {
             let actual_dead_letters = ["offset", "tries", "reason"]
-                .map(|field| header(dead_letter, &format!("meridian-dead-{field}")));
+                .map(|field| header_value(dead_letter, &format!("meridian-dead-{field}")));
             (dead_letter.value.clone().unwrap().to_vec(), actual_dead_letters)
         })
         .collect();
@@ -296,29 +303,32 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
         (b"impossible".to_vec(), ["1", "1", "no such customer"].map(str::to_owned)),
     ];
     assert_eq!((dead_letters.len(), actual_dead_letters), (2, BTreeSet::from(expected_dead_letters)));
-    assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
+    assert_eq!(
+        (queue_state_at_offset(&node, 0).await, queue_state_at_offset(&node, 1).await),
+        (State::Dead, State::Dead)
+    );
 
-    assert_eq!(redrive(&node, "one").await, (2, 0));
-    assert_eq!(redrive(&node, "one").await, (2, 0), "it is the same call");
+    assert_eq!(redrive_dead_letters(&node, "one").await, (2, 0));
+    assert_eq!(redrive_dead_letters(&node, "one").await, (2, 0), "it is the same call");
     for _ in 0..2 {
         let leased_event = receive_one(&node, receive_request("a")).await;
         assert_eq!(leased_event.tries, 1);
-        settle(queues(&node), &leased_event, Outcome::Done(true)).await.unwrap();
+        settle_event(queue_client(&node), &leased_event, Outcome::Done(true)).await.unwrap();
     }
-    assert_eq!(redrive(&node, "").await, (0, 0), "each letter is driven once");
+    assert_eq!(redrive_dead_letters(&node, "").await, (0, 0), "each letter is driven once");
     assert_eq!(get_group(&node).await.queue_counts, Some(v1::QueueCounts::default()));
-    assert_eq!(state_at(&node, 0).await, State::Done);
+    assert_eq!(queue_state_at_offset(&node, 0).await, State::Done);
 }
 
 /// Redrives the queue's dead letters. Returns the number of events redriven and the number no longer retained.
-async fn redrive(node: &TestNode, call_id: &'static str) -> (u32, u32) {
+async fn redrive_dead_letters(node: &TestNode, call_id: &'static str) -> (u32, u32) {
     let request = v1::RedriveRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         call_id: call_id.into(),
         ..v1::RedriveRequest::default()
     };
-    let response = queues(node).redrive(request).await.unwrap().into_inner();
+    let response = queue_client(node).redrive(request).await.unwrap().into_inner();
     (response.redriven, response.gone)
 }
 
@@ -336,16 +346,19 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
         node.create_stream(stream, 1).await;
         put_queue(&node, v1::QueueSettings { dead_letters: stream.into(), ..Default::default() }).await;
         let leased_event = receive_one(&node, receive_request("a")).await;
-        settle(queues(&node), &leased_event, Outcome::Reject("never".into())).await.unwrap();
+        settle_event(queue_client(&node), &leased_event, Outcome::Reject("never".into())).await.unwrap();
         wait_until("it is in the dead letters", async || has_counts(2 - dead, dead, 0).await).await;
     }
-    assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
-    assert_eq!(redrive(&node, "").await, (2, 0), "of both streams");
+    assert_eq!(
+        (queue_state_at_offset(&node, 0).await, queue_state_at_offset(&node, 1).await),
+        (State::Dead, State::Dead)
+    );
+    assert_eq!(redrive_dead_letters(&node, "").await, (2, 0), "of both streams");
 
     let (first_job, second_job) =
         (receive_one(&node, receive_request("a")).await, receive_one(&node, receive_request("a")).await);
-    settle(queues(&node), &first_job, Outcome::Done(true)).await.unwrap();
-    settle(queues(&node), &second_job, Outcome::Reject("never".into())).await.unwrap();
+    settle_event(queue_client(&node), &first_job, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&node), &second_job, Outcome::Reject("never".into())).await.unwrap();
     wait_until("one is dead again", async || {
         read_all(&node, "two").await.len() == 2 && has_counts(0, 1, 0).await
     })
@@ -354,7 +367,7 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
     node.streams().delete_stream(delete_request).await.unwrap();
     wait_until("its letter is gone", async || has_counts(0, 0, 1).await).await;
     node.create_stream("two", 1).await;
-    assert_eq!(redrive(&node, "").await, (0, 0));
+    assert_eq!(redrive_dead_letters(&node, "").await, (0, 0));
     assert!(has_counts(0, 0, 0).await, "nobody has to hear of it again");
 }
 
@@ -369,7 +382,7 @@ async fn trimmed_dead_letters_are_not_counted() {
     node.publish_values("jobs", 0, &["a", "b"]).await;
     for count in 1..=2 {
         let leased_event = receive_one(&node, receive_request("a")).await;
-        settle(queues(&node), &leased_event, Outcome::Reject("never".into())).await.unwrap();
+        settle_event(queue_client(&node), &leased_event, Outcome::Reject("never".into())).await.unwrap();
         // Keep each dead letter in its own batch, because trims delete whole batches.
         wait_until("it is in the dead letters", async || read_all(&node, "dead").await.len() == count).await;
     }
@@ -391,11 +404,11 @@ async fn waiting_worker_is_notified_of_stream_deletion() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     put_queue(&node, v1::QueueSettings::default()).await;
-    let pending_receive = tokio::spawn(receive(queues(&node), receive_request("a")));
+    let pending_receive = tokio::spawn(receive(queue_client(&node), receive_request("a")));
     // Let the request start waiting before the stream is deleted.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("jobs")), ..Default::default() };
-    node.streams().delete_stream(delete).await.unwrap();
+    let delete_request = v1::DeleteStreamRequest { stream: Some(stream_ref("jobs")), ..Default::default() };
+    node.streams().delete_stream(delete_request).await.unwrap();
     assert_reason(pending_receive.await.unwrap(), Reason::StreamNotFound, "it would wait for long");
     node.create_stream("jobs", 1).await;
     node.publish_values("jobs", 0, &["new"]).await;
@@ -404,34 +417,40 @@ async fn waiting_worker_is_notified_of_stream_deletion() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_overload_until_memory_is_freed() {
-    let node = TestNode::start_with(|config| config.limits.group_bytes = ByteSize::mib(1)).await;
+    let node = TestNode::start_with(|config| config.limits.group_bytes = ByteSize::from_mib(1)).await;
     node.create_stream("jobs", 1).await;
     node.create_stream("more", 1).await;
-    let backlog_events = vec![value_event(&"x".repeat(1_000)); 2_000];
+    let backlog_events = vec![event_with_value(&"x".repeat(1_000)); 2_000];
     node.publish(publish_request("jobs", backlog_events)).await.unwrap();
     let leased_event = receive_one(&node, receive_request("a")).await;
-    let receive_more = || {
+    let receive_from_second_stream = || {
         let request =
             v1::ReceiveRequest { stream: Some(stream_ref("more")), wait_ms: 0, ..receive_request("a") };
-        receive(queues(&node), request)
+        receive(queue_client(&node), request)
     };
     wait_until("one queue has read ahead as much as there is room for", async || {
-        receive_more().await.is_err()
+        receive_from_second_stream().await.is_err()
     })
     .await;
-    let error = assert_reason(receive_more().await, Reason::Overloaded, "there is no room for another one");
+    let error = assert_reason(
+        receive_from_second_stream().await,
+        Reason::Overloaded,
+        "there is no room for another one",
+    );
     assert!(error.message.contains("limits.group_bytes"), "{error}");
 
-    settle(queues(&node), &leased_event, Outcome::Done(true)).await.unwrap();
-    let delete = v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
-    groups(&node).delete_group(delete).await.unwrap();
+    settle_event(queue_client(&node), &leased_event, Outcome::Done(true)).await.unwrap();
+    let delete_call = v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
+    group_client(&node).delete_group(delete_call).await.unwrap();
     node.publish_values("more", 0, &["at last"]).await;
-    wait_until("there is room again", async || receive_more().await.is_ok_and(|events| !events.is_empty()))
-        .await;
+    wait_until("there is room again", async || {
+        receive_from_second_stream().await.is_ok_and(|events| !events.is_empty())
+    })
+    .await;
 }
 
 /// The queue state of the event at `offset` in partition 0.
-async fn state_at(node: &TestNode, offset: u64) -> State {
+async fn queue_state_at_offset(node: &TestNode, offset: u64) -> State {
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
     let request = v1::GetQueuedEventRequest {
         stream: Some(stream_ref("jobs")),
@@ -439,7 +458,7 @@ async fn state_at(node: &TestNode, offset: u64) -> State {
         lane: Some(v1::Lane { stream_id: 0, partition: 0, origin }),
         offset,
     };
-    queues(node).get_queued_event(request).await.unwrap().into_inner().state()
+    queue_client(node).get_queued_event(request).await.unwrap().into_inner().state()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -453,12 +472,13 @@ async fn rejects_mixing_queues_and_consumer_groups() {
         member: "m".into(),
         ..v1::HeartbeatRequest::default()
     };
-    let result = groups(&node).heartbeat(heartbeat_request("billing")).await.map_err(api_error);
+    let result = group_client(&node).heartbeat(heartbeat_request("billing")).await.map_err(api_error);
     let error = assert_reason(result, Reason::InvalidArgument, "it is a queue");
     assert!(error.message.contains("work queue"), "{error}");
-    groups(&node).heartbeat(heartbeat_request("mail")).await.unwrap();
+    group_client(&node).heartbeat(heartbeat_request("mail")).await.unwrap();
     let result =
-        receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") }).await;
+        receive(queue_client(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") })
+            .await;
     let error = assert_reason(result, Reason::InvalidArgument, "it is a consumer group");
     assert!(error.message.contains("consumer group"), "{error}");
     for (field, invalid_request) in [
@@ -466,8 +486,11 @@ async fn rejects_mixing_queues_and_consumer_groups() {
         ("max_events", v1::ReceiveRequest { max_events: 1_001, ..receive_request("a") }),
         ("lease_ms", v1::ReceiveRequest { lease_ms: 1, ..receive_request("a") }),
     ] {
-        let error =
-            assert_reason(receive(queues(&node), invalid_request).await, Reason::InvalidArgument, field);
+        let error = assert_reason(
+            receive(queue_client(&node), invalid_request).await,
+            Reason::InvalidArgument,
+            field,
+        );
         assert!(error.message.contains(field), "{error}");
     }
 }
@@ -476,16 +499,19 @@ async fn rejects_mixing_queues_and_consumer_groups() {
 async fn cannot_delete_queue_with_waiting_worker() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
-    let pending_receive = tokio::spawn(receive(queues(&node), receive_request("a")));
+    let pending_receive = tokio::spawn(receive(queue_client(&node), receive_request("a")));
     let get_group_request =
         || v1::GetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
-    wait_until("the worker has made it", async || groups(&node).get_group(get_group_request()).await.is_ok())
-        .await;
+    wait_until("the worker has made it", async || {
+        group_client(&node).get_group(get_group_request()).await.is_ok()
+    })
+    .await;
     let request = || v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
-    let delete = async || groups(&node).delete_group(request()).await.map(drop).map_err(api_error);
-    assert_reason(delete().await, Reason::GroupInUse, "the queue would start over");
+    let try_delete_queue =
+        async || group_client(&node).delete_group(request()).await.map(drop).map_err(api_error);
+    assert_reason(try_delete_queue().await, Reason::GroupInUse, "the queue would start over");
     pending_receive.abort();
-    wait_until("the worker has ended", async || delete().await.is_ok()).await;
+    wait_until("the worker has ended", async || try_delete_queue().await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -493,7 +519,7 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     let node = TestNode::start().await;
     let stream = node.create_stream("jobs", 1).await.id;
     node.publish_values("jobs", 0, &["first", "read ahead"]).await;
-    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true))
+    settle_event(queue_client(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true))
         .await
         .unwrap();
     let mut trim_cursor = Cursor::start(StreamId(stream));
@@ -505,14 +531,14 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     let new_job = receive_one(&node, receive_request("a")).await;
     assert_eq!(leased_value(&new_job), b"new");
 
-    settle(queues(&node), &new_job, Outcome::Reject("no".into())).await.unwrap();
-    let redrive = || v1::RedriveRequest {
+    settle_event(queue_client(&node), &new_job, Outcome::Reject("no".into())).await.unwrap();
+    let make_redrive_request = || v1::RedriveRequest {
         stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         ..Default::default()
     };
     wait_until("the dead letter is redriven", async || {
-        queues(&node).redrive(redrive()).await.unwrap().into_inner().redriven == 1
+        queue_client(&node).redrive(make_redrive_request()).await.unwrap().into_inner().redriven == 1
     })
     .await;
     let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
@@ -522,5 +548,5 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
         to: reset_target,
         dry_run: true,
     };
-    assert_eq!(groups(&node).reset_group(reset_request).await.unwrap().into_inner().skipped, 1);
+    assert_eq!(group_client(&node).reset_group(reset_request).await.unwrap().into_inner().skipped, 1);
 }

@@ -40,16 +40,16 @@ async fn quota_status(admin: &Admin) -> v1::QuotaStanding {
     admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0)
 }
 
-/// Sets the only quota and waits until the node enforces it. The set of limited fields must differ from the previous
-/// quota's.
+/// Sets the test's only quota and waits until the node enforces it. The new quota must limit a different set of fields
+/// than the previous one, because that is how the change is detected.
 async fn set_quota(admin: &Admin, quota: v1::Quota) {
     admin.put_quota(quota.clone()).await.unwrap();
-    let active_limits = |quota: &v1::Quota| {
+    let which_limits_are_set = |quota: &v1::Quota| {
         let v1::Quota { ingress_bytes_per_second: a, egress_bytes_per_second: b, .. } = quota;
         [a, b, &quota.requests_per_second, &quota.connections, &quota.stored_bytes].map(Option::is_some)
     };
     wait_until("the quota holds", async || {
-        active_limits(&quota_status(admin).await.used.unwrap()) == active_limits(&quota)
+        which_limits_are_set(&quota_status(admin).await.used.unwrap()) == which_limits_are_set(&quota)
     })
     .await;
 }
@@ -59,15 +59,15 @@ async fn delete_quota(admin: &Admin) {
     assert!(admin.delete_quota(request).await.unwrap());
 }
 
-fn publish_of_size(stream: &str, bytes: usize) -> v1::PublishRequest {
-    publish_request(stream, vec![value_event(&"x".repeat(bytes))])
+fn publish_request_of_size(stream: &str, bytes: usize) -> v1::PublishRequest {
+    publish_request(stream, vec![event_with_value(&"x".repeat(bytes))])
 }
 
-async fn publish_on(channel: &Channel, request: v1::PublishRequest) -> Result<(), ApiError> {
+async fn publish_on_channel(channel: &Channel, request: v1::PublishRequest) -> Result<(), ApiError> {
     events(channel.clone()).publish(request).await.map(drop).map_err(api_error)
 }
 
-async fn open_read(channel: Channel, stream: v1::StreamRef) -> Streaming<v1::SubscribeResponse> {
+async fn open_read_stream(channel: Channel, stream: v1::StreamRef) -> Streaming<v1::SubscribeResponse> {
     let start = v1::SubscribeStart { stream: Some(stream), ..v1::SubscribeStart::default() };
     events(channel).read(start).await.unwrap().into_inner()
 }
@@ -81,7 +81,7 @@ async fn next_batch(responses: &mut Streaming<v1::SubscribeResponse>) -> v1::Bat
     }
 }
 
-fn limited_metric(quota: &str) -> String {
+fn quota_limited_metric_name(quota: &str) -> String {
     format!("meridian_quota_limited_total{{subject=\"tenant:default\",quota=\"{quota}\"}}")
 }
 
@@ -91,11 +91,11 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     let admin = client(&node).admin();
     node.create_stream("orders", 1).await;
     set_quota(&admin, ingress_quota(100)).await;
-    node.publish(publish_of_size("orders", 100 * KIB))
+    node.publish(publish_request_of_size("orders", 100 * KIB))
         .await
         .expect("a publish may exceed the burst, and is charged afterwards");
     let error = assert_reason(
-        node.publish(publish_of_size("orders", 1)).await,
+        node.publish(publish_request_of_size("orders", 1)).await,
         Reason::QuotaExceeded,
         "it is not paid",
     );
@@ -106,17 +106,18 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     let batch = batch_request("orders", 0, batch_of(&["one"], None));
     assert_reason(node.publish_batch(batch).await, Reason::QuotaExceeded, "a new stream is no way around it");
     assert_eq!(node.end_offset("orders", 0).await, 1);
-    assert_eq!(next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await.events, 1);
+    assert_eq!(next_batch(&mut open_read_stream(node.connect(), stream_ref("orders")).await).await.events, 1);
 
-    let metric_name = limited_metric("ingress_bytes_per_second");
-    wait_until("both are counted", async || node.metric(&metric_name).await == 2).await;
+    let metric_name = quota_limited_metric_name("ingress_bytes_per_second");
+    wait_until("both are counted", async || node.read_metric(&metric_name).await == 2).await;
     wait_until("it is shown", async || {
-        node.publish(publish_of_size("orders", 1)).await.unwrap_err();
+        node.publish(publish_request_of_size("orders", 1)).await.unwrap_err();
         quota_status(&admin).await.reached == ["ingress_bytes_per_second"]
     })
     .await;
     delete_quota(&admin).await;
-    wait_until("it is lifted", async || node.publish(publish_of_size("orders", 1)).await.is_ok()).await;
+    wait_until("it is lifted", async || node.publish(publish_request_of_size("orders", 1)).await.is_ok())
+        .await;
     wait_until("its series go", async || {
         !node.admin_request("GET", "/metrics").await.contains("tenant:default")
     })
@@ -190,16 +191,16 @@ async fn throttles_reader_without_disconnecting() {
     let admin = client(&node).admin();
     node.create_stream("orders", 1).await;
     for bytes in [30 * KIB, 900 * KIB, 1] {
-        node.publish(publish_of_size("orders", bytes)).await.unwrap();
+        node.publish(publish_request_of_size("orders", bytes)).await.unwrap();
     }
     set_quota(&admin, egress_quota(10 * KIB)).await;
     let start = Instant::now();
-    let mut responses = open_read(node.connect(), stream_ref("orders")).await;
+    let mut responses = open_read_stream(node.connect(), stream_ref("orders")).await;
     for offset in 0..2 {
         assert_eq!(next_batch(&mut responses).await.base_offset, offset);
     }
     assert!(start.elapsed() >= Duration::from_secs(2));
-    node.publish(publish_of_size("orders", 1)).await.expect("publishing is not throttled");
+    node.publish(publish_request_of_size("orders", 1)).await.expect("publishing is not throttled");
     delete_quota(&admin).await;
     assert_eq!(next_batch(&mut responses).await.base_offset, 2);
 }
@@ -209,7 +210,7 @@ async fn worker_over_quota_can_settle_but_not_receive() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     for _ in 0..2 {
-        node.publish(publish_of_size("jobs", 100 * KIB)).await.unwrap();
+        node.publish(publish_request_of_size("jobs", 100 * KIB)).await.unwrap();
     }
     set_quota(&client(&node).admin(), egress_quota(100)).await;
     let (mut queues, stream) = (QueueServiceClient::new(node.channel.clone()), Some(stream_ref("jobs")));
@@ -240,7 +241,7 @@ async fn worker_over_quota_can_settle_but_not_receive() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_readers_do_not_starve_other_tenants() {
     let node = TestNode::start_with(|config| {
-        config.limits.delivery_bytes_in_flight = ByteSize::mib(16);
+        config.limits.delivery_bytes_in_flight = ByteSize::from_mib(16);
         config.limits.slow_reader = Span::millis(600_000);
     })
     .await;
@@ -253,21 +254,24 @@ async fn stalled_readers_do_not_starve_other_tenants() {
         timeout_ms: 0,
     };
     node.streams().create_stream(request).await.unwrap();
-    node.publish(v1::PublishRequest { stream: Some(shop_stream.clone()), ..publish_of_size("", 900 * KIB) })
-        .await
-        .unwrap();
+    node.publish(v1::PublishRequest {
+        stream: Some(shop_stream.clone()),
+        ..publish_request_of_size("", 900 * KIB)
+    })
+    .await
+    .unwrap();
     node.create_stream("orders", 1).await;
     for _ in 0..8 {
-        node.publish(publish_of_size("orders", 900 * KIB)).await.unwrap();
+        node.publish(publish_request_of_size("orders", 900 * KIB)).await.unwrap();
     }
     set_quota(&admin, egress_quota(1 << 30)).await;
     // The stalled readers' batches would together exceed `delivery_bytes_in_flight`.
     let mut stalled_readers = Vec::new();
     for _ in 0..24 {
-        stalled_readers.push(open_read(node.connect(), stream_ref("orders")).await);
+        stalled_readers.push(open_read_stream(node.connect(), stream_ref("orders")).await);
     }
     for _ in 0..20 {
-        next_batch(&mut open_read(node.connect(), shop_stream.clone()).await).await;
+        next_batch(&mut open_read_stream(node.connect(), shop_stream.clone()).await).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -279,21 +283,23 @@ async fn connection_quota_spans_region() {
     set_quota(&client(&nodes[0]).admin(), v1::Quota { connections: Some(1), ..default_tenant_quota() }).await;
     let first_connection = nodes[0].connect();
     wait_until("the first has its place", async || {
-        publish_on(&first_connection, publish_of_size("orders", 1)).await.is_ok() && {
-            let second_result = publish_on(&nodes[0].connect(), publish_of_size("orders", 1)).await;
+        publish_on_channel(&first_connection, publish_request_of_size("orders", 1)).await.is_ok() && {
+            let second_result =
+                publish_on_channel(&nodes[0].connect(), publish_request_of_size("orders", 1)).await;
             second_result.is_err_and(|error| error.reason == Reason::QuotaExceeded)
         }
     })
     .await;
     wait_until("another node hears of it", async || {
-        let rejection = publish_on(&nodes[2].connect(), publish_of_size("orders", 1)).await.err();
+        let rejection =
+            publish_on_channel(&nodes[2].connect(), publish_request_of_size("orders", 1)).await.err();
         rejection.is_some_and(|error| error.metadata.get("quota").is_some_and(|quota| quota == "connections"))
     })
     .await;
     drop(first_connection);
     let next_connection = nodes[2].connect();
     wait_until("its place is free", async || {
-        publish_on(&next_connection, publish_of_size("orders", 1)).await.is_ok()
+        publish_on_channel(&next_connection, publish_request_of_size("orders", 1)).await.is_ok()
     })
     .await;
 }
@@ -301,19 +307,24 @@ async fn connection_quota_spans_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn principal_quota_does_not_affect_others() {
     let node = access::start_with_auth().await;
-    let owner = access::owner_admin(&node);
-    owner.create_stream("orders", access::stream_settings(1)).await.unwrap();
-    let limited_key = access::create_service_account(&owner, "batch", &[("publisher", "default/*")]).await;
-    let unlimited_key = access::create_service_account(&owner, "shop", &[("publisher", "default/*")]).await;
+    let owner_admin = access::owner_admin(&node);
+    owner_admin.create_stream("orders", access::stream_settings(1)).await.unwrap();
+    let limited_key =
+        access::create_service_account(&owner_admin, "batch", &[("publisher", "default/*")]).await;
+    let unlimited_key =
+        access::create_service_account(&owner_admin, "shop", &[("publisher", "default/*")]).await;
     let quota = v1::Quota { principal: "service:batch".into(), tenant: String::new(), ..ingress_quota(0) };
-    set_quota(&owner, quota).await;
-    let publish = async |key: &str| {
-        node.events().publish(access::with_api_key(publish_of_size("orders", 1), key)).await
+    set_quota(&owner_admin, quota).await;
+    let publish_with_key = async |key: &str| {
+        node.events().publish(access::with_api_key(publish_request_of_size("orders", 1), key)).await
     };
-    let error =
-        assert_reason(publish(&limited_key).await.map_err(api_error), Reason::QuotaExceeded, "its own");
+    let error = assert_reason(
+        publish_with_key(&limited_key).await.map_err(api_error),
+        Reason::QuotaExceeded,
+        "its own",
+    );
     assert_eq!(error.metadata["subject"], "service:batch");
-    publish(&unlimited_key).await.unwrap();
+    publish_with_key(&unlimited_key).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -325,17 +336,24 @@ async fn storage_quota_blocks_publishes_but_not_reads() {
     node.create_stream("orders", 1).await;
     node.create_stream("small", 1).await;
     set_quota(&admin, v1::Quota { stored_bytes: Some(500 * KIB as u64), ..default_tenant_quota() }).await;
-    node.publish(publish_of_size("orders", 600 * KIB)).await.unwrap();
-    wait_until("the books have it", async || node.publish(publish_of_size("small", 1)).await.is_err()).await;
-    let error =
-        assert_reason(node.publish(publish_of_size("small", 1)).await, Reason::QuotaUsedUp, "it is full");
+    node.publish(publish_request_of_size("orders", 600 * KIB)).await.unwrap();
+    wait_until("the books have it", async || {
+        node.publish(publish_request_of_size("small", 1)).await.is_err()
+    })
+    .await;
+    let error = assert_reason(
+        node.publish(publish_request_of_size("small", 1)).await,
+        Reason::QuotaUsedUp,
+        "it is full",
+    );
     assert_eq!((error.metadata["quota"].as_str(), error.retry_after), ("stored_bytes", None));
     let publisher = client.publisher("small", PublisherOptions::default()).await.unwrap();
     let error = publisher.send(Event::new("one")).await.unwrap().await.unwrap_err();
     assert!(error.to_string().contains("stored_bytes"), "{error}");
-    next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await;
+    next_batch(&mut open_read_stream(node.connect(), stream_ref("orders")).await).await;
     admin.delete_stream("orders").await.unwrap();
-    wait_until("there is room", async || node.publish(publish_of_size("small", 1)).await.is_ok()).await;
+    wait_until("there is room", async || node.publish(publish_request_of_size("small", 1)).await.is_ok())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -347,8 +365,8 @@ async fn counts_only_batches_and_subscriptions_as_requests() {
     node.create_stream("idle", 1).await;
     let batch = batch_of(&["one", "two"], Some((node.init_producer().await, 0, 0)));
     for is_retry in [false, true] {
-        let published = node.publish_batch(batch_request("orders", 0, batch.clone())).await.unwrap();
-        assert_eq!(published.duplicate, is_retry);
+        let publish_response = node.publish_batch(batch_request("orders", 0, batch.clone())).await.unwrap();
+        assert_eq!(publish_response.duplicate, is_retry);
     }
     let poll_request = v1::ReceiveRequest {
         stream: Some(stream_ref("idle")),
@@ -356,7 +374,7 @@ async fn counts_only_batches_and_subscriptions_as_requests() {
         ..Default::default()
     };
     QueueServiceClient::new(node.channel.clone()).receive(poll_request).await.unwrap();
-    next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await;
+    next_batch(&mut open_read_stream(node.connect(), stream_ref("orders")).await).await;
     let (request, mut usage) = (v1::GetUsageRequest::default(), v1::UsageRow::default().counted);
     wait_until("the reading is in the books", async || {
         let mut rows = admin.usage(request.clone()).await.unwrap().rows;
@@ -374,7 +392,7 @@ async fn queue_read_ahead_is_not_billed() {
     admin.start_metering(Duration::from_secs(1)).await.unwrap();
     node.create_stream("jobs", 1).await;
     for _ in 0..3 {
-        node.publish(publish_of_size("jobs", KIB)).await.unwrap();
+        node.publish(publish_request_of_size("jobs", KIB)).await.unwrap();
     }
     let receive_request = v1::ReceiveRequest {
         stream: Some(stream_ref("jobs")),
@@ -384,14 +402,14 @@ async fn queue_read_ahead_is_not_billed() {
         ..v1::ReceiveRequest::default()
     };
     QueueServiceClient::new(node.channel.clone()).receive(receive_request).await.unwrap();
-    let mut usage = v1::UsageRow::default().counted;
+    let mut usage_by_meter = v1::UsageRow::default().counted;
     wait_until("the event is in the books", async || {
         let mut rows = admin.usage(v1::GetUsageRequest::default()).await.unwrap().rows;
-        usage = rows.pop().map(|row| row.counted).unwrap_or_default();
-        usage.contains_key("egress")
+        usage_by_meter = rows.pop().map(|row| row.counted).unwrap_or_default();
+        usage_by_meter.contains_key("egress")
     })
     .await;
-    assert_eq!([&usage["egress"], &usage["requests"]], ["1024", "4"]);
+    assert_eq!([&usage_by_meter["egress"], &usage_by_meter["requests"]], ["1024", "4"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -401,12 +419,15 @@ async fn idempotent_publish_is_charged_once_after_a_partition_increase() {
     let producer = Some(v1::Producer { id: node.init_producer().await, epoch: 0, sequence: 0 });
     crate::add_partitions::increase_partitions(&node, "orders", 8).await;
     set_quota(&client(&node).admin(), ingress_quota(100)).await;
-    let changes_partition = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
-    let key = (0..).map(|n| format!("key{n}")).find(changes_partition).unwrap();
-    let mut request = v1::PublishRequest { producer, ..publish_of_size("orders", 100 * KIB) };
+    let maps_to_new_partition = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
+    let key = (0..).map(|n| format!("key{n}")).find(maps_to_new_partition).unwrap();
+    let mut request = v1::PublishRequest { producer, ..publish_request_of_size("orders", 100 * KIB) };
     request.events[0].key = Some(Bytes::from(key));
     node.publish(request).await.unwrap();
-    let error =
-        assert_reason(node.publish(publish_of_size("orders", 1)).await, Reason::QuotaExceeded, "over quota");
+    let error = assert_reason(
+        node.publish(publish_request_of_size("orders", 1)).await,
+        Reason::QuotaExceeded,
+        "over quota",
+    );
     assert!(error.metadata["excess"].parse::<usize>().unwrap() < 101 * KIB, "{error}");
 }

@@ -28,7 +28,7 @@ async fn stale_stream_id_reports_recreation() {
     node.publish_batch(batch(0)).await.unwrap();
     assert_eq!(delete_stream(&node, "a").await.unheard, []);
     let stale_request =
-        v1::PublishRequest { stream_id: old_stream_id, ..publish_request("a", vec![value_event("x")]) };
+        v1::PublishRequest { stream_id: old_stream_id, ..publish_request("a", vec![event_with_value("x")]) };
     assert_reason(
         node.publish(stale_request.clone()).await,
         StreamNotFound,
@@ -59,15 +59,16 @@ async fn stale_stream_id_reports_recreation() {
 
     let subscribe_with_id = async |stream_id| {
         let from = Some(From::Cursor(Cursor::start(StreamId(old_stream_id)).to_bytes().into()));
-        let start = v1::SubscribeStart {
+        let start_request = v1::SubscribeStart {
             stream: Some(stream_ref("a")),
             from,
             credit_bytes: 1,
             stream_id,
             ..Default::default()
         };
-        let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        node.events().subscribe(tokio_stream::once(start)).await.map(|_| ()).map_err(api_error)
+        let start_request =
+            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start_request)) };
+        node.events().subscribe(tokio_stream::once(start_request)).await.map(|_| ()).map_err(api_error)
     };
     let error = assert_reason(subscribe_with_id(0).await, BadCursor, "a cursor of the deleted one");
     assert!(error.message.contains("deleted and created again"), "{error}");
@@ -75,7 +76,7 @@ async fn stale_stream_id_reports_recreation() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publisher_continues_and_consumer_gets_error() {
+async fn recreation_fails_consumer_but_not_publisher() {
     let node = TestNode::start().await;
     let old_stream_id = StreamId(node.create_stream("a", 2).await.id);
     let client = client(&node);

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::layout::{ATTRIBUTES, CRC, LAST_OFFSET_DELTA, RECORDS_COUNT};
+use meridian_batch::layout::{ATTRIBUTES, CRC, LAST_OFFSET_DELTA, RECORDS_COUNT_OFFSET};
 use meridian_batch::{BatchBuilder, Codec, Limits};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::{Cursor, StreamId};
@@ -26,7 +26,7 @@ async fn start_node() -> TestNode {
     node
 }
 
-async fn assert_unchanged(node: &TestNode, case: &str) {
+async fn assert_nothing_stored(node: &TestNode, case: &str) {
     assert_eq!(
         (node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await),
         (1, 0),
@@ -34,7 +34,7 @@ async fn assert_unchanged(node: &TestNode, case: &str) {
     );
 }
 
-fn region_durability(region_count: u32) -> v1::Durability {
+fn durability_in_regions(region_count: u32) -> v1::Durability {
     v1::Durability { level: v1::durability::Level::Regions.into(), regions: region_count }
 }
 
@@ -57,41 +57,42 @@ async fn rejects_invalid_names() {
         (None, InvalidArgument),
     ];
     for (stream, reason) in cases {
-        let case = format!("{stream:?}");
-        let events = vec![value_event("x")];
+        let case_label = format!("{stream:?}");
+        let events = vec![event_with_value("x")];
         let publish_message =
             v1::PublishRequest { stream: stream.clone(), events, ..v1::PublishRequest::default() };
-        assert_reason(node.publish(publish_message).await, *reason, &case);
+        assert_reason(node.publish(publish_message).await, *reason, &case_label);
         let batch = v1::PublishBatchesRequest {
             stream: stream.clone(),
             ..batch_request(STREAM, 0, batch_of(&["x"], None))
         };
-        assert_reason(node.publish_batch(batch).await, *reason, &case);
-        let start = v1::SubscribeStart { stream: stream.clone(), ..v1::SubscribeStart::default() };
-        let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        let subscribe_result = node.events().subscribe(tokio_stream::once(start)).await;
-        assert_reason(subscribe_result.map(|_| ()).map_err(api_error), *reason, &case);
+        assert_reason(node.publish_batch(batch).await, *reason, &case_label);
+        let start_request = v1::SubscribeStart { stream: stream.clone(), ..v1::SubscribeStart::default() };
+        let start_request =
+            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start_request)) };
+        let subscribe_result = node.events().subscribe(tokio_stream::once(start_request)).await;
+        assert_reason(subscribe_result.map(|_| ()).map_err(api_error), *reason, &case_label);
         let get_result = node.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await;
-        assert_reason(get_result.map_err(api_error), *reason, &case);
+        assert_reason(get_result.map_err(api_error), *reason, &case_label);
         let lanes = node.cluster().list_lanes(v1::ListLanesRequest { stream: stream.clone() }).await;
-        assert_reason(lanes.map_err(api_error), *reason, &case);
+        assert_reason(lanes.map_err(api_error), *reason, &case_label);
         let delete_result = node
             .streams()
             .delete_stream(v1::DeleteStreamRequest { stream: stream.clone(), timeout_ms: 0, stream_id: 0 })
             .await;
-        assert_reason(delete_result.map_err(api_error), *reason, &case);
+        assert_reason(delete_result.map_err(api_error), *reason, &case_label);
         if *reason != StreamNotFound {
             let settings = Some(v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() });
             let create_request = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
             assert_reason(
                 node.streams().create_stream(create_request).await.map_err(api_error),
                 *reason,
-                &case,
+                &case_label,
             );
         }
-        assert_unchanged(&node, &case).await;
+        assert_nothing_stored(&node, &case_label).await;
     }
-    let error = node.publish(publish_request("nope", vec![value_event("x")])).await.unwrap_err();
+    let error = node.publish(publish_request("nope", vec![event_with_value("x")])).await.unwrap_err();
     assert_eq!(error.metadata["stream"], "nope");
     assert!(error.message.contains("meridian stream create nope --tenant default"), "{error}");
     for (tenant, reason) in [("a/b", BadName), ("nobody", TenantNotFound)] {
@@ -150,10 +151,10 @@ async fn rejects_invalid_partitions() {
             "batch",
         );
         assert_eq!((error.reason.code(), error.metadata["partitions"].as_str()), (Code::OutOfRange, "2"));
-        let event = v1::Event { partition: Some(partition), ..value_event("x") };
+        let event = v1::Event { partition: Some(partition), ..event_with_value("x") };
         assert_reason(node.publish(publish_request(STREAM, vec![event])).await, NoSuchPartition, "publish");
     }
-    assert_unchanged(&node, "a partition that is not there").await;
+    assert_nothing_stored(&node, "a partition that is not there").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,10 +166,14 @@ async fn enforces_per_stream_event_limit() {
     let create_request =
         v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
     node.streams().create_stream(create_request).await.unwrap();
-    let publish_of_size = |bytes: usize| publish_request(STREAM, vec![value_event(&"x".repeat(bytes))]);
-    node.publish(publish_of_size(MAX_EVENT_BYTES)).await.unwrap();
-    let error =
-        assert_reason(node.publish(publish_of_size(MAX_EVENT_BYTES + 1)).await, EventTooLarge, "publish");
+    let build_request_of_size =
+        |bytes: usize| publish_request(STREAM, vec![event_with_value(&"x".repeat(bytes))]);
+    node.publish(build_request_of_size(MAX_EVENT_BYTES)).await.unwrap();
+    let error = assert_reason(
+        node.publish(build_request_of_size(MAX_EVENT_BYTES + 1)).await,
+        EventTooLarge,
+        "publish",
+    );
     assert!(error.message.contains("3145728"), "{error}");
     assert_eq!(node.end_offset(STREAM, 0).await, 1);
 }
@@ -192,14 +197,14 @@ async fn rejects_oversized_events_and_batches() {
         builder.build().unwrap()
     };
     let error = assert_reason(
-        node.publish(publish_request(STREAM, vec![value_event(&value_over_limit)])).await,
+        node.publish(publish_request(STREAM, vec![event_with_value(&value_over_limit)])).await,
         EventTooLarge,
         "publish",
     );
     assert!(error.message.contains("1048576"), "{error}");
     let event_with_header = v1::Event {
         headers: vec![v1::Header { key: "h".into(), value: None }],
-        ..value_event(&value_at_limit)
+        ..event_with_value(&value_at_limit)
     };
     assert_reason(
         node.publish(publish_request(STREAM, vec![event_with_header])).await,
@@ -219,7 +224,7 @@ async fn rejects_oversized_events_and_batches() {
         assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, BatchTooLarge, "a batch");
         let events = event_sizes
             .iter()
-            .map(|&size| v1::Event { partition: Some(0), ..value_event(&"x".repeat(size)) });
+            .map(|&size| v1::Event { partition: Some(0), ..event_with_value(&"x".repeat(size)) });
         let result = node.publish(publish_request(STREAM, events.collect())).await;
         assert_reason(result, BatchTooLarge, "a publish");
     }
@@ -233,7 +238,8 @@ async fn rejects_oversized_events_and_batches() {
             "a bomb",
         );
     }
-    // An empty event is two bytes on the wire, and must not expand into a large allocation.
+    // An empty event is only two bytes on the wire, so a small request could otherwise expand into a large allocation
+    // when decoded.
     let oversized_request = publish_request(STREAM, vec![v1::Event::default(); 10_001]);
     assert_reason(node.publish(oversized_request).await, InvalidArgument, "too many events");
     let headers = vec![v1::Header::default(); 1_000_000];
@@ -244,9 +250,9 @@ async fn rejects_oversized_events_and_batches() {
     let create_request =
         v1::CreateStreamRequest { stream: Some(stream_ref("labels")), settings, timeout_ms: 0 };
     node.streams().create_stream(create_request).await.expect_err("too many labels");
-    assert_unchanged(&node, "something too large").await;
+    assert_nothing_stored(&node, "something too large").await;
 
-    let event = v1::Event { partition: Some(1), ..value_event(&value_at_limit) };
+    let event = v1::Event { partition: Some(1), ..event_with_value(&value_at_limit) };
     assert!(node.publish(publish_request(STREAM, vec![event])).await.is_ok(), "at the limit");
     assert!(
         node.publish_batch(batch_request(
@@ -270,7 +276,7 @@ fn recompute_crc(batch: &mut [u8]) {
 async fn rejects_truncated_and_malformed_batches() {
     let node = start_node().await;
     let valid_batch = batch_of(&["a", "b", "c"], None);
-    let modified_batch = |change: &dyn Fn(&mut Vec<u8>)| {
+    let modify_batch = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut batch = valid_batch.to_vec();
         change(&mut batch);
         Bytes::from(batch)
@@ -279,55 +285,55 @@ async fn rejects_truncated_and_malformed_batches() {
         ("nothing at all", Bytes::new()),
         ("cut in the header", valid_batch.slice(..40)),
         ("cut at the end", valid_batch.slice(..valid_batch.len() - 1)),
-        ("one byte more", modified_batch(&|b| b.push(0))),
-        ("two batches", modified_batch(&|b| b.extend_from_slice(&valid_batch))),
-        ("a flipped bit", modified_batch(&|b| *b.last_mut().unwrap() ^= 1)),
+        ("one byte more", modify_batch(&|b| b.push(0))),
+        ("two batches", modify_batch(&|b| b.extend_from_slice(&valid_batch))),
+        ("a flipped bit", modify_batch(&|b| *b.last_mut().unwrap() ^= 1)),
         (
             "a wrong count",
-            modified_batch(&|b| {
-                b[RECORDS_COUNT + 3] = 4;
+            modify_batch(&|b| {
+                b[RECORDS_COUNT_OFFSET + 3] = 4;
                 b[LAST_OFFSET_DELTA + 3] = 3;
                 recompute_crc(b);
             }),
         ),
         (
             "no events",
-            modified_batch(&|b| {
-                b[RECORDS_COUNT + 3] = 0;
+            modify_batch(&|b| {
+                b[RECORDS_COUNT_OFFSET + 3] = 0;
                 recompute_crc(b);
             }),
         ),
         (
             "an unknown codec",
-            modified_batch(&|b| {
+            modify_batch(&|b| {
                 b[ATTRIBUTES + 1] = 7;
                 recompute_crc(b);
             }),
         ),
         (
             "a codec that it is not packed with",
-            modified_batch(&|b| {
+            modify_batch(&|b| {
                 b[ATTRIBUTES + 1] = 4;
                 recompute_crc(b);
             }),
         ),
         (
             "a transaction",
-            modified_batch(&|b| {
+            modify_batch(&|b| {
                 b[ATTRIBUTES + 1] = 1 << 4;
                 recompute_crc(b);
             }),
         ),
         (
             "a control batch",
-            modified_batch(&|b| {
+            modify_batch(&|b| {
                 b[ATTRIBUTES + 1] = 1 << 5;
                 recompute_crc(b);
             }),
         ),
         (
             "half a producer",
-            modified_batch(&|b| {
+            modify_batch(&|b| {
                 b[meridian_batch::layout::PRODUCER_ID..][..8].copy_from_slice(&5i64.to_be_bytes());
                 recompute_crc(b);
             }),
@@ -336,7 +342,7 @@ async fn rejects_truncated_and_malformed_batches() {
     ];
     for (case, batch) in cases {
         assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, BadBatch, case);
-        assert_unchanged(&node, case).await;
+        assert_nothing_stored(&node, case).await;
     }
     // A bad batch does not end the call, and later batches are accepted.
     let requests =
@@ -361,12 +367,12 @@ async fn rejects_truncated_and_malformed_batches() {
 async fn rejects_unsupported_durability() {
     let node = start_node().await;
     // The cluster has only one region.
-    for durability in [region_durability(2), region_durability(5)] {
-        let publish = v1::PublishRequest {
+    for durability in [durability_in_regions(2), durability_in_regions(5)] {
+        let request = v1::PublishRequest {
             durability: Some(durability),
-            ..publish_request(STREAM, vec![value_event("x")])
+            ..publish_request(STREAM, vec![event_with_value("x")])
         };
-        let error = assert_reason(node.publish(publish).await, DurabilityUnavailable, "publish");
+        let error = assert_reason(node.publish(request).await, DurabilityUnavailable, "publish");
         assert_eq!(error.reason.code(), Code::Unimplemented);
         let batch = v1::PublishBatchesRequest {
             durability: Some(durability),
@@ -378,16 +384,16 @@ async fn rejects_unsupported_durability() {
         v1::Durability { level: v1::durability::Level::Region.into(), regions: 2 },
         v1::Durability { level: 9, regions: 0 },
         v1::Durability { level: 0, regions: 3 },
-        region_durability(0),
+        durability_in_regions(0),
     ] {
-        let publish = v1::PublishRequest {
+        let request = v1::PublishRequest {
             durability: Some(durability),
-            ..publish_request(STREAM, vec![value_event("x")])
+            ..publish_request(STREAM, vec![event_with_value("x")])
         };
-        let error = node.publish(publish).await.expect_err("the request cannot be honoured");
+        let error = node.publish(request).await.expect_err("the request cannot be honoured");
         assert!(matches!(error.reason, InvalidArgument | DurabilityUnavailable), "{error}");
     }
-    assert_unchanged(&node, "a durability").await;
+    assert_nothing_stored(&node, "a durability").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -408,14 +414,15 @@ async fn rejects_invalid_and_foreign_cursors() {
         ("garbage", vec![1; 4000]),
     ];
     for (case, cursor) in cases {
-        let start = v1::SubscribeStart {
+        let start_request = v1::SubscribeStart {
             stream: Some(stream_ref(STREAM)),
             from: Some(v1::subscribe_start::From::Cursor(cursor.into())),
             credit_bytes: 1,
             ..v1::SubscribeStart::default()
         };
-        let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        let subscribe_result = node.events().subscribe(tokio_stream::once(start)).await;
+        let start_request =
+            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start_request)) };
+        let subscribe_result = node.events().subscribe(tokio_stream::once(start_request)).await;
         assert_reason(subscribe_result.map(|_| ()).map_err(api_error), BadCursor, case);
     }
     let bad_token_request =
@@ -425,8 +432,8 @@ async fn rejects_invalid_and_foreign_cursors() {
         InvalidArgument,
         "page token",
     );
-    let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: 5 });
-    let credit_request = v1::SubscribeRequest { request: Some(credit) };
+    let credit_message = v1::subscribe_request::Request::Credit(v1::Credit { bytes: 5 });
+    let credit_request = v1::SubscribeRequest { request: Some(credit_message) };
     let subscribe_result = node.events().subscribe(tokio_stream::once(credit_request)).await;
     assert_reason(
         subscribe_result.map(|_| ()).map_err(api_error),
@@ -444,7 +451,7 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
         node.publish_batch(batch_request(STREAM, 1, batch_of(values, Some((id, epoch, sequence)))))
     };
     assert_reason(publish_as_producer(&["x"], 0, 3).await, ProducerExpired, "nothing is known of it");
-    assert_unchanged(&node, "an unknown producer").await;
+    assert_nothing_stored(&node, "an unknown producer").await;
 
     let first_batch = publish_as_producer(&["a", "b"], 0, 0).await.unwrap();
     assert_eq!(
@@ -475,15 +482,16 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
     assert_eq!(node.end_offset(STREAM, 1).await, 4);
 
     // The same checks apply to unary `Publish`.
-    let producer = |epoch, sequence| Some(v1::Producer { id, epoch, sequence });
+    let new_producer = |epoch, sequence| Some(v1::Producer { id, epoch, sequence });
     let publish = |producer, events: Vec<v1::Event>| {
         node.publish(v1::PublishRequest { producer, ..publish_request(STREAM, events) })
     };
-    let event_for = |partition: u32| v1::Event { partition: Some(partition), ..value_event("e") };
-    assert_reason(publish(producer(0, 3), vec![event_for(1)]).await, ProducerFenced, "publish");
-    assert_reason(publish(producer(1, 9), vec![event_for(1)]).await, OutOfSequence, "publish");
+    let event_for_partition =
+        |partition: u32| v1::Event { partition: Some(partition), ..event_with_value("e") };
+    assert_reason(publish(new_producer(0, 3), vec![event_for_partition(1)]).await, ProducerFenced, "publish");
+    assert_reason(publish(new_producer(1, 9), vec![event_for_partition(1)]).await, OutOfSequence, "publish");
     assert_reason(
-        publish(producer(1, 1), vec![event_for(0), event_for(1)]).await,
+        publish(new_producer(1, 1), vec![event_for_partition(0), event_for_partition(1)]).await,
         InvalidArgument,
         "two partitions",
     );
@@ -493,12 +501,12 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
             epoch: invalid_producer.1,
             sequence: invalid_producer.2,
         });
-        assert_reason(publish(producer, vec![event_for(1)]).await, InvalidArgument, "no producer");
+        assert_reason(publish(producer, vec![event_for_partition(1)]).await, InvalidArgument, "no producer");
     }
     assert_eq!((node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await), (1, 4));
-    let original_result = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
-    let retry_result = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
-    assert_eq!(position(&original_result[0]), position(&retry_result[0]));
+    let original_result = publish(new_producer(1, 1), vec![event_for_partition(1)]).await.unwrap();
+    let retry_result = publish(new_producer(1, 1), vec![event_for_partition(1)]).await.unwrap();
+    assert_eq!(published_position(&original_result[0]), published_position(&retry_result[0]));
     assert_eq!(node.end_offset(STREAM, 1).await, 5);
 }
 
@@ -513,7 +521,7 @@ async fn timed_out_publish_is_stored_once() {
         let request = |deadline_ms| v1::PublishRequest {
             deadline_ms,
             producer: Some(v1::Producer { id, epoch: 0, sequence }),
-            ..publish_request(STREAM, vec![v1::Event { partition: Some(1), ..value_event(&value) }])
+            ..publish_request(STREAM, vec![v1::Event { partition: Some(1), ..event_with_value(&value) }])
         };
         let stall_guard = node.disk_staller.stall();
         for attempt in ["the first", "a retry of it"] {
@@ -521,7 +529,7 @@ async fn timed_out_publish_is_stored_once() {
         }
         let request_without_deadline = request(0);
         let (results, ()) = tokio::join!(node.publish(request_without_deadline), async { drop(stall_guard) });
-        assert_eq!(position(&results.unwrap()[0]).unwrap().offset, sequence as u64);
+        assert_eq!(published_position(&results.unwrap()[0]).unwrap().offset, sequence as u64);
     }
     assert_eq!(node.end_offset(STREAM, 1).await, 3, "each once");
 }
@@ -537,9 +545,11 @@ async fn overload_error_includes_retry_delay() {
     node.create_stream(STREAM, 1).await;
     let open_subscription = || async {
         let (requests, outgoing) = tokio::sync::mpsc::channel(1);
-        let start = v1::SubscribeStart { stream: Some(stream_ref(STREAM)), ..v1::SubscribeStart::default() };
-        let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        requests.send(start).await.unwrap();
+        let start_request =
+            v1::SubscribeStart { stream: Some(stream_ref(STREAM)), ..v1::SubscribeStart::default() };
+        let start_request =
+            v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start_request)) };
+        requests.send(start_request).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         node.events().subscribe(outgoing).await.map(|responses| (requests, responses)).map_err(api_error)
     };
@@ -549,21 +559,21 @@ async fn overload_error_includes_retry_delay() {
         (error.reason.code(), error.retry_after),
         (Code::ResourceExhausted, Some(Duration::from_secs(5)))
     );
-    // Idle streams use up the remaining request slots.
+    // Open idle streaming calls to use up the remaining request slots.
     let mut idle_calls = Vec::new();
     wait_until("two more places", async || {
         let (requests, outgoing) = tokio::sync::mpsc::channel::<v1::PublishBatchesRequest>(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         match node.events().publish_batches(outgoing).await {
             Ok(responses) => idle_calls.push((requests, responses)),
-            // The rejected call's slot is released shortly.
+            // An earlier call may still hold a slot for a moment, so tolerate OVERLOADED and try again.
             Err(status) => assert_eq!(api_error(status).reason, Overloaded),
         }
         idle_calls.len() == 2
     })
     .await;
     let error = assert_reason(
-        node.publish(publish_request(STREAM, vec![value_event("x")])).await,
+        node.publish(publish_request(STREAM, vec![event_with_value("x")])).await,
         Overloaded,
         "a place",
     );
@@ -571,7 +581,7 @@ async fn overload_error_includes_retry_delay() {
     idle_calls.pop();
     drop(first_subscription);
     let started_at = std::time::Instant::now();
-    while let Err(error) = node.publish(publish_request(STREAM, vec![value_event("x")])).await {
+    while let Err(error) = node.publish(publish_request(STREAM, vec![event_with_value("x")])).await {
         assert_eq!(error.reason, Overloaded);
         assert!(started_at.elapsed() < TEST_TIMEOUT, "places are never given back");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -596,17 +606,18 @@ impl http_body::Body for TruncatedBody {
     }
 }
 
-/// Publish memory budget reserved for a message's declared length is released if the message never arrives.
+/// The node reserves publish memory for a message's declared length, and must release that memory if the rest of the
+/// message never arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_message_releases_its_budget() {
     let node = TestNode::start_with(|config| {
-        config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::mib(16);
+        config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::from_mib(16);
     })
     .await;
     node.create_stream(STREAM, 1).await;
     let mut message_start = vec![0];
-    // Declare a message length that takes half of the publish memory budget, together with the 64 KiB that the node
-    // reserves for building batches.
+    // Declare a message length that makes the call take exactly half of the publish memory budget. The node reserves
+    // the declared length plus 64 KiB for building batches.
     message_start.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
     message_start.resize(1000, 7);
     let mut stalled_calls = Vec::new();
@@ -623,12 +634,12 @@ async fn incomplete_message_releases_its_budget() {
             tonic::Status::from_header_map(response.headers()).expect("a refusal")
         }));
     }
-    let publish = || node.publish(publish_request(STREAM, vec![value_event("x")]));
+    let publish_one_event = || node.publish(publish_request(STREAM, vec![event_with_value("x")]));
     wait_until("both have announced their messages", async || {
-        node.metric("meridian_request_bytes_in_hand").await == 16 << 20
+        node.read_metric("meridian_request_bytes_in_hand").await == 16 << 20
     })
     .await;
-    let error = assert_reason(publish().await, Overloaded, "all room is taken");
+    let error = assert_reason(publish_one_event().await, Overloaded, "all room is taken");
     assert_eq!(error.retry_after, Some(Duration::from_millis(250)));
     assert_eq!(error.metadata["limit_bytes"], (16 << 20).to_string());
     for call in stalled_calls {
@@ -636,5 +647,5 @@ async fn incomplete_message_releases_its_budget() {
             tokio::time::timeout(TEST_TIMEOUT, call).await.expect("the node times out the request").unwrap();
         assert_eq!(api_error(status).reason, Overloaded);
     }
-    assert!(publish().await.is_ok());
+    assert!(publish_one_event().await.is_ok());
 }

@@ -7,7 +7,7 @@ use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
 
 use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
-use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, earliest, values_by_partition};
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
 use crate::support::*;
 
 /// Creates a stream with three events, of which `eu` retains only the last.
@@ -32,15 +32,17 @@ async fn reads_expired_events_from_another_region() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], enable_fast_retention).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = create_stream_retained_in_us(&us, &eu).await;
-    let from_start = || From::Cursor(Cursor::start(stream).to_bytes().into());
-    let (batches, cursor) = SubscriptionReader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES)
+    let make_start_position = || From::Cursor(Cursor::start(stream).to_bytes().into());
+    let (batches, cursor) = SubscriptionReader::open(&eu, "a", make_start_position(), AMPLE_CREDIT_BYTES)
         .await
         .read_until_caught_up()
         .await;
     assert_eq!(values_by_partition(&batches)[&0], ["x", "y", "z"]);
     assert_eq!(Cursor::from_bytes(&cursor).unwrap().lanes().map(|(_, next)| next.0).max(), Some(3));
-    let (retained_batches, _) =
-        SubscriptionReader::open(&eu, "a", earliest(), AMPLE_CREDIT_BYTES).await.read_until_caught_up().await;
+    let (retained_batches, _) = SubscriptionReader::open(&eu, "a", from_earliest(), AMPLE_CREDIT_BYTES)
+        .await
+        .read_until_caught_up()
+        .await;
     assert_eq!(
         values_by_partition(&retained_batches)[&0],
         ["z"],
@@ -48,7 +50,7 @@ async fn reads_expired_events_from_another_region() {
     );
     us.request_stop();
     us.wait_stopped().await;
-    let mut reader = SubscriptionReader::open(&eu, "a", from_start(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&eu, "a", make_start_position(), AMPLE_CREDIT_BYTES).await;
     let gap = loop {
         match reader.next().await.unwrap() {
             Response::Gap(gap) => break gap,

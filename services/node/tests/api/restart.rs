@@ -11,16 +11,16 @@ use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::kafka_client::with_kafka;
-use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, earliest};
+use crate::kafka_client::add_kafka_listener;
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
 
 const STREAM: &str = "orders";
-/// Longer than any of these tests takes.
-const LONG_TIMEOUT_MS: u64 = 600_000;
+/// A timeout that never expires during these tests.
+const NEVER_REACHED_TIMEOUT_MS: u64 = 600_000;
 
 /// A batch that is acknowledged once both regions have it.
-fn replicated_batch(deadline_ms: u64) -> v1::PublishBatchesRequest {
+fn two_region_batch(deadline_ms: u64) -> v1::PublishBatchesRequest {
     v1::PublishBatchesRequest {
         durability: Some(v1::Durability { level: v1::durability::Level::Regions.into(), regions: 2 }),
         deadline_ms,
@@ -33,8 +33,8 @@ async fn stop_and_check_closed(node: &mut TestNode) {
     node.request_stop();
     node.wait_stopped().await;
     let data_dir = node.config.data_dir().canonicalize().unwrap();
-    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
-    let descriptor_targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    let open_fd_entries = std::fs::read_dir("/proc/self/fd").unwrap();
+    let descriptor_targets = open_fd_entries.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
     let open_files: Vec<PathBuf> = descriptor_targets.filter(|file| file.starts_with(&data_dir)).collect();
     assert!(open_files.is_empty(), "still open after the stop: {open_files:?}");
 }
@@ -60,7 +60,7 @@ async fn lease_event(node: &TestNode, queue: &str) {
         group: queue.into(),
         worker: "worker".into(),
         wait_ms: 1_000,
-        lease_ms: LONG_TIMEOUT_MS,
+        lease_ms: NEVER_REACHED_TIMEOUT_MS,
         ..v1::ReceiveRequest::default()
     };
     wait_until("the worker has a lease", async || {
@@ -83,7 +83,7 @@ async fn kafka_connection(node: &TestNode) -> TcpStream {
 
 /// Waits until the node serves `count` batches, and returns the open subscription.
 async fn read_batches(node: &TestNode, count: usize) -> SubscriptionReader {
-    let mut reader = SubscriptionReader::open(node, STREAM, earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(node, STREAM, from_earliest(), AMPLE_CREDIT_BYTES).await;
     let mut batches_read = 0;
     while batches_read < count {
         if let v1::subscribe_response::Response::Batch(_) = reader.next().await.unwrap() {
@@ -95,7 +95,7 @@ async fn read_batches(node: &TestNode, count: usize) -> SubscriptionReader {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_with_connected_peers_and_clients() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let endpoints = vec![format!("http://{}", nodes[0].config.listen.client)];
     let admin = Client::connect(endpoints, ClientOptions::default()).unwrap().admin();
     wait_until("metering starts", async || admin.start_metering(Duration::from_secs(1)).await.is_ok()).await;
@@ -105,7 +105,7 @@ async fn restarts_with_connected_peers_and_clients() {
     let mut connections = Vec::new();
     for node_index in [1, 0] {
         for node in &nodes {
-            let response = node.publish_batch(replicated_batch(60_000)).await.unwrap();
+            let response = node.publish_batch(two_region_batch(60_000)).await.unwrap();
             assert_eq!(response.first.unwrap().missing_regions, 0, "the other region mirrors it");
             published_batches += 1;
         }
@@ -126,7 +126,7 @@ async fn restarts_while_publish_awaits_another_region() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     nodes[0].create_stream(STREAM, 1).await;
     stop_and_check_closed(&mut nodes[1]).await;
-    let requests = tokio_stream::once(replicated_batch(LONG_TIMEOUT_MS));
+    let requests = tokio_stream::once(two_region_batch(NEVER_REACHED_TIMEOUT_MS));
     let pending_publish = nodes[0].events().publish_batches(requests).await.unwrap();
     read_batches(&nodes[0], 1).await;
 

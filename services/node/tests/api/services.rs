@@ -14,7 +14,10 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 
 use crate::support::*;
 
-async fn reflect(node: &TestNode, query: MessageRequest) -> Result<ServerReflectionResponse, Status> {
+async fn query_reflection(
+    node: &TestNode,
+    query: MessageRequest,
+) -> Result<ServerReflectionResponse, Status> {
     let request = ServerReflectionRequest { host: String::new(), message_request: Some(query) };
     let mut client = ServerReflectionClient::new(node.channel.clone());
     let mut responses =
@@ -27,7 +30,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
     let node = TestNode::start().await;
     assert_eq!(node.health().await, Some(ServingStatus::Serving));
 
-    let response = reflect(&node, MessageRequest::ListServices(String::new())).await.unwrap();
+    let response = query_reflection(&node, MessageRequest::ListServices(String::new())).await.unwrap();
     let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
         panic!("{response:?}")
     };
@@ -46,18 +49,18 @@ async fn client_listener_serves_reflection_health_and_topology() {
         "meridian.v1.StreamService",
     ];
     assert_eq!(service_names, BTreeSet::from(expected_services));
-    // The health service knows exactly these service names.
-    let mut health = HealthClient::new(node.channel.clone());
+    // The health service reports each expected service as serving, and does not know the peer service.
+    let mut health_client = HealthClient::new(node.channel.clone());
     for service in expected_services {
         let request = HealthCheckRequest { service: service.to_owned() };
         assert_eq!(
-            health.check(request).await.unwrap().into_inner().status(),
+            health_client.check(request).await.unwrap().into_inner().status(),
             ServingStatus::Serving,
             "{service}"
         );
     }
     let request = HealthCheckRequest { service: "meridian.v1.PeerService".to_owned() };
-    assert_eq!(health.check(request).await.unwrap_err().code(), tonic::Code::NotFound);
+    assert_eq!(health_client.check(request).await.unwrap_err().code(), tonic::Code::NotFound);
     for peer_service in ["meridian.v1.PeerService", "meridian.v1.RaftService"] {
         let request = http::Uri::try_from(format!("/{peer_service}/Greet")).unwrap();
         let mut grpc = tonic::client::Grpc::new(node.channel.clone());
@@ -72,13 +75,13 @@ async fn client_listener_serves_reflection_health_and_topology() {
         );
     }
     let symbol_request = MessageRequest::FileContainingSymbol("meridian.v1.PublishRequest".into());
-    let response = reflect(&node, symbol_request).await.unwrap();
+    let response = query_reflection(&node, symbol_request).await.unwrap();
     let Some(MessageResponse::FileDescriptorResponse(files)) = response.message_response else {
         panic!("{response:?}")
     };
     assert!(!files.file_descriptor_proto.is_empty());
     let symbol_request = MessageRequest::FileContainingSymbol("meridian.v1.RaftAppendRequest".into());
-    let not_found_status = reflect(&node, symbol_request).await.expect_err("that is between nodes");
+    let not_found_status = query_reflection(&node, symbol_request).await.expect_err("that is between nodes");
     assert_eq!(not_found_status.code(), tonic::Code::NotFound);
 
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();

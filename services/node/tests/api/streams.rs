@@ -10,7 +10,7 @@ use meridian_wire::v1::get_retention_request::WhatIf;
 
 use crate::support::*;
 
-fn team_settings(partitions: u32, team: &str) -> v1::StreamSettings {
+fn settings_with_team_label(partitions: u32, team: &str) -> v1::StreamSettings {
     let labels = BTreeMap::from([("team".to_owned(), team.to_owned())]);
     v1::StreamSettings { partitions, labels, ..v1::StreamSettings::default() }
 }
@@ -27,24 +27,30 @@ async fn creates_updates_deletes_and_recreates_stream() {
         };
         streams.create_stream(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let created = create_stream(team_settings(3, "flights")).await.unwrap();
-    let stream = created.stream.clone().unwrap();
-    assert!(created.created);
-    assert_eq!((stream.version, stream.settings.clone().unwrap()), (1, team_settings(3, "flights")));
+    let recreated_stream = create_stream(settings_with_team_label(3, "flights")).await.unwrap();
+    let stream = recreated_stream.stream.clone().unwrap();
+    assert!(recreated_stream.created);
+    assert_eq!(
+        (stream.version, stream.settings.clone().unwrap()),
+        (1, settings_with_team_label(3, "flights"))
+    );
     assert_eq!(stream.name, Some(stream_ref("a")));
     assert!(stream.created_at_ms > 1_700_000_000_000);
-    let repeat_response = create_stream(team_settings(3, "flights")).await.unwrap();
+    let repeat_response = create_stream(settings_with_team_label(3, "flights")).await.unwrap();
     assert_eq!(
         (repeat_response.created, repeat_response.stream),
-        (false, created.stream),
+        (false, recreated_stream.stream),
         "the same again is no error"
     );
-    let error =
-        assert_reason(create_stream(team_settings(4, "flights")).await, StreamExists, "different settings");
+    let error = assert_reason(
+        create_stream(settings_with_team_label(4, "flights")).await,
+        StreamExists,
+        "different settings",
+    );
     assert!(error.message.contains("partitions 3, not 4"), "{error}");
     for (retention_ms, retention_bytes) in [(Some(59_999), None), (None, Some(0))] {
         let tiny_retention =
-            v1::StreamSettings { retention_ms, retention_bytes, ..team_settings(3, "flights") };
+            v1::StreamSettings { retention_ms, retention_bytes, ..settings_with_team_label(3, "flights") };
         let error = assert_reason(
             create_stream(tiny_retention).await,
             InvalidArgument,
@@ -68,21 +74,28 @@ async fn creates_updates_deletes_and_recreates_stream() {
         };
         node.streams().update_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
-    let updated_stream = update_stream(team_settings(5, "crew"), 1).await.unwrap();
+    let updated_stream = update_stream(settings_with_team_label(5, "crew"), 1).await.unwrap();
     assert_eq!(
         (updated_stream.version, updated_stream.id, updated_stream.settings),
-        (2, stream.id, Some(team_settings(5, "crew")))
+        (2, stream.id, Some(settings_with_team_label(5, "crew")))
     );
-    let error =
-        assert_reason(update_stream(team_settings(6, "crew"), 1).await, VersionConflict, "an old version");
+    let error = assert_reason(
+        update_stream(settings_with_team_label(6, "crew"), 1).await,
+        VersionConflict,
+        "an old version",
+    );
     assert_eq!(error.reason.code(), tonic::Code::Aborted);
     assert_reason(
-        update_stream(team_settings(4, "crew"), 0).await,
+        update_stream(settings_with_team_label(4, "crew"), 0).await,
         BadPartitionCount,
         "partitions only grow",
     );
     assert_eq!(get_stream().await.unwrap().version, 2, "refusals change nothing");
-    assert_eq!(update_stream(team_settings(5, "crew"), 0).await.unwrap().version, 2, "nothing to change");
+    assert_eq!(
+        update_stream(settings_with_team_label(5, "crew"), 0).await.unwrap().version,
+        2,
+        "nothing to change"
+    );
 
     node.publish_values("a", 4, &["x"]).await;
     let delete_request =
@@ -94,11 +107,11 @@ async fn creates_updates_deletes_and_recreates_stream() {
         StreamNotFound,
         "twice",
     );
-    let publish_result = node.publish(publish_request("a", vec![value_event("x")])).await;
+    let publish_result = node.publish(publish_request("a", vec![event_with_value("x")])).await;
     assert_reason(publish_result, StreamNotFound, "publish after the deletion");
     // Reusing the name creates a different stream.
-    let created = node.create_stream("a", 5).await;
-    assert!(created.id > stream.id, "ids are never used again");
+    let recreated_stream = node.create_stream("a", 5).await;
+    assert!(recreated_stream.id > stream.id, "ids are never used again");
     assert_eq!(node.end_offset("a", 4).await, 0, "and it is empty");
 }
 
@@ -107,36 +120,37 @@ async fn previews_retention_and_trims() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 1).await;
     node.publish_values("a", 0, &["x", "y"]).await;
-    let pause_and_now = || async {
+    let sleep_and_read_clock = || async {
         tokio::time::sleep(Duration::from_millis(5)).await;
         u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap()
     };
-    let (time, _) = (pause_and_now().await, pause_and_now().await);
+    let (time, _) = (sleep_and_read_clock().await, sleep_and_read_clock().await);
     node.publish_values("a", 0, &["z"]).await;
 
     let preview_retention = async |what_if| {
         let request = v1::GetRetentionRequest { stream: Some(stream_ref("a")), what_if };
         node.cluster().get_retention(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let retained_from = async |what_if| {
+    let preview_retained_start = async |what_if| {
         let response = preview_retention(what_if).await.unwrap();
         let [lane] = &response.lanes[..] else { panic!("{response:?}") };
         assert_eq!((lane.first, lane.next, response.stream_id), (0, 3, stream.id));
         assert!(lane.oldest_ms.is_some_and(|oldest| oldest < time && time < response.now_ms), "{response:?}");
         lane.kept_from
     };
-    assert_eq!(retained_from(None).await, 0);
-    assert_eq!(retained_from(Some(WhatIf::ReceivedBeforeMs(time))).await, 2);
-    let one_byte_retention = v1::StreamSettings { retention_bytes: Some(1), ..team_settings(1, "a") };
+    assert_eq!(preview_retained_start(None).await, 0);
+    assert_eq!(preview_retained_start(Some(WhatIf::ReceivedBeforeMs(time))).await, 2);
+    let one_byte_retention =
+        v1::StreamSettings { retention_bytes: Some(1), ..settings_with_team_label(1, "a") };
     assert_eq!(
-        retained_from(Some(WhatIf::Settings(one_byte_retention))).await,
+        preview_retained_start(Some(WhatIf::Settings(one_byte_retention))).await,
         2,
         "of the last event more than a byte"
     );
     let future_time_result = preview_retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
     assert_reason(future_time_result, InvalidArgument, "nobody knows what comes");
 
-    let cursor = |stream, next_offset| {
+    let cursor_at = |stream, next_offset| {
         let mut cursor = Cursor::start(StreamId(stream));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(next_offset));
         bytes::Bytes::from(cursor.to_bytes())
@@ -145,17 +159,18 @@ async fn previews_retention_and_trims() {
         let request = v1::TrimStreamRequest { stream: Some(stream_ref("a")), before };
         node.streams().trim_stream(request).await.map_err(api_error)
     };
-    let error = assert_reason(trim_before(cursor(stream.id, 4)).await, InvalidArgument, "beyond the end");
+    let error = assert_reason(trim_before(cursor_at(stream.id, 4)).await, InvalidArgument, "beyond the end");
     assert!(error.message.contains("beyond the end"), "{error}");
-    assert_reason(trim_before(cursor(stream.id + 1, 1)).await, BadCursor, "another stream's");
+    assert_reason(trim_before(cursor_at(stream.id + 1, 1)).await, BadCursor, "another stream's");
     assert_reason(trim_before(b"x".as_slice().into()).await, BadCursor, "none");
-    assert_eq!(retained_from(None).await, 0, "refusals change nothing");
-    assert_eq!(retained_from(Some(WhatIf::TrimmedBefore(cursor(stream.id, 1)))).await, 1);
-    trim_before(cursor(stream.id, 2)).await.unwrap();
+    assert_eq!(preview_retained_start(None).await, 0, "refusals change nothing");
+    assert_eq!(preview_retained_start(Some(WhatIf::TrimmedBefore(cursor_at(stream.id, 1)))).await, 1);
+    trim_before(cursor_at(stream.id, 2)).await.unwrap();
     let response = preview_retention(None).await.unwrap();
     assert_eq!(response.lanes[0].kept_from, 2, "it is gone already, or about to go");
 
-    let week_retention = v1::StreamSettings { retention_ms: Some(604_800_000), ..team_settings(1, "a") };
+    let week_retention =
+        v1::StreamSettings { retention_ms: Some(604_800_000), ..settings_with_team_label(1, "a") };
     let request = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
         settings: Some(week_retention),
@@ -246,8 +261,8 @@ async fn filters_streams_by_substring() {
             name_contains: part.into(),
         };
         let page = node.streams().list_streams(request).await.unwrap().into_inner();
-        let names = page.streams.into_iter().map(|stream| stream.name.unwrap().stream);
-        (names.collect::<Vec<_>>().join(" "), page.next_page_token, page.total)
+        let stream_names = page.streams.into_iter().map(|stream| stream.name.unwrap().stream);
+        (stream_names.collect::<Vec<_>>().join(" "), page.next_page_token, page.total)
     };
     let empty_page_token = String::new;
     assert_eq!(
@@ -265,14 +280,14 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
     let typed_settings = v1::StreamSettings {
         max_message_bytes: Some(2_000_000),
         cleanup_policy: v1::CleanupPolicy::Compact.into(),
-        ..team_settings(1, "a")
+        ..settings_with_team_label(1, "a")
     };
-    let create = v1::CreateStreamRequest {
+    let create_request = v1::CreateStreamRequest {
         stream: Some(stream_ref("a")),
         settings: Some(typed_settings),
         timeout_ms: 0,
     };
-    let stream = node.streams().create_stream(create).await.unwrap().into_inner().stream.unwrap();
+    let stream = node.streams().create_stream(create_request).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
 
@@ -296,14 +311,15 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_protection_lasts_until_disabled() {
     let node = TestNode::start().await;
-    let with_protection =
-        |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..team_settings(1, "a") });
-    let create = v1::CreateStreamRequest {
+    let with_protection = |deletion_protection| {
+        Some(v1::StreamSettings { deletion_protection, ..settings_with_team_label(1, "a") })
+    };
+    let create_request = v1::CreateStreamRequest {
         stream: Some(stream_ref("a")),
         settings: with_protection(Some(true)),
         timeout_ms: 0,
     };
-    node.streams().create_stream(create).await.unwrap();
+    node.streams().create_stream(create_request).await.unwrap();
     let delete_after_update = async |protection| {
         let update = v1::UpdateStreamRequest {
             stream: Some(stream_ref("a")),
@@ -311,8 +327,8 @@ async fn deletion_protection_lasts_until_disabled() {
             ..Default::default()
         };
         node.streams().update_stream(update).await.unwrap();
-        let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), ..Default::default() };
-        node.streams().delete_stream(delete).await.map(drop).map_err(api_error)
+        let delete_request = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), ..Default::default() };
+        node.streams().delete_stream(delete_request).await.map(drop).map_err(api_error)
     };
     let error = assert_reason(delete_after_update(None).await, CatalogRefused, "an older client's update");
     assert!(error.message.contains("--tenant default --deletion-protection=false"), "{error}");
@@ -320,7 +336,7 @@ async fn deletion_protection_lasts_until_disabled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn update_is_visible_on_reachable_nodes_on_return() {
+async fn stream_update_returns_after_reachable_nodes_apply_it() {
     // Add latency, so that region `ap` receives each catalog change later than the node that makes it.
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
         config.raft = meridian_node::config::RaftSection::default();
@@ -329,20 +345,20 @@ async fn update_is_visible_on_reachable_nodes_on_return() {
     })
     .await;
     nodes[0].create_stream("a", 1).await;
-    let update = |team: &str| v1::UpdateStreamRequest {
+    let update_request_for = |team: &str| v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
-        settings: Some(team_settings(1, team)),
+        settings: Some(settings_with_team_label(1, team)),
         ..Default::default()
     };
-    let team_at = async |node: &TestNode| {
+    let read_team_label = async |node: &TestNode| {
         let response =
             node.streams().get_stream(v1::GetStreamRequest { stream: Some(stream_ref("a")) }).await;
         response.unwrap().into_inner().stream.unwrap().settings.unwrap().labels["team"].clone()
     };
     for (writer, team) in nodes.iter().zip(["one", "two", "three"]) {
-        writer.streams().update_stream(update(team)).await.unwrap();
+        writer.streams().update_stream(update_request_for(team)).await.unwrap();
         for reader in nodes.iter().rev() {
-            assert_eq!(team_at(reader).await, team, "in {}", reader.config.node.region);
+            assert_eq!(read_team_label(reader).await, team, "in {}", reader.config.node.region);
         }
     }
 
@@ -350,7 +366,7 @@ async fn update_is_visible_on_reachable_nodes_on_return() {
     nodes[2].wait_stopped().await;
     // An update waits up to a second for an unreachable node, but not beyond the caller's deadline.
     wait_until("an update meets a short deadline without ap", async || {
-        let mut request = tonic::Request::new(update("four"));
+        let mut request = tonic::Request::new(update_request_for("four"));
         request.set_timeout(Duration::from_millis(900));
         nodes[0].streams().update_stream(request).await.is_ok()
     })
@@ -360,19 +376,19 @@ async fn update_is_visible_on_reachable_nodes_on_return() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_node_does_not_report_stream_not_found() {
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| config.raft.test_switch = true).await;
-    let try_publish = async || nodes[2].publish(publish_request("a", vec![value_event("x")])).await;
+    let try_publish = async || nodes[2].publish(publish_request("a", vec![event_with_value("x")])).await;
     wait_until("ap denies a stream that does not exist", async || {
         try_publish().await.unwrap_err().reason == StreamNotFound
     })
     .await;
     assert!(nodes[2].admin_request("POST", "/raft/stop").await.contains("stopped"));
-    let create = v1::CreateStreamRequest {
+    let create_request = v1::CreateStreamRequest {
         stream: Some(stream_ref("a")),
-        settings: Some(team_settings(1, "a")),
+        settings: Some(settings_with_team_label(1, "a")),
         timeout_ms: 0,
     };
     wait_until("the others create it", async || {
-        nodes[0].streams().create_stream(create.clone()).await.is_ok()
+        nodes[0].streams().create_stream(create_request.clone()).await.is_ok()
     })
     .await;
     assert_reason(try_publish().await, CatalogUnavailable, "a stream unknown to ap");

@@ -16,12 +16,12 @@ use tonic::Streaming;
 use crate::support::*;
 
 pub const AMPLE_CREDIT_BYTES: u64 = 1 << 30;
-const QUIET_PERIOD: Duration = Duration::from_millis(400);
+const NO_RESPONSE_WAIT: Duration = Duration::from_millis(400);
 
 pub struct SubscriptionReader {
     requests: mpsc::Sender<v1::SubscribeRequest>,
     responses: Streaming<v1::SubscribeResponse>,
-    started: v1::SubscribeStarted,
+    started_response: v1::SubscribeStarted,
 }
 
 impl SubscriptionReader {
@@ -40,11 +40,11 @@ impl SubscriptionReader {
             .unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let responses = node.events().subscribe(outgoing).await.unwrap().into_inner();
-        let mut reader = Self { requests, responses, started: v1::SubscribeStarted::default() };
+        let mut reader = Self { requests, responses, started_response: v1::SubscribeStarted::default() };
         let Ok(Response::Started(started)) = reader.next().await else {
             panic!("the first response must be `Started`")
         };
-        reader.started = started;
+        reader.started_response = started;
         reader
     }
 
@@ -77,17 +77,17 @@ impl SubscriptionReader {
         }
     }
 
-    async fn is_quiet(&mut self) -> bool {
-        tokio::time::timeout(QUIET_PERIOD, self.responses.message()).await.is_err()
+    async fn receives_nothing(&mut self) -> bool {
+        tokio::time::timeout(NO_RESPONSE_WAIT, self.responses.message()).await.is_err()
     }
 
     async fn grant_credit(&self, bytes: u64) {
-        let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes });
-        self.requests.send(v1::SubscribeRequest { request: Some(credit) }).await.unwrap();
+        let credit_request = v1::subscribe_request::Request::Credit(v1::Credit { bytes });
+        self.requests.send(v1::SubscribeRequest { request: Some(credit_request) }).await.unwrap();
     }
 }
 
-pub fn earliest() -> From {
+pub fn from_earliest() -> From {
     From::Earliest(v1::Earliest {})
 }
 
@@ -108,13 +108,13 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     let node = TestNode::start().await;
     let stream = node.create_stream("a", 2).await;
     for (time, value) in [(1000, "one"), (2000, "two"), (3000, "three"), (2500, "late")] {
-        let event = v1::Event { partition: Some(0), timestamp_ms: Some(time), ..value_event(value) };
+        let event = v1::Event { partition: Some(0), timestamp_ms: Some(time), ..event_with_value(value) };
         node.publish(publish_request("a", vec![event])).await.unwrap();
     }
     node.publish_values("a", 1, &["other"]).await;
 
-    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
-    assert_eq!((reader.started.stream_id, reader.started.partitions), (stream.id, 2));
+    let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
+    assert_eq!((reader.started_response.stream_id, reader.started_response.partitions), (stream.id, 2));
     let (batches, end_cursor) = reader.read_until_caught_up().await;
     let expected_values = BTreeMap::from([
         (0, vec!["one".to_owned(), "two".into(), "three".into(), "late".into()]),
@@ -134,7 +134,7 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     let cursor = Cursor::from_bytes(&end_cursor).unwrap();
     let us = Origin::first(RegionId(1));
     assert_eq!((cursor.next(us, Partition(0)), cursor.next(us, Partition(1))), (Offset(4), Offset(1)));
-    assert_eq!(Cursor::from_bytes(&reader.started.cursor).unwrap(), cursor);
+    assert_eq!(Cursor::from_bytes(&reader.started_response.cursor).unwrap(), cursor);
 
     let mut latest_reader =
         SubscriptionReader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT_BYTES).await;
@@ -161,25 +161,25 @@ async fn reports_batches_skipped_by_not_before() {
     node.create_stream("a", 1).await;
     let publish_at_times = async |times: &[u64]| {
         for time in times {
-            let event = v1::Event { timestamp_ms: Some(*time), ..value_event(&time.to_string()) };
+            let event = v1::Event { timestamp_ms: Some(*time), ..event_with_value(&time.to_string()) };
             node.publish(publish_request("a", vec![event])).await.unwrap();
         }
     };
     // A batch that straddles `not_before_ms` is delivered whole, and the client filters its events.
     let straddling_events =
-        [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
+        [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..event_with_value("both") });
     publish_at_times(&[1000, 2000]).await;
     node.publish(publish_request("a", straddling_events.to_vec())).await.unwrap();
     publish_at_times(&[1600, 1700, 3001]).await;
 
-    let start = |from, not_before_ms| v1::SubscribeStart {
+    let build_subscribe_start = |from, not_before_ms| v1::SubscribeStart {
         stream: Some(stream_ref("a")),
         from: Some(from),
         credit_bytes: AMPLE_CREDIT_BYTES,
         not_before_ms: Some(not_before_ms),
         ..v1::SubscribeStart::default()
     };
-    let summary = async |reader: &mut SubscriptionReader| {
+    let read_summary = async |reader: &mut SubscriptionReader| {
         let mut summary = Vec::new();
         loop {
             match reader.next().await.unwrap() {
@@ -193,25 +193,26 @@ async fn reports_batches_skipped_by_not_before() {
             }
         }
     };
-    let mut reader = SubscriptionReader::start(&node, start(From::TimeMs(2500), 2500)).await;
-    let (received, end_cursor) = summary(&mut reader).await;
+    let mut reader = SubscriptionReader::start(&node, build_subscribe_start(From::TimeMs(2500), 2500)).await;
+    let (received, end_cursor) = read_summary(&mut reader).await;
     assert_eq!(received, [(2, "batch"), (6, "skipped"), (6, "batch")]);
 
     // The `not_before_ms` filter also applies to later events, and when resuming from a cursor.
     publish_at_times(&[2499]).await;
-    assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
-    let mut reader = SubscriptionReader::start(&node, start(From::Cursor(end_cursor), 2500)).await;
-    assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
-    let mut reader = SubscriptionReader::start(&node, start(earliest(), 3001)).await;
-    assert_eq!(summary(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
+    assert_eq!(read_summary(&mut reader).await.0, [(8, "skipped")]);
+    let mut reader =
+        SubscriptionReader::start(&node, build_subscribe_start(From::Cursor(end_cursor), 2500)).await;
+    assert_eq!(read_summary(&mut reader).await.0, [(8, "skipped")]);
+    let mut reader = SubscriptionReader::start(&node, build_subscribe_start(from_earliest(), 3001)).await;
+    assert_eq!(read_summary(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
 
     // Start at a timestamp after all existing events.
-    let mut reader = SubscriptionReader::start(&node, start(From::TimeMs(9000), 9000)).await;
-    assert_eq!(summary(&mut reader).await.0, []);
+    let mut reader = SubscriptionReader::start(&node, build_subscribe_start(From::TimeMs(9000), 9000)).await;
+    assert_eq!(read_summary(&mut reader).await.0, []);
     publish_at_times(&[8999, 9000]).await;
-    let mut received = summary(&mut reader).await.0;
+    let mut received = read_summary(&mut reader).await.0;
     while received.last() != Some(&(9, "batch")) {
-        received.extend(summary(&mut reader).await.0);
+        received.extend(read_summary(&mut reader).await.0);
     }
     assert_eq!(received, [(9, "skipped"), (9, "batch")]);
 }
@@ -222,7 +223,7 @@ async fn half_closed_client_receives_remaining_credit() {
     node.create_stream("a", 1).await;
     node.publish_values("a", 0, &["before"]).await;
     let SubscriptionReader { requests, mut responses, .. } =
-        SubscriptionReader::open(&node, "a", earliest(), 100).await;
+        SubscriptionReader::open(&node, "a", from_earliest(), 100).await;
     drop(requests);
     let mut received_batches = Vec::new();
     for value in ["one", "two", "three", "four"] {
@@ -239,8 +240,8 @@ async fn half_closed_client_receives_remaining_credit() {
         values_by_partition(&received_batches)[&0].starts_with(&["before".to_owned()]),
         "{received_batches:?}"
     );
-    let bytes: usize = received_batches.iter().map(|batch| batch.batch.len()).sum();
-    assert!(bytes >= 100, "all of its credit was used: {bytes}");
+    let received_bytes: usize = received_batches.iter().map(|batch| batch.batch.len()).sum();
+    assert!(received_bytes >= 100, "all of its credit was used: {received_bytes}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -264,7 +265,7 @@ async fn mid_batch_start_returns_whole_batch() {
         let expected_values: Vec<String> = (offset..7).map(|n| n.to_string()).collect();
         assert_eq!(values_by_partition(&batches)[&0], expected_values);
     }
-    // A cursor beyond the end waits, and starts at the requested offset.
+    // A subscription whose cursor is beyond the lane's end waits, and then starts at the cursor's offset.
     let mut cursor = Cursor::start(StreamId(stream.id));
     cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(8));
     let mut reader =
@@ -285,7 +286,7 @@ async fn exceeds_credit_by_at_most_one_batch() {
     }
     let batch_bytes = batch_of(&[&value], None).len() as u64;
     for credit in [1, batch_bytes - 1, batch_bytes, batch_bytes + 1, 7 * batch_bytes] {
-        let mut reader = SubscriptionReader::open(&node, "a", earliest(), credit).await;
+        let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), credit).await;
         for _ in 0..3 {
             let mut received_bytes = 0;
             while received_bytes < credit {
@@ -293,7 +294,7 @@ async fn exceeds_credit_by_at_most_one_batch() {
             }
             assert!(received_bytes < credit + batch_bytes, "{received_bytes} bytes for a credit of {credit}");
             assert!(
-                reader.is_quiet().await,
+                reader.receives_nothing().await,
                 "without credit nothing comes, nor a mark that all has been sent"
             );
             reader.grant_credit(received_bytes).await;
@@ -301,15 +302,15 @@ async fn exceeds_credit_by_at_most_one_batch() {
     }
     // A batch that exceeds the reader's credit leaves a debt, which later credit must repay before the next batch is
     // sent.
-    let mut reader = SubscriptionReader::open(&node, "a", earliest(), 1).await;
+    let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), 1).await;
     assert_eq!(reader.next_batch().await.batch.len() as u64, batch_bytes);
     reader.grant_credit(batch_bytes - 1).await;
-    assert!(reader.is_quiet().await);
+    assert!(reader.receives_nothing().await);
     reader.grant_credit(1).await;
     reader.next_batch().await;
-    // Nothing is sent without credit, and credit granted later works the same.
-    let mut reader = SubscriptionReader::open(&node, "a", earliest(), 0).await;
-    assert!(reader.is_quiet().await);
+    // A subscription opened without credit receives nothing, and then receives all events once credit is granted.
+    let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), 0).await;
+    assert!(reader.receives_nothing().await);
     reader.grant_credit(AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 30);
 }
@@ -317,7 +318,7 @@ async fn exceeds_credit_by_at_most_one_batch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delivers_batch_larger_than_read_buffer() {
     let node = TestNode::start_with(|config| {
-        config.limits.delivery_bytes_in_flight = meridian_node::config::ByteSize::mib(16);
+        config.limits.delivery_bytes_in_flight = meridian_node::config::ByteSize::from_mib(16);
     })
     .await;
     node.create_stream("a", 2).await;
@@ -330,7 +331,7 @@ async fn delivers_batch_larger_than_read_buffer() {
     // The readers together exceed the delivery budget, but each eventually gets everything.
     let mut readers = Vec::new();
     for _ in 0..6 {
-        let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+        let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
         readers.push(tokio::spawn(async move {
             let (batches, _) = reader.read_until_caught_up().await;
             batches.iter().map(|batch| u64::from(batch.events)).sum::<u64>()
@@ -342,7 +343,7 @@ async fn delivers_batch_larger_than_read_buffer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sees_catalog_changes_and_rejects_second_start() {
+async fn sees_catalog_changes_and_rejects_second_start_message() {
     let node = TestNode::start().await;
     node.create_stream("a", 1).await;
     let mut reader =
@@ -364,7 +365,8 @@ async fn sees_catalog_changes_and_rejects_second_start() {
         "a partition that came later is read from its start"
     );
 
-    let mut double_start_reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut double_start_reader =
+        SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
     let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..v1::SubscribeStart::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     double_start_reader.requests.send(start).await.unwrap();
@@ -389,9 +391,10 @@ async fn sees_catalog_changes_and_rejects_second_start() {
 
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(3);
 
-async fn wait_for_cut_off(node: &TestNode, readers: u64) {
+async fn wait_for_disconnected_readers(node: &TestNode, readers: u64) {
     let slow_reader_metric = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
-    wait_until("slow readers are cut off", async || node.metric(slow_reader_metric).await == readers).await;
+    wait_until("slow readers are cut off", async || node.read_metric(slow_reader_metric).await == readers)
+        .await;
 }
 
 /// A stalled reader is disconnected, and gets the reason if it reads again. Its batches remain available to others.
@@ -408,8 +411,8 @@ async fn disconnects_stalled_reader() {
     for _ in 0..8 {
         node.publish_batch(batch_request("a", 0, batch_of(&[&value], None))).await.unwrap();
     }
-    let mut slow_reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
-    wait_for_cut_off(&node, 1).await;
+    let mut slow_reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
+    wait_for_disconnected_readers(&node, 1).await;
     let error = loop {
         if let Err(error) = slow_reader.next().await {
             break error;
@@ -417,9 +420,10 @@ async fn disconnects_stalled_reader() {
     };
     assert_eq!(error.reason, SlowReader, "{error}");
     // The disconnected reader's subscriber slot is free again.
-    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 8);
-    // If a reader does not even read the error, only its call is reset. Other calls on the connection continue.
+    // Next, test a stalled reader that does not even read the error. Only that reader's call is reset, and the other
+    // calls on the connection continue.
     drop(reader);
     let stalled_channel = node.connect();
     let mut opened_subscription = None;
@@ -430,7 +434,7 @@ async fn disconnects_stalled_reader() {
         );
         match events(stalled_channel.clone()).subscribe(outgoing).await {
             Ok(responses) => opened_subscription = Some(responses.into_inner()),
-            // The previous reader's slot is released shortly.
+            // Retry, because the previous reader may not have released its subscription slot yet.
             Err(status) => assert_eq!(api_error(status).reason, Overloaded),
         }
         opened_subscription.is_some()
@@ -438,8 +442,9 @@ async fn disconnects_stalled_reader() {
     .await;
     let mut responses = opened_subscription.expect("a place");
     let mut publish_call = OpenPublishCall::open(&stalled_channel).await;
-    wait_for_cut_off(&node, 2).await;
-    // Wait out the second `slow_reader` timeout, which the node allows for reading the error.
+    wait_for_disconnected_readers(&node, 2).await;
+    // Wait until the node resets the call. The node allows one `slow_reader` timeout for reading events, and a second
+    // one for reading the error.
     tokio::time::sleep(2 * SLOW_READER_TIMEOUT).await;
     let status = loop {
         match responses.message().await {
@@ -479,7 +484,7 @@ impl OpenPublishCall {
 fn start_request(credit_bytes: u64) -> v1::SubscribeRequest {
     let start = v1::SubscribeStart {
         stream: Some(stream_ref("a")),
-        from: Some(earliest()),
+        from: Some(from_earliest()),
         credit_bytes,
         ..v1::SubscribeStart::default()
     };
@@ -520,13 +525,13 @@ async fn waits_for_repair_then_reports_damage() {
     flip_bit(&location);
     node.restart().await;
 
-    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
     assert_eq!(values_by_partition(&[reader.next_batch().await])[&0], ["one"]);
-    assert!(reader.is_quiet().await, "neither an error nor that this is all");
+    assert!(reader.receives_nothing().await, "neither an error nor that this is all");
     // Other lanes are unaffected.
     node.publish_values("a", 1, &["other"]).await;
     assert_eq!(values_by_partition(&[reader.next_batch().await])[&1], ["other"]);
-    assert!(reader.is_quiet().await);
+    assert!(reader.receives_nothing().await);
     flip_bit(&location);
     let (batches, cursor) = reader.read_until_caught_up().await;
     assert_eq!(values_by_partition(&batches)[&0], ["two-is-to-be-damaged", "three"]);
@@ -536,7 +541,7 @@ async fn waits_for_repair_then_reports_damage() {
     );
 
     flip_bit(&location);
-    let mut reader = SubscriptionReader::open(&node, "a", earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut reader = SubscriptionReader::open(&node, "a", from_earliest(), AMPLE_CREDIT_BYTES).await;
     let start = std::time::Instant::now();
     let error = loop {
         match reader.next().await {

@@ -11,7 +11,7 @@ use meridian_node::config::{
     ByteSize, ClusterSection, ListenSection, LogSection, NodeConfig, NodeEntry, NodeSection, RaftSection,
     RegionEntry, RuntimeSection, Span, StorageSection,
 };
-use meridian_node::{ServeError, data_dir, serve_on};
+use meridian_node::{ServeError, data_dir, serve_with_environment};
 use meridian_types::{
     Clock, ClusterUuid, NodeId, ProducerEpoch, ProducerId, RegionId, RegionName, SystemClock, Timestamp,
 };
@@ -32,8 +32,8 @@ use crate::stalled_disk::DiskStaller;
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
 
-/// Parent of this test run's data directories. Only a later run deletes it, because a node that is still stopping
-/// aborts the process if its directory disappears.
+/// Parent of this test run's data directories. Deletion is left to a later run, because a node that is still stopping
+/// aborts the process if its data directory disappears.
 static RUN_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     let runs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("node-api");
     std::fs::create_dir_all(&runs).unwrap();
@@ -41,7 +41,7 @@ static RUN_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     for run in std::fs::read_dir(&runs).unwrap().map(|run| run.unwrap().path()) {
         let goes_on = Path::new("/proc").join(run.file_name().unwrap()).exists();
         if run == own || !goes_on {
-            // A concurrent run may have deleted it already.
+            // Ignore errors, because a concurrent test run may have deleted the directory already.
             let _ = std::fs::remove_dir_all(&run);
         }
     }
@@ -66,7 +66,7 @@ pub struct TestNode {
     /// Lets the test stall the volume's disk.
     pub disk_staller: DiskStaller,
     clock: Arc<dyn Clock>,
-    stop: CancellationToken,
+    stop_token: CancellationToken,
     task: Option<JoinHandle<Result<(), ServeError>>>,
 }
 
@@ -85,12 +85,12 @@ impl TestNode {
         Self::start_with_clock(region_names, Arc::new(SystemClock), configure).await
     }
 
-    /// One node on [`MidMonthClock`], for tests of usage and billing.
+    /// Starts one node that uses [`MidMonthClock`], for tests of usage and billing.
     pub async fn start_mid_month(configure: impl Fn(&mut NodeConfig)) -> Self {
         Self::start_with_clock(&["us"], Arc::new(MidMonthClock), configure).await.remove(0)
     }
 
-    /// One node per region on [`MidMonthClock`].
+    /// Starts one node per region, using [`MidMonthClock`].
     pub async fn start_regions_mid_month(region_names: &[&str]) -> Vec<Self> {
         Self::start_with_clock(region_names, Arc::new(MidMonthClock), |_| {}).await
     }
@@ -107,7 +107,7 @@ impl TestNode {
         for _ in 0..10 {
             let mut nodes: Vec<Self> = founder_configs(region_names)
                 .into_iter()
-                .map(|c| Self::format(c, clock.clone(), &configure))
+                .map(|c| Self::format_data_dir(c, clock.clone(), &configure))
                 .collect();
             let start_futures =
                 nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
@@ -118,22 +118,29 @@ impl TestNode {
         panic!("no free ports");
     }
 
-    fn format(mut config: NodeConfig, clock: Arc<dyn Clock>, configure: impl Fn(&mut NodeConfig)) -> Self {
+    fn format_data_dir(
+        mut config: NodeConfig,
+        clock: Arc<dyn Clock>,
+        configure: impl Fn(&mut NodeConfig),
+    ) -> Self {
         configure(&mut config);
-        config.check().unwrap();
-        data_dir::format(&config).unwrap();
+        config.validate().unwrap();
+        data_dir::format_data_dir(&config).unwrap();
         let channel = endpoint(&config).connect_lazy();
-        let stop = CancellationToken::new();
-        Self { config, channel, disk_staller: DiskStaller::default(), clock, stop, task: None }
+        let stop_token = CancellationToken::new();
+        Self { config, channel, disk_staller: DiskStaller::default(), clock, stop_token, task: None }
     }
 
     /// Starts the node and waits until it is ready. Returns `false` if a port is in use.
     async fn try_start(&mut self) -> bool {
-        self.stop = CancellationToken::new();
+        self.stop_token = CancellationToken::new();
         let disk = self.disk_staller.clone();
-        let task = serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real_disk| {
-            disk.wrap(real_disk)
-        });
+        let task = serve_with_environment(
+            self.config.clone(),
+            self.stop_token.clone(),
+            self.clock.clone(),
+            move |real_disk| disk.wrap(real_disk),
+        );
         let task = tokio::spawn(Box::pin(task));
         let start = std::time::Instant::now();
         loop {
@@ -160,13 +167,17 @@ impl TestNode {
 
     /// Asks the node to stop, without waiting.
     pub fn request_stop(&self) {
-        self.stop.cancel();
+        self.stop_token.cancel();
     }
 
     /// Waits until the node has stopped.
     pub async fn wait_stopped(&mut self) {
-        let task = self.task.take().expect("it runs");
-        tokio::time::timeout(TEST_TIMEOUT, task).await.expect("the node stops in time").unwrap().unwrap();
+        let serve_task = self.task.take().expect("it runs");
+        tokio::time::timeout(TEST_TIMEOUT, serve_task)
+            .await
+            .expect("the node stops in time")
+            .unwrap()
+            .unwrap();
     }
 
     /// Restarts a stopped node.
@@ -237,17 +248,18 @@ impl TestNode {
     /// Publishes each value to `partition` in its own batch.
     pub async fn publish_values(&self, stream: &str, partition: u32, values: &[&str]) {
         for value in values {
-            let event = v1::Event { partition: Some(partition), ..value_event(value) };
+            let event = v1::Event { partition: Some(partition), ..event_with_value(value) };
             let results = self.publish(publish_request(stream, vec![event])).await.unwrap();
-            assert!(position(&results[0]).is_some());
+            assert!(published_position(&results[0]).is_some());
         }
     }
 
     /// Reads a series from `/metrics`. A labelled series that does not exist yet counts as 0.
-    pub async fn metric(&self, name: &str) -> u64 {
+    pub async fn read_metric(&self, name: &str) -> u64 {
         let metrics_text = self.http_get("/metrics").await;
-        let line = metrics_text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        match line {
+        let value_text =
+            metrics_text.lines().find_map(|value_text| value_text.strip_prefix(name)?.strip_prefix(' '));
+        match value_text {
             Some(value) => value.parse().unwrap(),
             None => {
                 assert!(name.contains('{'), "there is no {name} in:\n{metrics_text}");
@@ -275,14 +287,15 @@ impl TestNode {
     pub async fn end_offset(&self, stream: &str, partition: u32) -> u64 {
         let request = v1::ListLanesRequest { stream: Some(stream_ref(stream)) };
         let lanes = self.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
-        let is_partition = |lane: &&v1::LaneEnds| lane.lane.is_some_and(|lane| lane.partition == partition);
-        lanes.iter().find(is_partition).map_or(0, |lane| lane.end)
+        let is_lane_of_partition =
+            |lane: &&v1::LaneEnds| lane.lane.is_some_and(|lane| lane.partition == partition);
+        lanes.iter().find(is_lane_of_partition).map_or(0, |lane| lane.end)
     }
 }
 
 impl Drop for TestNode {
     fn drop(&mut self) {
-        self.stop.cancel();
+        self.stop_token.cancel();
         if let Some(task) = self.task.take() {
             // Wait for the node to stop, because it aborts the process if its directory is deleted while it runs.
             let node_exit = async { tokio::time::timeout(TEST_TIMEOUT, task).await };
@@ -331,7 +344,7 @@ fn founder_configs(region_names: &[&str]) -> Vec<NodeConfig> {
 
 fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [u16; 3]) -> NodeConfig {
     let node = NodeId(id.into());
-    let loopback_address = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
+    let to_loopback_address = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
     NodeConfig {
         node: NodeSection {
             id: node,
@@ -354,9 +367,9 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             }],
         },
         listen: ListenSection {
-            client: loopback_address(client),
-            peer: loopback_address(peer),
-            admin: loopback_address(admin),
+            client: to_loopback_address(client),
+            peer: to_loopback_address(peer),
+            admin: to_loopback_address(admin),
             kafka: None,
             insecure_non_loopback: false,
         },
@@ -365,7 +378,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
         console: Default::default(),
         kafka: Default::default(),
         limits: Default::default(),
-        storage: StorageSection { file_bytes: ByteSize::mib(32), stock: 1, ..StorageSection::default() },
+        storage: StorageSection { file_bytes: ByteSize::from_mib(32), stock: 1, ..StorageSection::default() },
         raft: RaftSection {
             heartbeat: Span::millis(100),
             election_min: Span::millis(300),
@@ -385,7 +398,7 @@ pub fn stream_ref(stream: &str) -> v1::StreamRef {
     v1::StreamRef { tenant: "default".into(), stream: stream.into() }
 }
 
-pub fn value_event(value: &str) -> v1::Event {
+pub fn event_with_value(value: &str) -> v1::Event {
     v1::Event { value: Some(Bytes::copy_from_slice(value.as_bytes())), ..v1::Event::default() }
 }
 
@@ -393,7 +406,7 @@ pub fn publish_request(stream: &str, events: Vec<v1::Event>) -> v1::PublishReque
     v1::PublishRequest { stream: Some(stream_ref(stream)), events, ..v1::PublishRequest::default() }
 }
 
-pub fn position(result: &v1::EventResult) -> Option<&v1::Position> {
+pub fn published_position(result: &v1::EventResult) -> Option<&v1::Position> {
     match result.result.as_ref()? {
         v1::event_result::Result::Position(position) => Some(position),
         v1::event_result::Result::Error(_) => None,

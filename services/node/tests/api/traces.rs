@@ -53,7 +53,7 @@ fn string_attribute(attributes: &[KeyValue], key: &str) -> String {
 }
 
 impl FakeCollector {
-    fn record(&self, request: ExportTraceServiceRequest) {
+    fn record_spans(&self, request: ExportTraceServiceRequest) {
         for resource in request.resource_spans {
             let attributes = resource.resource.unwrap().attributes;
             assert_eq!(string_attribute(&attributes, "service.name"), "meridian");
@@ -86,7 +86,7 @@ impl TraceService for FakeCollector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        self.record(request.into_inner());
+        self.record_spans(request.into_inner());
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -97,7 +97,7 @@ async fn bind_listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-fn with_tracing(address: SocketAddr) -> impl Fn(&mut NodeConfig) {
+fn tracing_config_hook(address: SocketAddr) -> impl Fn(&mut NodeConfig) {
     move |config| {
         let endpoint = Some(format!("http://{address}"));
         config.telemetry = TelemetrySection { traces: true, endpoint, ..TelemetrySection::default() };
@@ -117,7 +117,7 @@ async fn publish_traced(node: &TestNode, traceparents: &[&'static str]) {
     }
 }
 
-fn owned_pairs(expected_spans: &[(&str, &str)]) -> Vec<(String, String)> {
+fn to_owned_pairs(expected_spans: &[(&str, &str)]) -> Vec<(String, String)> {
     expected_spans.iter().map(|(region, name)| ((*region).to_owned(), (*name).to_owned())).collect()
 }
 
@@ -129,7 +129,7 @@ async fn traces_only_sampled_events_across_regions() {
     let server_router = tonic::transport::Server::builder().add_service(service);
     tokio::spawn(server_router.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], with_tracing(address)).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], tracing_config_hook(address)).await;
     nodes[0].create_stream("orders", 1).await;
     publish_traced(&nodes[0], &[UNSAMPLED_TRACEPARENT, SAMPLED_TRACEPARENT, UNSAMPLED_TRACEPARENT]).await;
     let mut consumer = client(&nodes[1]).consumer("orders", ConsumerOptions::default()).unwrap();
@@ -162,7 +162,7 @@ async fn traces_only_sampled_events_across_regions() {
     for node in &mut nodes {
         node.wait_stopped().await;
     }
-    assert_eq!(collector.spans(), owned_pairs(&expected_spans));
+    assert_eq!(collector.spans(), to_owned_pairs(&expected_spans));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -173,7 +173,7 @@ async fn exports_over_http_and_adds_exemplars() {
         let collector = collector.clone();
         async move |headers: HeaderMap, body: Bytes| {
             assert_eq!(headers["x-key"], "secret");
-            collector.record(ExportTraceServiceRequest::decode(body).unwrap());
+            collector.record_spans(ExportTraceServiceRequest::decode(body).unwrap());
         }
     };
     let router = Router::new().route("/v1/traces", post(handler));
@@ -181,7 +181,7 @@ async fn exports_over_http_and_adds_exemplars() {
 
     let headers = BTreeMap::from([("x-key".to_owned(), Secret("secret".to_owned()))]);
     let mut node = TestNode::start_with(|config| {
-        with_tracing(address)(config);
+        tracing_config_hook(address)(config);
         config.telemetry.protocol = OtlpProtocol::Http;
         config.telemetry.headers = headers.clone();
     })
@@ -199,17 +199,18 @@ async fn exports_over_http_and_adds_exemplars() {
     // Pending spans are flushed before the node stops.
     node.request_stop();
     node.wait_stopped().await;
-    assert_eq!(collector.spans(), owned_pairs(&[("us", "commit orders"), ("us", "publish orders")]));
+    assert_eq!(collector.spans(), to_owned_pairs(&[("us", "commit orders"), ("us", "publish orders")]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn collector_outage_does_not_affect_publishers() {
     let (listener, address) = bind_listener().await;
     drop(listener);
-    let mut node = TestNode::start_with(with_tracing(address)).await;
+    let mut node = TestNode::start_with(tracing_config_hook(address)).await;
     node.create_stream("orders", 1).await;
     publish_traced(&node, &[SAMPLED_TRACEPARENT; 20]).await;
-    wait_until("each is counted", async || node.metric("meridian_publish_seconds_count").await >= 20).await;
+    wait_until("each is counted", async || node.read_metric("meridian_publish_seconds_count").await >= 20)
+        .await;
     node.request_stop();
     node.wait_stopped().await;
 }

@@ -13,15 +13,16 @@ pub(crate) const MAX_COMMAND_BYTES: usize = 48 * 1024;
 /// diverge.
 pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     /// The group's name in messages and on disk.
-    const GROUP: &'static str;
+    const RAFT_GROUP_NAME: &'static str;
 
     /// Checks that this build can apply the command. Called before a command enters the log.
     ///
     /// # Errors
     /// [`UnsupportedError`] if it cannot.
-    fn check(command: &[u8]) -> Result<(), UnsupportedError>;
+    fn check_supported(command: &[u8]) -> Result<(), UnsupportedError>;
 
-    /// Size limit for this kind of command. A large command is replicated in its own message.
+    /// Returns the size limit that applies to the given encoded command. A large command is replicated in a message of
+    /// its own.
     fn max_command_bytes(_command: &[u8]) -> usize {
         MAX_COMMAND_BYTES
     }

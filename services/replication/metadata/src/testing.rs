@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use crate::catalog::{Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
 
-pub(crate) const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
+pub(crate) const TEST_CLUSTER_UUID: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
 
 pub(crate) fn disk_uuid(node: u32) -> DiskUuid {
     DiskUuid(Uuid::from_u128(0xD0 + u128::from(node)))
@@ -25,10 +25,10 @@ pub(crate) fn node_row(id: u32, region: u16) -> NodeRow {
     }
 }
 
-/// Returns a genesis with one region per node.
+/// Returns a `Genesis` (the catalog's initial contents) in which each of `nodes` has its own region.
 pub(crate) fn genesis(nodes: &[u32]) -> Genesis {
     Genesis {
-        cluster: CLUSTER,
+        cluster: TEST_CLUSTER_UUID,
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()

@@ -1,10 +1,11 @@
 //! Sans-IO state of a link that uses several connections: assigns shards to connections, splits the credit, and opens
 //! and closes connections.
 //!
-//! The *main* connection always exists. When it breaks it fails over to another node or to a relay, and later back. Its
-//! node may hold only some of the shards and names the holders of the rest, which are fetched over extra connections.
-//! Any failure there returns the shard to the main connection, whose node names the holders again. A shard is on one
-//! connection at a time, and moves only once all its received frames are durable.
+//! The *main* connection always exists. If it breaks, it fails over to another node or to a relay, and later fails
+//! back. The main connection's source node may hold only some of the shards. That node names the holders of the other
+//! shards, which are fetched over extra connections. After any failure on an extra connection, the shard returns to the
+//! main connection, whose node names the holders again. A shard is on one connection at a time, and moves only once all
+//! its received frames are durable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::protocol::RejectReason;
 use crate::stall::StallClock;
 use crate::status::{LinkState, LinkStatus};
 
-/// A connection without shards is closed after this time.
+/// How long a connection stays open while no shards are fetched over it.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
 /// Upper limit of the backoff before a node is dialled again. The backoff starts at `retry_ms`.
 const MAX_DIAL_BACKOFF_MS: u64 = 6_400;
@@ -28,7 +29,7 @@ const EVICT_CLOSED_AFTER_MS: u64 = 600_000;
 pub enum ConnectionId {
     /// The connection that is always open or being dialled.
     Main,
-    /// An extra connection to this node.
+    /// An extra connection, to the given source node.
     Extra(NodeId),
 }
 
@@ -62,10 +63,11 @@ pub enum ConnectionsInput {
     Tick,
 }
 
-/// An action that [`LinkConnections`] asks its driver to perform.
+/// An action that [`LinkConnections`] returns for its caller to execute.
 #[derive(Clone, Debug)]
 pub enum ConnectionsEffect {
-    /// An effect for one connection. [`LinkEffect::Reconnect`] occurs only for the main connection.
+    /// An effect to execute on the given connection. [`LinkEffect::Reconnect`] occurs only for the link's main
+    /// connection.
     On(ConnectionId, LinkEffect),
     /// Connect to the node after a random delay of at most the given duration.
     Open(NodeId, Duration),
@@ -98,8 +100,8 @@ struct ShardAssignment {
     connection: ConnectionId,
     /// The connection that the shard is moving to, and the earliest time to fetch it there.
     pending_move: Option<(ConnectionId, Timestamp)>,
-    /// The last node that replied that it does not store the shard, and the time since which every node asked has
-    /// replied so.
+    /// The last node that reported not storing the shard, and the time of the first report in the current unbroken
+    /// series of such reports.
     rejected_by: Option<(NodeId, Timestamp)>,
 }
 
@@ -154,8 +156,8 @@ impl LinkConnections {
                 }) {
                     let rejection = LinkInput::Rejected { shard, reason, last_seq, message };
                     if reason == RejectReason::UnknownShard {
-                        // Cancel the fetch explicitly, because this rejection may answer an earlier fetch while the
-                        // source is still serving the latest one.
+                        // Cancel the fetch explicitly. This rejection may be the response to an earlier fetch, in
+                        // which case the source is still serving the latest fetch.
                         effects_out.push(ConnectionsEffect::On(connection, LinkEffect::Stop(shard)));
                         self.on_unknown_shard(connection, shard, &holders, rejection, now, effects_out);
                     } else {
@@ -178,9 +180,9 @@ impl LinkConnections {
                 }
             }
             for assignment in self.assignments.values_mut() {
-                let rejected_by = assignment.rejected_by.iter_mut().map(|(_, since)| since);
-                let pending_move = assignment.pending_move.iter_mut().map(|(_, fetch_at)| fetch_at);
-                rejected_by.chain(pending_move).for_each(|time| *time = (*time).min(now));
+                let rejection_times = assignment.rejected_by.iter_mut().map(|(_, since)| since);
+                let pending_move_time = assignment.pending_move.iter_mut().map(|(_, fetch_at)| fetch_at);
+                rejection_times.chain(pending_move_time).for_each(|time| *time = (*time).min(now));
             }
         }
         self.latest_seen_time = now;
@@ -212,7 +214,7 @@ impl LinkConnections {
         if was_open {
             self.step_connection(id, LinkInput::Disconnected, now, effects_out);
         }
-        self.return_to_main(id, now, effects_out);
+        self.return_shards_to_main(id, now, effects_out);
     }
 
     fn close_extra_connection(
@@ -228,11 +230,16 @@ impl LinkConnections {
             connection.core.close(now);
             effects_out.push(ConnectionsEffect::Close(node));
         }
-        self.return_to_main(id, now, effects_out);
+        self.return_shards_to_main(id, now, effects_out);
     }
 
     /// Moves the shards that are on connection `id`, or moving to it, to the main connection.
-    fn return_to_main(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    fn return_shards_to_main(
+        &mut self,
+        id: ConnectionId,
+        now: Timestamp,
+        effects_out: &mut Vec<ConnectionsEffect>,
+    ) {
         if id == ConnectionId::Main {
             return;
         }
@@ -246,7 +253,7 @@ impl LinkConnections {
             .map(|(shard, _)| *shard)
             .collect();
         for shard in shards {
-            self.reassign(shard, ConnectionId::Main, now, now, effects_out);
+            self.reassign_shard(shard, ConnectionId::Main, now, now, effects_out);
         }
     }
 
@@ -275,7 +282,7 @@ impl LinkConnections {
         if !is_leader && current_connection != ConnectionId::Main {
             // Another node of this region mirrors the shard now. Move the shard to the main connection, so that the
             // extra connection can close.
-            self.reassign(shard, ConnectionId::Main, now, now, effects_out);
+            self.reassign_shard(shard, ConnectionId::Main, now, now, effects_out);
         }
         self.try_finish_move(shard, now, effects_out);
     }
@@ -318,9 +325,10 @@ impl LinkConnections {
         if let ConnectionId::Extra(node) = id {
             let rejected_since = assignment.rejected_by.map_or(now, |(_, rejected_since)| rejected_since);
             assignment.rejected_by = Some((node, rejected_since));
-            return self.reassign(shard, ConnectionId::Main, retry_at, now, effects_out);
+            return self.reassign_shard(shard, ConnectionId::Main, retry_at, now, effects_out);
         }
-        // The source's shard locations are stale if the nodes that it names keep rejecting the shard too.
+        // If the nodes that the source names as holders of the shard also keep rejecting the shard, the source's
+        // information is stale.
         let are_locations_stale = assignment
             .rejected_by
             .is_some_and(|(_, rejected_since)| now.0 >= rejected_since.0 + self.config.stall_timeout_ms);
@@ -334,7 +342,7 @@ impl LinkConnections {
         }
         if let Some(node) = self.choose_source_node(shard, holders, now) {
             self.open(node, now, effects_out);
-            self.reassign(shard, ConnectionId::Extra(node), now, now, effects_out);
+            self.reassign_shard(shard, ConnectionId::Extra(node), now, now, effects_out);
         }
     }
 
@@ -374,7 +382,7 @@ impl LinkConnections {
     }
 
     /// Starts moving a shard to connection `to`, where it is fetched no earlier than `fetch_at`.
-    fn reassign(
+    fn reassign_shard(
         &mut self,
         shard: ShardId,
         to: ConnectionId,
@@ -401,7 +409,7 @@ impl LinkConnections {
         let Some(detached_shard) = self
             .connections
             .get_mut(&assignment.connection)
-            .and_then(|connection| connection.core.detach(shard))
+            .and_then(|connection| connection.core.detach_shard(shard))
         else {
             return;
         };
@@ -410,7 +418,7 @@ impl LinkConnections {
         if let Some(connection) = self.connections.get_mut(&to) {
             connection.last_used_at = now;
             let mut effects = Vec::new();
-            connection.core.attach(shard, detached_shard, fetch_at, now, &mut effects);
+            connection.core.attach_shard(shard, detached_shard, fetch_at, now, &mut effects);
             effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(to, effect)));
         }
     }
@@ -427,19 +435,20 @@ impl LinkConnections {
                 self.stall_clock.observe(shard, wait_state, connection.last_progress_at, now);
             }
         }
-        // Count waits longer than a fifth of `stall_timeout_ms` as stalled time. This threshold exceeds a busy link's
-        // scheduling delays, but is far below the reconnect timeout.
-        self.stall_clock.accumulate(Duration::from_millis(self.config.stall_timeout_ms / 5), now);
+        // Count waits longer than a fifth of `stall_timeout_ms` as stalled time. That is longer than the normal
+        // scheduling delays on a busy link, but far shorter than the wait that causes a reconnect.
+        self.stall_clock
+            .accumulate_stalled_time(Duration::from_millis(self.config.stall_timeout_ms / 5), now);
     }
 
     fn close_if_idle(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let (ConnectionId::Extra(node), Some(connection)) = (id, self.connections.get_mut(&id)) else {
             return;
         };
-        let is_used = |assignment: &ShardAssignment| {
+        let uses_connection = |assignment: &ShardAssignment| {
             assignment.connection == id || assignment.pending_move.is_some_and(|(to, _)| to == id)
         };
-        if self.assignments.values().any(is_used) {
+        if self.assignments.values().any(uses_connection) {
             connection.last_used_at = now;
         } else if !matches!(connection.state, ConnectionState::Closed(_))
             && now.0 >= connection.last_used_at.0 + IDLE_TIMEOUT_MS
@@ -468,7 +477,8 @@ impl LinkConnections {
         }
     }
 
-    /// Steps one connection's core, and closes an extra connection if its core asks to reconnect.
+    /// Passes `input` to one connection's state machine. If an extra (non-main) connection asks to reconnect, it is
+    /// closed instead.
     fn step_connection(
         &mut self,
         id: ConnectionId,
@@ -495,8 +505,9 @@ impl LinkConnections {
         }
     }
 
-    /// Gives each open or opening connection an equal share of the flow-control credit. A connection's surplus is
-    /// reassigned only once it is unused, so the total never exceeds the link's budget.
+    /// Gives each open or opening connection an equal share of the flow-control credit. Credit above a connection's
+    /// share moves to another connection only once that credit is no longer in use, so the total never exceeds the
+    /// link's budget.
     fn split_credit(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let is_active = |id: ConnectionId, connection: &Connection| {
             id == ConnectionId::Main || !matches!(connection.state, ConnectionState::Closed(_))
@@ -505,19 +516,19 @@ impl LinkConnections {
             self.connections.iter().filter(|(id, connection)| is_active(**id, connection)).count() as u64 - 1;
         let budget_bytes = self.config.credit_bytes;
         let credit_share = budget_bytes / (extra_connections + 1);
-        let target_credit = |id: ConnectionId, connection: &Connection| match id {
+        let target_credit_of = |id: ConnectionId, connection: &Connection| match id {
             _ if !is_active(id, connection) => 0,
             ConnectionId::Main => budget_bytes - credit_share * extra_connections,
             ConnectionId::Extra(_) => credit_share,
         };
-        let mut allotments = Vec::new();
+        let mut credit_allotments = Vec::new();
         for (&id, connection) in &self.connections {
-            let target_credit = target_credit(id, connection);
+            let target_credit = target_credit_of(id, connection);
             if connection.core.credit_target() > target_credit {
-                allotments.push((id, target_credit));
+                credit_allotments.push((id, target_credit));
             }
         }
-        for (id, bytes) in allotments.drain(..) {
+        for (id, bytes) in credit_allotments.drain(..) {
             self.step_connection(id, LinkInput::SetCreditShare(bytes), now, effects_out);
         }
         let total_allotted: u64 =
@@ -525,17 +536,17 @@ impl LinkConnections {
         let mut free_credit = budget_bytes.saturating_sub(total_allotted);
         for (&id, connection) in &self.connections {
             let (allotted, target_credit) =
-                (connection.core.allotted_credit_bytes(), target_credit(id, connection));
+                (connection.core.allotted_credit_bytes(), target_credit_of(id, connection));
             let extra_credit = target_credit.saturating_sub(allotted).min(free_credit);
             if extra_credit > 0
                 || (connection.core.credit_target() < target_credit
                     && allotted > connection.core.credit_target())
             {
                 free_credit -= extra_credit;
-                allotments.push((id, (allotted + extra_credit).min(target_credit)));
+                credit_allotments.push((id, (allotted + extra_credit).min(target_credit)));
             }
         }
-        for (id, bytes) in allotments {
+        for (id, bytes) in credit_allotments {
             self.step_connection(id, LinkInput::SetCreditShare(bytes), now, effects_out);
         }
     }
@@ -550,16 +561,16 @@ impl LinkConnections {
         let mut link_status =
             LinkStatus { stalled_time: self.stall_clock.stalled_time(), ..LinkStatus::default() };
         (link_status.reconnect_count, link_status.stall_count) = self.evicted_reconnects_and_stalls;
-        (link_status.is_lag_known, link_status.oldest_missing_age) =
+        (link_status.is_lag_known, link_status.oldest_missing_event_age) =
             (!self.assignments.is_empty(), Some(Duration::ZERO));
         let mut connection_states = Vec::new();
         for (&id, connection) in &self.connections {
             let status = connection.core.status(now);
             link_status.lag_events += status.lag_events;
             link_status.lag_bytes += status.lag_bytes;
-            link_status.oldest_missing_age = link_status
-                .oldest_missing_age
-                .zip(status.oldest_missing_age)
+            link_status.oldest_missing_event_age = link_status
+                .oldest_missing_event_age
+                .zip(status.oldest_missing_event_age)
                 .map(|(one, other)| one.max(other));
             link_status.faults.extend(status.faults);
             link_status.reconnect_count += status.reconnect_count;

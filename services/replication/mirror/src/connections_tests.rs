@@ -11,11 +11,11 @@ use super::*;
 use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
 
 const CREDIT_BUDGET_BYTES: u64 = 4_000;
-const CONFIG: LinkConfig = LinkConfig {
+const LINK_CONFIG: LinkConfig = LinkConfig {
     credit_bytes: CREDIT_BUDGET_BYTES,
     stall_timeout_ms: 10_000,
     retry_delay_ms: 200,
-    hosting_incarnation: 1,
+    local_incarnation: 1,
 };
 const FRAME_COUNT: u64 = 40;
 
@@ -45,14 +45,14 @@ struct Fixture {
     dial_history: Vec<(u64, NodeId)>,
     reconnect_count: u32,
     /// Whether to drop the main connection after the current effects are applied.
-    should_drop_main: bool,
+    should_drop_main_connection: bool,
 }
 
 impl Fixture {
     /// Connects the main connection to node 1. `holders` lists the nodes that hold each shard.
     fn new(holders: &[&[u32]]) -> Self {
         let mut fixture = Self {
-            link: LinkConnections::new(CONFIG, NodeId(0)),
+            link: LinkConnections::new(LINK_CONFIG, NodeId(0)),
             now_ms: 1_000_000_000,
             logs: (0..holders.len())
                 .map(|index| build_log(shard(index as u16), 1, FRAME_COUNT, 60))
@@ -65,16 +65,16 @@ impl Fixture {
             inbox: VecDeque::new(),
             dial_history: Vec::new(),
             reconnect_count: 0,
-            should_drop_main: false,
+            should_drop_main_connection: false,
         };
         for index in 0..holders.len() {
-            fixture.report_mirror(index, true);
+            fixture.report_mirror_state(index, true);
         }
-        fixture.connect_main(1);
+        fixture.open_main_connection(1);
         fixture
     }
 
-    fn connect_main(&mut self, node: u32) {
+    fn open_main_connection(&mut self, node: u32) {
         if let Entry::Vacant(entry) = self.sources.entry(ConnectionId::Main) {
             entry.insert(FakeSource { node, ..FakeSource::default() });
             self.step(ConnectionsInput::Connected(ConnectionId::Main));
@@ -100,7 +100,7 @@ impl Fixture {
                 }
             }
         }
-        if std::mem::take(&mut self.should_drop_main) {
+        if std::mem::take(&mut self.should_drop_main_connection) {
             self.sources.remove(&ConnectionId::Main);
             self.discard_messages(ConnectionId::Main);
             return self.step(ConnectionsInput::Lost(ConnectionId::Main));
@@ -118,7 +118,7 @@ impl Fixture {
         if matches!(effect, LinkEffect::Reconnect) {
             assert_eq!(id, ConnectionId::Main);
             self.reconnect_count += 1;
-            self.should_drop_main = true;
+            self.should_drop_main_connection = true;
             return;
         }
         if let LinkEffect::Fetch { shard, .. } = &effect {
@@ -135,12 +135,13 @@ impl Fixture {
                     source.next_seq_by_shard.insert(shard, from_seq.0);
                     ConnectionsInput::Received(id, LinkInput::Mark(shard, source_mark(FRAME_COUNT)))
                 } else {
-                    let holders = self
+                    let replica_nodes = self
                         .reported_replica_nodes
                         .clone()
                         .unwrap_or(self.replica_nodes[index].iter().copied().collect());
-                    let holders = holders.into_iter().filter(|node| *node != source.node).map(NodeId);
-                    rejection(id, shard, holders.collect())
+                    let replica_nodes =
+                        replica_nodes.into_iter().filter(|node| *node != source.node).map(NodeId);
+                    rejection(id, shard, replica_nodes.collect())
                 };
                 self.inbox.push_back(input);
             }
@@ -163,7 +164,7 @@ impl Fixture {
     }
 
     /// Reports a mirrored shard's current state to the link.
-    fn report_mirror(&mut self, index: usize, leads: bool) {
+    fn report_mirror_state(&mut self, index: usize, leads: bool) {
         let (appended, durable) = self.mirror_seqs[index];
         let log = &self.logs[index];
         let state = MirrorState {
@@ -195,7 +196,7 @@ impl Fixture {
     }
 
     /// Completes all pending connection attempts.
-    fn open_all(&mut self) {
+    fn complete_pending_connections(&mut self) {
         while let Some(node) = self.dialling_nodes.pop_first() {
             self.sources
                 .insert(ConnectionId::Extra(node), FakeSource { node: node.0, ..FakeSource::default() });
@@ -247,7 +248,7 @@ impl Fixture {
 
     fn mark_durable(&mut self, index: usize) {
         self.mirror_seqs[index].1 = self.mirror_seqs[index].0;
-        self.report_mirror(index, true);
+        self.report_mirror_state(index, true);
     }
 
     fn frame_bytes(&self) -> u64 {
@@ -273,10 +274,10 @@ impl Fixture {
                 self.link.assignments
             );
             if !self.sources.contains_key(&ConnectionId::Main) {
-                self.connect_main(1);
+                self.open_main_connection(1);
             }
             self.advance_clock(100);
-            self.open_all();
+            self.complete_pending_connections();
             self.deliver_messages();
             self.push_frames();
             for index in 0..self.mirror_seqs.len() {
@@ -326,7 +327,7 @@ impl Fixture {
         self.link.status(Timestamp(self.now_ms))
     }
 
-    fn connection_of(&self, index: u16) -> ConnectionId {
+    fn connection_for_shard(&self, index: u16) -> ConnectionId {
         self.link.assignments[&shard(index)].connection
     }
 }
@@ -367,8 +368,8 @@ fn fetches_each_shard_from_its_replica_without_reconnecting() {
     assert_eq!((fixture.status().extra_connections, fixture.status().state), (3, LinkState::Live));
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "in {elapsed_ms} ms");
     assert_eq!(
-        (fixture.connection_of(0), fixture.connection_of(1), fixture.connection_of(4)),
-        (ConnectionId::Main, ConnectionId::Extra(NodeId(2)), fixture.connection_of(1))
+        (fixture.connection_for_shard(0), fixture.connection_for_shard(1), fixture.connection_for_shard(4)),
+        (ConnectionId::Main, ConnectionId::Extra(NodeId(2)), fixture.connection_for_shard(1))
     );
 }
 
@@ -383,7 +384,7 @@ fn opens_as_few_connections_as_possible() {
 fn splits_credit_and_reclaims_it_from_idle_connections() {
     let mut fixture = Fixture::new(&[&[1], &[2], &[3]]);
     fixture.deliver_messages();
-    fixture.open_all();
+    fixture.complete_pending_connections();
     fixture.deliver_messages();
     let allotted_bytes = |fixture: &Fixture, id| fixture.link.connections[&id].core.allotted_credit_bytes();
     let ids = [ConnectionId::Main, ConnectionId::Extra(NodeId(2)), ConnectionId::Extra(NodeId(3))];
@@ -427,17 +428,17 @@ fn lost_connection_fails_over_to_another_replica() {
     let mut fixture = Fixture::new(&[&[1], &[2, 3]]);
     fixture.deliver_messages();
     let first_holder = fixture.dial_history[0].1;
-    fixture.open_all();
+    fixture.complete_pending_connections();
     fixture.deliver_messages();
     fixture.push_frames();
     fixture.disconnect(ConnectionId::Extra(first_holder));
     assert_eq!(
-        fixture.connection_of(1),
+        fixture.connection_for_shard(1),
         ConnectionId::Extra(first_holder),
         "what is in hand counts where it came from"
     );
     fixture.mark_durable(1);
-    assert_eq!(fixture.connection_of(1), ConnectionId::Main);
+    assert_eq!(fixture.connection_for_shard(1), ConnectionId::Main);
     fixture.advance_clock(300);
     let second_holder = fixture.dial_history[1].1;
     assert_ne!(first_holder, second_holder);
@@ -450,7 +451,7 @@ fn lost_connection_fails_over_to_another_replica() {
 fn detects_stalled_connection_without_reconnecting_others() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.deliver_messages();
-    fixture.open_all();
+    fixture.complete_pending_connections();
     fixture.deliver_messages();
     // Node 2 has frames but sends none, unlike node 1.
     for _ in 0..99 {
@@ -499,7 +500,7 @@ fn reconnects_if_source_keeps_naming_wrong_node_for_shard() {
     while fixture.reconnect_count == 0 {
         assert!(fixture.now_ms < 1_000_060_000, "it stays for ever");
         fixture.advance_clock(100);
-        fixture.open_all();
+        fixture.complete_pending_connections();
         fetch_count += fixture.inbox.len();
         fixture.deliver_messages();
     }
@@ -525,13 +526,13 @@ fn reconnects_if_source_names_no_node_for_missing_shard() {
 }
 
 #[test]
-fn follower_shard_keeps_no_connection_open() {
+fn shard_that_node_only_follows_keeps_no_connection_open() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.deliver_messages();
-    fixture.open_all();
+    fixture.complete_pending_connections();
     fixture.deliver_messages();
-    fixture.report_mirror(1, false);
-    assert_eq!(fixture.connection_of(1), ConnectionId::Main);
+    fixture.report_mirror_state(1, false);
+    assert_eq!(fixture.connection_for_shard(1), ConnectionId::Main);
     fixture.advance_clock(IDLE_TIMEOUT_MS + 200);
     assert_eq!(fixture.status().extra_connections, 0);
 }
@@ -540,7 +541,7 @@ fn follower_shard_keeps_no_connection_open() {
 fn shard_stays_faulted_after_moving_to_another_connection() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.deliver_messages();
-    fixture.open_all();
+    fixture.complete_pending_connections();
     fixture.deliver_messages();
     let (id, shard, last_seq) = (ConnectionId::Extra(NodeId(2)), shard(1), Seq::ZERO);
     let (reason, message) = (RejectReason::ChainDiffers, "it differs".to_owned());
@@ -559,7 +560,7 @@ fn shard_stays_faulted_after_moving_to_another_connection() {
         fixture.mark_durable(0);
         fixture.advance_clock(100);
     }
-    assert_eq!((fixture.connection_of(1), fixture.status().faults.len()), (ConnectionId::Main, 1));
+    assert_eq!((fixture.connection_for_shard(1), fixture.status().faults.len()), (ConnectionId::Main, 1));
     assert!(
         !fixture.sources[&ConnectionId::Main].next_seq_by_shard.contains_key(&shard),
         "the shard is not fetched"
@@ -571,7 +572,7 @@ fn shard_stays_faulted_after_moving_to_another_connection() {
 fn closes_extra_connections_when_leaving_relay() {
     let mut fixture = Fixture::new(&[&[1], &[2], &[3]]);
     fixture.deliver_messages();
-    fixture.open_all();
+    fixture.complete_pending_connections();
     fixture.deliver_messages();
     fixture.disconnect(ConnectionId::Main);
     for node in [2, 3] {
@@ -579,15 +580,15 @@ fn closes_extra_connections_when_leaving_relay() {
     }
     assert!(
         fixture.sources.is_empty()
-            && fixture.connection_of(1) == ConnectionId::Main
-            && fixture.connection_of(2) == ConnectionId::Main
+            && fixture.connection_for_shard(1) == ConnectionId::Main
+            && fixture.connection_for_shard(2) == ConnectionId::Main
     );
     assert_eq!(fixture.status().reconnect_count, 1, "the main connection's");
     fixture.run_until_caught_up();
 }
 
 #[derive(Clone, Debug)]
-enum Op {
+enum ConnectionOperation {
     Deliver,
     Open,
     FailToOpen,
@@ -602,20 +603,20 @@ enum Op {
     ClockJumpBack,
 }
 
-fn any_op() -> impl Strategy<Value = Op> {
+fn any_op() -> impl Strategy<Value = ConnectionOperation> {
     prop_oneof![
-        4 => Just(Op::Deliver),
-        3 => Just(Op::Open),
-        1 => Just(Op::FailToOpen),
-        4 => Just(Op::Push),
-        4 => (0..4usize).prop_map(Op::Store),
-        1 => (0..4usize).prop_map(Op::Follow),
-        1 => (0..5u32).prop_map(Op::Disconnect),
-        1 => (1..5u32).prop_map(Op::ConnectMain),
-        1 => (0..4usize, 1..5u32).prop_map(|(index, node)| Op::Move(index, node)),
-        1 => (1..5u32).prop_map(Op::Retire),
-        3 => (1..60u64).prop_map(|tenths| Op::Advance(tenths * 100)),
-        1 => Just(Op::ClockJumpBack),
+        4 => Just(ConnectionOperation::Deliver),
+        3 => Just(ConnectionOperation::Open),
+        1 => Just(ConnectionOperation::FailToOpen),
+        4 => Just(ConnectionOperation::Push),
+        4 => (0..4usize).prop_map(ConnectionOperation::Store),
+        1 => (0..4usize).prop_map(ConnectionOperation::Follow),
+        1 => (0..5u32).prop_map(ConnectionOperation::Disconnect),
+        1 => (1..5u32).prop_map(ConnectionOperation::ConnectMain),
+        1 => (0..4usize, 1..5u32).prop_map(|(index, node)| ConnectionOperation::Move(index, node)),
+        1 => (1..5u32).prop_map(ConnectionOperation::Retire),
+        3 => (1..60u64).prop_map(|tenths| ConnectionOperation::Advance(tenths * 100)),
+        1 => Just(ConnectionOperation::ClockJumpBack),
     ]
 }
 
@@ -631,23 +632,23 @@ proptest! {
         let mut fixture = Fixture::new(&holder_lists);
         for op in ops {
             match op {
-                Op::Deliver => fixture.deliver_messages(),
-                Op::Open => fixture.open_all(),
-                Op::FailToOpen => {
+                ConnectionOperation::Deliver => fixture.deliver_messages(),
+                ConnectionOperation::Open => fixture.complete_pending_connections(),
+                ConnectionOperation::FailToOpen => {
                     if let Some(node) = fixture.dialling_nodes.pop_first() {
                         fixture.step(ConnectionsInput::Lost(ConnectionId::Extra(node)));
                     }
                 }
-                Op::Push => fixture.push_frames(),
-                Op::Store(index) => fixture.mark_durable(index),
-                Op::Follow(index) => {
+                ConnectionOperation::Push => fixture.push_frames(),
+                ConnectionOperation::Store(index) => fixture.mark_durable(index),
+                ConnectionOperation::Follow(index) => {
                     fixture.mirror_seqs[index].1 = fixture.mirror_seqs[index].0;
-                    fixture.report_mirror(index, false);
+                    fixture.report_mirror_state(index, false);
                 }
-                Op::Disconnect(0) => fixture.disconnect(ConnectionId::Main),
-                Op::Disconnect(node) => fixture.disconnect(ConnectionId::Extra(NodeId(node))),
-                Op::ConnectMain(node) => fixture.connect_main(node),
-                Op::Move(index, node) => {
+                ConnectionOperation::Disconnect(0) => fixture.disconnect(ConnectionId::Main),
+                ConnectionOperation::Disconnect(node) => fixture.disconnect(ConnectionId::Extra(NodeId(node))),
+                ConnectionOperation::ConnectMain(node) => fixture.open_main_connection(node),
+                ConnectionOperation::Move(index, node) => {
                     fixture.replica_nodes[index] = [node].into();
                     let stale_connections: Vec<ConnectionId> = fixture
                         .sources
@@ -659,13 +660,13 @@ proptest! {
                         fixture.inbox.push_back(rejection(id, shard(index as u16), vec![NodeId(node)]));
                     }
                 }
-                Op::Retire(node) => {
+                ConnectionOperation::Retire(node) => {
                     fixture.step(ConnectionsInput::Retire(NodeId(node)));
                     // Closing a connection on purpose is not a failure, so the node may be dialled again immediately.
                     fixture.dial_history.retain(|(_, opened)| opened.0 != node);
                 }
-                Op::Advance(duration_ms) => fixture.advance_clock(duration_ms),
-                Op::ClockJumpBack => {
+                ConnectionOperation::Advance(duration_ms) => fixture.advance_clock(duration_ms),
+                ConnectionOperation::ClockJumpBack => {
                     fixture.now_ms -= 600_000;
                     fixture.step(ConnectionsInput::Tick);
                 }

@@ -3,17 +3,21 @@
 
 use meridian_types::Timestamp;
 
-/// Flow-control credit of one connection. Invariant: `allotted_bytes` = granted but unused + buffered +
-/// `ungranted_bytes`.
+/// Flow-control credit of one connection.
+///
+/// Invariant: `allotted_bytes` is the sum of the credit that the source has been granted but not used, the bytes of
+/// buffered frames, and `ungranted_bytes`.
 #[derive(Debug)]
 pub(crate) struct FlowControlCredit {
-    /// The connection's share of the link's credit budget. While above `target_bytes`, the share shrinks as bytes are
-    /// released.
+    /// The connection's current share of the link's credit budget. A share above `target_bytes` shrinks towards that
+    /// target as buffered bytes are released.
     allotted_bytes: u64,
     /// The share of the link's credit budget that the connection should have.
-    target_bytes: u64,
-    /// Credit not yet granted to the source, accumulated until it is worth a message. Negative if frames buffered from
-    /// an earlier connection exceed `allotted_bytes`; released bytes then cancel that deficit first.
+    target_share_bytes: u64,
+    /// Credit not yet granted to the source. It accumulates until the amount justifies sending a message.
+    ///
+    /// Negative if frames buffered from an earlier connection exceed `allotted_bytes`. Released bytes then cancel that
+    /// deficit first.
     ungranted_bytes: i64,
     /// Whether the source must be asked to return its unused credit.
     needs_withdrawal: bool,
@@ -26,7 +30,7 @@ impl FlowControlCredit {
     pub fn new(bytes: u64) -> Self {
         Self {
             allotted_bytes: bytes,
-            target_bytes: bytes,
+            target_share_bytes: bytes,
             ungranted_bytes: to_signed(bytes),
             needs_withdrawal: false,
             pending_withdrawal: None,
@@ -39,8 +43,8 @@ impl FlowControlCredit {
     }
 
     /// The share of the link's credit budget that the connection should have, in bytes.
-    pub fn target_bytes(&self) -> u64 {
-        self.target_bytes
+    pub fn target_share_bytes(&self) -> u64 {
+        self.target_share_bytes
     }
 
     /// When the source was asked to return unused credit, if it has not answered yet.
@@ -48,7 +52,8 @@ impl FlowControlCredit {
         self.pending_withdrawal.map(|(requested_at, _)| requested_at)
     }
 
-    /// Clamps the time of the pending withdrawal after the clock has jumped back.
+    /// After the clock has jumped back, ensures that the request time of a pending credit withdrawal is not later than
+    /// `now`.
     pub fn handle_clock_regression(&mut self, now: Timestamp) {
         self.pending_withdrawal =
             self.pending_withdrawal.map(|(requested_at, bytes)| (requested_at.min(now), bytes));
@@ -63,30 +68,31 @@ impl FlowControlCredit {
     }
 
     /// Records that `bytes` no longer occupy memory.
-    pub fn release(&mut self, bytes: u64) {
+    pub fn release_bytes(&mut self, bytes: u64) {
         self.ungranted_bytes += to_signed(bytes);
         self.shrink_to_target();
     }
 
-    /// Sets the connection's target share to `bytes`.
+    /// Sets the share of the link's credit budget that this connection should have. An increase takes effect at once,
+    /// but a decrease may have to wait for the source to return unused credit.
     pub fn set_target(&mut self, bytes: u64) {
-        self.target_bytes = bytes;
+        self.target_share_bytes = bytes;
         if let Some(extra_bytes @ 1..) = bytes.checked_sub(self.allotted_bytes) {
             self.allotted_bytes = bytes;
             self.ungranted_bytes += to_signed(extra_bytes);
         }
         self.shrink_to_target();
-        self.needs_withdrawal = self.allotted_bytes > self.target_bytes;
+        self.needs_withdrawal = self.allotted_bytes > self.target_share_bytes;
     }
 
     /// Returns how many bytes of unused credit to ask the source to return, and marks that request as sent. `None` if
     /// no request is due.
-    pub fn take_withdrawal(&mut self, now: Timestamp) -> Option<u64> {
+    pub fn take_withdrawal_request(&mut self, now: Timestamp) -> Option<u64> {
         if !self.needs_withdrawal || self.pending_withdrawal.is_some() {
             return None;
         }
         self.needs_withdrawal = false;
-        let excess_bytes = self.allotted_bytes - self.target_bytes;
+        let excess_bytes = self.allotted_bytes - self.target_share_bytes;
         if excess_bytes == 0 {
             return None;
         }
@@ -94,17 +100,18 @@ impl FlowControlCredit {
         Some(excess_bytes)
     }
 
-    /// Records that the source returned `bytes` of credit. Credit that the source already used is released once those
-    /// frames are stored.
+    /// Records that the source gave back `bytes` of unused credit, in response to a withdrawal request. Credit that the
+    /// source already spent on frames is released separately, once those frames are stored.
     pub fn on_withdrawn(&mut self, bytes: u64) {
         if let Some((_, requested_bytes)) = self.pending_withdrawal.take() {
             // The peer is not trusted, so release no more bytes than were requested.
-            self.release(bytes.min(requested_bytes));
+            self.release_bytes(bytes.min(requested_bytes));
         }
     }
 
-    /// Takes the credit to grant now, if it is positive and at least `min_bytes`.
-    pub fn take_grant(&mut self, min_bytes: u64) -> Option<u64> {
+    /// Returns all ungranted credit, in bytes, and records it as granted. Returns `None` if the amount is zero,
+    /// negative or below `min_bytes`.
+    pub fn take_grant_bytes(&mut self, min_bytes: u64) -> Option<u64> {
         let grant_bytes = u64::try_from(self.ungranted_bytes)
             .ok()
             .filter(|grant_bytes| *grant_bytes > 0 && *grant_bytes >= min_bytes)?;
@@ -114,7 +121,7 @@ impl FlowControlCredit {
 
     fn shrink_to_target(&mut self) {
         let free_bytes = u64::try_from(self.ungranted_bytes).unwrap_or(0);
-        let reclaimed_bytes = free_bytes.min(self.allotted_bytes.saturating_sub(self.target_bytes));
+        let reclaimed_bytes = free_bytes.min(self.allotted_bytes.saturating_sub(self.target_share_bytes));
         self.allotted_bytes -= reclaimed_bytes;
         self.ungranted_bytes -= to_signed(reclaimed_bytes);
     }
@@ -134,45 +141,49 @@ mod tests {
     #[test]
     fn allotment_shrinks_as_credit_becomes_free() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant(1), Some(100));
+        assert_eq!(credit.take_grant_bytes(1), Some(100));
         credit.set_target(40);
         assert_eq!(credit.allotted_bytes(), 100, "the source has all of it");
-        assert_eq!((credit.take_withdrawal(NOW), credit.take_withdrawal(NOW)), (Some(60), None), "once");
+        assert_eq!(
+            (credit.take_withdrawal_request(NOW), credit.take_withdrawal_request(NOW)),
+            (Some(60), None),
+            "once"
+        );
         credit.on_withdrawn(25);
         assert_eq!(credit.allotted_bytes(), 75);
         // The source had already spent the rest of its credit on frames, which are now stored.
-        credit.release(50);
-        assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (40, Some(15)));
-        assert_eq!(credit.take_withdrawal(NOW), None);
+        credit.release_bytes(50);
+        assert_eq!((credit.allotted_bytes(), credit.take_grant_bytes(1)), (40, Some(15)));
+        assert_eq!(credit.take_withdrawal_request(NOW), None);
     }
 
     #[test]
     fn regrants_withdrawn_credit_if_target_rose_meanwhile() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant(1), Some(100));
+        assert_eq!(credit.take_grant_bytes(1), Some(100));
         credit.set_target(40);
-        assert_eq!(credit.take_withdrawal(NOW), Some(60));
+        assert_eq!(credit.take_withdrawal_request(NOW), Some(60));
         credit.set_target(100);
         credit.on_withdrawn(60);
-        assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (100, Some(60)));
+        assert_eq!((credit.allotted_bytes(), credit.take_grant_bytes(1)), (100, Some(60)));
     }
 
     #[test]
     fn reset_frees_all_but_buffered_bytes() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant(1), Some(100));
+        assert_eq!(credit.take_grant_bytes(1), Some(100));
         credit.set_target(0);
         credit.reset(30);
         assert_eq!((credit.allotted_bytes(), credit.withdrawal_pending_since()), (30, None));
-        credit.release(30);
-        assert_eq!((credit.allotted_bytes(), credit.take_grant(1)), (0, None));
+        credit.release_bytes(30);
+        assert_eq!((credit.allotted_bytes(), credit.take_grant_bytes(1)), (0, None));
     }
 
     #[test]
     fn ignores_unrequested_withdrawal() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant(1), Some(100));
+        assert_eq!(credit.take_grant_bytes(1), Some(100));
         credit.on_withdrawn(50);
-        assert_eq!(credit.take_grant(1), None);
+        assert_eq!(credit.take_grant_bytes(1), None);
     }
 }

@@ -29,28 +29,30 @@ pub trait DurabilityWaiter: Send {
     fn notify(self: Box<Self>);
 }
 
-struct WaitEntry {
+struct DurabilityWait {
     /// How many other regions must have the frame.
     required_regions: usize,
     waiter: Box<dyn DurabilityWaiter>,
 }
 
 /// The waiters of one shard, ordered by seq and then by arrival.
-type ShardWaiters = BTreeMap<(Seq, u64), WaitEntry>;
+type ShardWaiters = BTreeMap<(Seq, u64), DurabilityWait>;
 
 #[derive(Default)]
 struct WaiterRegistry {
     shards: BTreeMap<ShardId, ShardWaiters>,
     last_waiter_id: u64,
     waiter_count: usize,
-    sweep_threshold: usize,
+    waiter_count_for_sweep: usize,
 }
 
-/// The latest report of each region for each shard. Not persisted, because links resend their reports on connecting.
+/// Tracks how far each region has durably stored each shard, from the region's latest report. The reports are not
+/// persisted, because links resend them on connecting.
 #[derive(Default)]
 pub struct DurableMarks {
     marks: RwLock<BTreeMap<ShardId, BTreeMap<RegionName, DurableMark>>>,
-    /// This lock is taken before `marks` is read, so that a new waiter cannot miss a concurrent report.
+    /// The callers that wait for a durability report. Lock this before reading `marks`, so that a new waiter cannot
+    /// miss a concurrent report.
     waiters: Mutex<WaiterRegistry>,
 }
 
@@ -75,7 +77,8 @@ impl DurableMarks {
         is_newer
     }
 
-    /// Notifies `waiter` once `required_regions` other regions have frame `seq`, which may be immediately.
+    /// Notifies `waiter` once `required_regions` other regions have frame `seq`. If enough regions already have the
+    /// frame, notifies `waiter` immediately.
     pub fn notify_when_durable(
         &self,
         shard: ShardId,
@@ -88,7 +91,7 @@ impl DurableMarks {
             drop(registry);
             return waiter.notify();
         }
-        registry.add(shard, seq, WaitEntry { required_regions, waiter });
+        registry.add(shard, seq, DurabilityWait { required_regions, waiter });
     }
 
     /// Notifies the waiters of `shard` whose frame is now in enough regions.
@@ -100,7 +103,7 @@ impl DurableMarks {
             let mut marks: Vec<Seq> = self.for_shard(shard).into_iter().map(|(_, mark)| mark.seq).collect();
             marks.sort_unstable_by(|one, other| other.cmp(one));
             let Some(highest_seq) = marks.first() else { return };
-            let has_enough_regions = |(seq, _): &(Seq, u64), waiting: &mut WaitEntry| {
+            let has_enough_regions = |(seq, _): &(Seq, u64), waiting: &mut DurabilityWait| {
                 marks.get(waiting.required_regions.saturating_sub(1)).is_some_and(|mark| mark >= seq)
             };
             ready_waiters.extend(
@@ -116,14 +119,14 @@ impl DurableMarks {
         ready_waiters.into_iter().for_each(|waiter| waiter.notify());
     }
 
-    /// Returns each region's report for a shard.
+    /// Returns, for each region, its last report of how much of `shard` it has durably stored.
     pub fn for_shard(&self, shard: ShardId) -> Vec<(RegionName, DurableMark)> {
         let marks_by_shard = self.marks.read();
         let marks = marks_by_shard.get(&shard).into_iter().flatten();
         marks.map(|(region, mark)| (region.clone(), *mark)).collect()
     }
 
-    /// Returns the reports of all shards and regions.
+    /// Returns how far each region has reported each shard to be durably stored.
     pub fn all_marks(&self) -> Vec<(ShardId, RegionName, DurableMark)> {
         let marks_by_shard = self.marks.read();
         let flatten_shard_marks = |(shard, marks): (&ShardId, &BTreeMap<RegionName, DurableMark>)| {
@@ -141,18 +144,18 @@ impl DurableMarks {
 }
 
 impl WaiterRegistry {
-    fn add(&mut self, shard: ShardId, seq: Seq, waiting: WaitEntry) {
+    fn add(&mut self, shard: ShardId, seq: Seq, waiting: DurabilityWait) {
         self.last_waiter_id += 1;
         self.waiter_count += 1;
         self.shards.entry(shard).or_default().insert((seq, self.last_waiter_id), waiting);
-        if self.waiter_count > self.sweep_threshold.max(MIN_WAITERS_FOR_SWEEP) {
+        if self.waiter_count > self.waiter_count_for_sweep.max(MIN_WAITERS_FOR_SWEEP) {
             // Drop cancelled waiters, because a region may be down for days and they would pile up meanwhile.
             self.shards.retain(|_, waiting| {
                 waiting.retain(|_, waiting| waiting.waiter.is_waiting());
                 !waiting.is_empty()
             });
             self.waiter_count = self.shards.values().map(BTreeMap::len).sum();
-            self.sweep_threshold = 2 * self.waiter_count;
+            self.waiter_count_for_sweep = 2 * self.waiter_count;
         }
     }
 }
@@ -181,7 +184,7 @@ mod tests {
     #[test]
     fn notifies_waiter_once_enough_regions_have_frame() {
         let (marks_by_shard, shard) = (DurableMarks::default(), ShardId::default());
-        let report = |region: &str, seq| {
+        let report_mark = |region: &str, seq| {
             let mark = DurableMark { seq: Seq(seq), ..DurableMark::default() };
             marks_by_shard.report(shard, &RegionName::new(region).unwrap(), mark)
         };
@@ -197,11 +200,11 @@ mod tests {
         };
         let (one_region_calls, later_seq_calls, two_region_calls) =
             (add_waiter(5, 1), add_waiter(6, 1), add_waiter(5, 2));
-        report("eu", 4);
+        report_mark("eu", 4);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (0, 0, 0));
-        report("eu", 5);
+        report_mark("eu", 5);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (1, 0, 0));
-        report("ap", 9);
+        report_mark("ap", 9);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (1, 1, 1));
         assert_eq!(
             (add_waiter(5, 2)(), add_waiter(6, 2)(), add_waiter(9, 1)()),
@@ -229,14 +232,14 @@ mod tests {
     fn ignores_mark_from_older_leadership() {
         let marks_by_shard = DurableMarks::default();
         let (shard, region) = (ShardId::default(), RegionName::new("eu").unwrap());
-        let mark = |epoch, seq| DurableMark {
+        let build_mark = |epoch, seq| DurableMark {
             seq: Seq(seq),
             totals: ShardTotals::default(),
             incarnation_and_epoch: (1, LeaderEpoch(epoch)),
         };
-        marks_by_shard.report(shard, &region, mark(2, 10));
-        marks_by_shard.report(shard, &region, mark(1, 99));
-        marks_by_shard.report(shard, &region, mark(2, 9));
+        marks_by_shard.report(shard, &region, build_mark(2, 10));
+        marks_by_shard.report(shard, &region, build_mark(1, 99));
+        marks_by_shard.report(shard, &region, build_mark(2, 9));
         assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(10));
         assert_eq!(
             (
@@ -245,7 +248,7 @@ mod tests {
             ),
             (1, 0)
         );
-        marks_by_shard.report(shard, &region, mark(3, 4));
+        marks_by_shard.report(shard, &region, build_mark(3, 4));
         assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(4), "a new leadership may hold less");
     }
 }

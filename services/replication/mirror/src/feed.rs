@@ -12,20 +12,20 @@ use meridian_types::{Hlc, Seq, ShardId};
 use crate::frames::is_contiguous;
 use crate::protocol::{RejectReason, SourceMark};
 
-/// Bytes read and pushed at a time. Equal to the storage layer's largest disk read, so that shards that are adjacent on
-/// disk advance together.
+/// The number of bytes that a feed reads and pushes at a time. It equals the storage layer's largest disk read, so that
+/// shards whose frames are adjacent on disk advance together.
 const READ_CHUNK_BYTES: u64 = meridian_storage::VolumeReader::SPAN_BYTES_MAX;
 const MAX_FRAME_BYTES: u64 = (FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX) as u64;
 /// Maximum number of reads in flight, each of a different shard, so that one read can wait for the disk while another
 /// is copied and checked.
 const MAX_CONCURRENT_READS: usize = 2;
 /// A shard that lags by fewer frames than this counts as live (nearly caught up), and is read first.
-const LIVE_LAG_FRAMES: u64 = 256;
-/// One in this many reads for lagging shards picks its shard round-robin, instead of picking the shard with the oldest
-/// frame.
-const ROUND_ROBIN_EVERY_READS: u64 = 4;
-/// After this many consecutive reads of nearly caught-up shards, a lagging shard is read, so that it is not starved
-/// under load.
+const CAUGHT_UP_LAG_FRAMES: u64 = 256;
+/// Reads for lagging shards normally pick the shard with the oldest frame. Once per this many reads, the shard is
+/// picked round-robin instead.
+const ROUND_ROBIN_INTERVAL_READS: u64 = 4;
+/// Maximum number of consecutive reads of live (nearly caught-up) shards. A lagging shard is read next, so that lagging
+/// shards are not starved under load.
 const MAX_CONSECUTIVE_LIVE_READS: u32 = 8;
 
 /// An input to [`Feed::step`]. `fetch_id` numbers a link's fetches, so that results for an abandoned fetch can be
@@ -41,7 +41,7 @@ pub enum FeedInput {
         through_seq: Option<Seq>,
         /// The mirror's chain hash of the frame before `from`.
         prev_chain_hash: ChainHash,
-        /// The source's position in the shard, or `None` if it does not hold the shard.
+        /// The source's position in the shard's log, or `None` if the source has no replica of the shard.
         mark: Option<SourceMark>,
     },
     /// The mirror cancels its fetch of a shard.
@@ -54,25 +54,28 @@ pub enum FeedInput {
     Withdraw(u64),
     /// The source's position (mark) in a shard has advanced.
     Advanced(ShardId, SourceMark),
-    /// The result of [`FeedEffect::LookUp`]. An error describes the corruption.
+    /// The result of [`FeedEffect::LookUp`]. If the lookup found corrupt data, `chain_hash` is an error that describes
+    /// the damage.
     LookedUp {
         shard: ShardId,
         fetch_id: u64,
-        /// The chain hash, or `None` if the source lacks the frame.
+        /// The chain hash at the requested seq, `Ok(None)` if the source lacks that frame, or a description of the
+        /// error.
         chain_hash: Result<Option<ChainHash>, String>,
     },
-    /// The contiguous frames from a [`FeedEffect::Read`]. An error describes the corruption.
+    /// The result of a [`FeedEffect::Read`]: contiguous frames, or a description of the corruption that prevented the
+    /// read.
     Read {
         shard: ShardId,
         fetch_id: u64,
-        /// At least one frame, unless none is readable yet.
+        /// The frames that were read, or an error message. The list is empty only if no frame is readable yet.
         frames: Result<Vec<Frame>, String>,
     },
     /// Send the shard positions (marks) that have advanced since they were last sent, or all of them as a heartbeat.
     SendMarks { include_unchanged: bool },
 }
 
-/// An action that a [`Feed`] asks its driver to perform.
+/// An action that a [`Feed`] returns for its caller to execute.
 #[derive(Clone, Debug)]
 pub enum FeedEffect {
     /// Look up the chain hash at `seq`.
@@ -85,7 +88,7 @@ pub enum FeedEffect {
     /// Read frames from the local replica.
     Read {
         shard: ShardId,
-        /// Identifies the fetch. Echo it in [`FeedInput::Read`].
+        /// Identifies the fetch. The caller must return this id in [`FeedInput::Read`].
         fetch_id: u64,
         /// The first seq to read.
         from: Seq,
@@ -94,7 +97,7 @@ pub enum FeedEffect {
     },
     /// Send frames to the mirror.
     Push { shard: ShardId, frames: Vec<Frame> },
-    /// Tell the mirror that this many bytes of credit are returned.
+    /// Tell the mirror that the feed gives back this many bytes of flow-control credit.
     Withdrawn(u64),
     /// Send the source's position in a shard.
     Mark(ShardId, SourceMark),
@@ -114,17 +117,18 @@ struct ActiveFetch {
     fetch_id: u64,
     next_seq: Seq,
     last_requested_seq: Option<Seq>,
-    /// The mirror's chain hash, set only until it has been verified.
+    /// The mirror's chain hash of the frame before the first requested frame. `None` once the hash has been verified.
     prev_chain_hash: Option<ChainHash>,
     source_mark: SourceMark,
-    /// The source position last reported to the mirror.
+    /// The source's last seq, as most recently reported to the mirror.
     sent_mark_seq: Seq,
     /// The HLC of the last pushed frame.
     last_pushed_hlc: Hlc,
 }
 
 impl ActiveFetch {
-    /// The last frame that may be pushed now.
+    /// Returns the seq of the last frame that the feed may send now: the source's mark, or the last requested frame if
+    /// that is earlier.
     fn last_pushable_seq(&self) -> Seq {
         self.last_requested_seq.map_or(self.source_mark.seq, |through| through.min(self.source_mark.seq))
     }
@@ -136,20 +140,20 @@ pub struct Feed {
     chunk_bytes: u64,
     max_frame_bytes: u64,
     fetches: BTreeMap<ShardId, ActiveFetch>,
-    /// Remaining flow-control credit. It goes negative when a frame exceeds it. The deficit must be kept, because the
-    /// mirror refunds the whole frame, and the bytes in flight would otherwise grow permanently.
+    /// Remaining flow-control credit, which goes negative after a frame larger than the credit is sent. The mirror
+    /// later returns credit for the whole frame, so clamping at zero would permanently increase the bytes in flight.
     credit_bytes: i64,
     last_fetch_id: u64,
-    /// Requested bytes of each read in flight, by fetch ID. A shard has one read at a time, so that its frames are sent
-    /// in order.
+    /// The number of bytes requested by each read in flight, by fetch ID. Each shard has at most one read in flight, so
+    /// that its frames are sent in order.
     reads_in_flight: BTreeMap<u64, u64>,
-    /// Bytes of credit that the mirror has asked the source to return. The reply waits for the reads in flight, which
-    /// rely on that credit, and no new read starts meanwhile.
+    /// Bytes of flow-control credit that the mirror has asked to have back. The feed replies once the reads in flight
+    /// have finished, because they rely on that credit, and starts no new read until then.
     pending_withdrawal: Option<u64>,
     /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
     round_robin_positions: [Option<ShardId>; 2],
     consecutive_live_reads: u32,
-    /// Counts the reads of shards that are catching up.
+    /// The number of reads so far for shards that are catching up.
     catch_up_read_count: u64,
 }
 
@@ -176,13 +180,14 @@ impl Feed {
         }
     }
 
-    /// Returns the chain hash that the mirror sent with its fetch, until it has been verified.
+    /// Returns the chain hash that the mirror sent with its fetch of `shard`. Returns `None` once that hash has been
+    /// verified, or if the shard is not being fetched.
     pub fn prev_chain_hash(&self, shard: ShardId) -> Option<ChainHash> {
         self.fetches.get(&shard)?.prev_chain_hash
     }
 
-    /// The shards being fetched. The driver checks that each is still replicated here (see
-    /// [`FeedInput::ReplicaRemoved`]).
+    /// Returns the shards being fetched, so that the caller can check that this node still has a replica of each, and
+    /// send [`FeedInput::ReplicaRemoved`] if not.
     pub fn fetched_shards(&self) -> impl Iterator<Item = ShardId> {
         self.fetches.keys().copied()
     }
@@ -197,8 +202,8 @@ impl Feed {
                 self.fetches.remove(&shard);
             }
             FeedInput::ReplicaRemoved(shard) => {
-                // Reject the fetch. Otherwise the reported position would freeze, and the mirror would look caught up
-                // and never fail over.
+                // The replica has left this node, so reject the fetch. Otherwise the position reported to the mirror
+                // would stop advancing, and the mirror would appear caught up and never switch to another source.
                 if let Some(fetch) = self.fetches.remove(&shard) {
                     let (reason, last_seq) = (RejectReason::UnknownShard, fetch.source_mark.seq);
                     let message = "the shard's replica was moved off this node".into();
@@ -211,7 +216,7 @@ impl Feed {
             }
             FeedInput::Withdraw(bytes) => {
                 self.pending_withdrawal = Some(self.pending_withdrawal.unwrap_or(0).saturating_add(bytes));
-                self.answer_withdrawal(effects);
+                self.return_withdrawn_credit(effects);
             }
             FeedInput::Advanced(shard, mark) => {
                 if let Some(fetch) = self.fetches.get_mut(&shard)
@@ -221,12 +226,12 @@ impl Feed {
                 }
             }
             FeedInput::LookedUp { shard, fetch_id, chain_hash } => {
-                self.on_lookup(shard, fetch_id, chain_hash, effects)
+                self.on_chain_hash_lookup(shard, fetch_id, chain_hash, effects)
             }
             FeedInput::Read { shard, fetch_id, frames } => {
                 self.reads_in_flight.remove(&fetch_id);
                 self.on_read(shard, fetch_id, frames, effects);
-                self.answer_withdrawal(effects);
+                self.return_withdrawn_credit(effects);
             }
             FeedInput::SendMarks { include_unchanged } => {
                 // Skip fetches whose chain hash is unverified, because the mirror takes a position report as
@@ -244,7 +249,7 @@ impl Feed {
         self.start_reads(effects);
     }
 
-    fn answer_withdrawal(&mut self, effects: &mut Vec<FeedEffect>) {
+    fn return_withdrawn_credit(&mut self, effects: &mut Vec<FeedEffect>) {
         if !self.reads_in_flight.is_empty() {
             return;
         }
@@ -277,7 +282,8 @@ impl Feed {
         };
         let mirror_end_seq = from.prev();
         if mirror_end_seq > source_mark.seq {
-            // Only the origin's leader knows that no node can have more frames. Any other source is merely behind.
+            // The mirror has more frames than this source. That means data loss only if the source is the origin's
+            // leader, which has every committed frame. Any other source is merely behind.
             let (reason, problem) = if source_mark.is_origin_leader {
                 (
                     RejectReason::OriginShorter,
@@ -312,7 +318,7 @@ impl Feed {
         effects.push(FeedEffect::LookUp { shard, fetch_id, seq: mirror_end_seq });
     }
 
-    fn on_lookup(
+    fn on_chain_hash_lookup(
         &mut self,
         shard: ShardId,
         fetch_id: u64,
@@ -324,7 +330,7 @@ impl Feed {
         };
         let Some(expected_hash) = fetch.prev_chain_hash else { return };
         let (mirror_end_seq, last_seq) = (fetch.next_seq.prev(), fetch.source_mark.seq);
-        let rejection = match chain {
+        let reason_and_message = match chain {
             Ok(Some(chain)) if chain == expected_hash => {
                 fetch.prev_chain_hash = None;
                 effects.push(FeedEffect::Mark(shard, fetch.source_mark));
@@ -344,7 +350,12 @@ impl Feed {
             Err(damage) => (RejectReason::Damaged, damage),
         };
         self.fetches.remove(&shard);
-        effects.push(FeedEffect::Reject { shard, reason: rejection.0, last_seq, message: rejection.1 });
+        effects.push(FeedEffect::Reject {
+            shard,
+            reason: reason_and_message.0,
+            last_seq,
+            message: reason_and_message.1,
+        });
     }
 
     fn on_read(
@@ -360,7 +371,8 @@ impl Feed {
         let (expected_seq, mark, last_pushable_seq) =
             (fetch.next_seq, fetch.source_mark, fetch.last_pushable_seq());
         let are_contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected_seq);
-        // Drop frames beyond the source's known position. They are read again once that position advances.
+        // Do not push frames after `last_pushable_seq`. The feed reads those frames again once the source's known
+        // position advances.
         let frames = frames.map(|mut frames| {
             frames.retain(|frame| frame.header.last_seq() <= last_pushable_seq);
             frames
@@ -370,7 +382,7 @@ impl Feed {
                 fetch.next_seq = frames.last().map_or(expected_seq, |last| last.header.last_seq().next());
                 fetch.last_pushed_hlc = frames.last().map_or(fetch.last_pushed_hlc, |frame| frame.header.hlc);
                 let pushed_bytes: usize = frames.iter().map(Frame::encoded_len).sum();
-                // The last push may overdraw, because one frame can exceed the remaining credit.
+                // The credit may become negative, because a single frame can be larger than the remaining credit.
                 self.credit_bytes =
                     self.credit_bytes.saturating_sub(i64::try_from(pushed_bytes).unwrap_or(i64::MAX));
                 effects.push(FeedEffect::Push { shard, frames });
@@ -399,24 +411,26 @@ impl Feed {
         }
     }
 
-    /// Picks the next shard to read among the live (nearly caught-up) or the lagging shards, and returns whether it was
-    /// picked round-robin. Live shards always go round-robin. Lagging shards go oldest first, but periodically
-    /// round-robin, because one may be far older than the rest or have a wrong clock.
+    /// Picks the next shard to read: a live (nearly caught-up) shard if `want_live_shard` is set, otherwise a lagging
+    /// shard. Also returns whether the shard was picked round-robin.
+    ///
+    /// Live shards are always picked round-robin. Lagging shards are picked oldest first, with a periodic round-robin
+    /// turn, because one shard may be far older than the rest or have a wrong clock.
     fn next_shard(&self, want_live_shard: bool) -> Option<(ShardId, bool)> {
-        let last_shard = self.round_robin_positions[usize::from(want_live_shard)];
-        let is_ready = |fetch: &ActiveFetch| {
+        let last_served_shard = self.round_robin_positions[usize::from(want_live_shard)];
+        let has_pushable_frames = |fetch: &ActiveFetch| {
             fetch.prev_chain_hash.is_none()
                 && fetch.next_seq <= fetch.last_pushable_seq()
                 && !self.reads_in_flight.contains_key(&fetch.fetch_id)
         };
-        let is_live = |fetch: &ActiveFetch| fetch.source_mark.seq.0 - fetch.next_seq.0 < LIVE_LAG_FRAMES;
-        let later_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last_shard);
-        let earlier_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last_shard);
+        let is_live = |fetch: &ActiveFetch| fetch.source_mark.seq.0 - fetch.next_seq.0 < CAUGHT_UP_LAG_FRAMES;
+        let later_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last_served_shard);
+        let earlier_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last_served_shard);
         let mut candidates = later_fetches
             .chain(earlier_fetches)
-            .filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == want_live_shard);
+            .filter(|(_, fetch)| has_pushable_frames(fetch) && is_live(fetch) == want_live_shard);
         let is_round_robin =
-            want_live_shard || self.catch_up_read_count.is_multiple_of(ROUND_ROBIN_EVERY_READS);
+            want_live_shard || self.catch_up_read_count.is_multiple_of(ROUND_ROBIN_INTERVAL_READS);
         let chosen_fetch = if is_round_robin {
             candidates.next()
         } else {
@@ -425,8 +439,8 @@ impl Feed {
         chosen_fetch.map(|(shard, _)| (*shard, is_round_robin))
     }
 
-    /// Returns the byte limit for one more read, if one may start. Credit is reserved for the worst case of each read
-    /// in flight, so that all reads together exceed the credit by at most one frame.
+    /// Returns the byte limit for the next read, or `None` if no read may start now. Each read in flight reserves
+    /// credit for the most that it can return, so that all reads together exceed the credit by at most one frame.
     fn next_read_limit_bytes(&self) -> Option<u64> {
         if self.reads_in_flight.len() >= MAX_CONCURRENT_READS || self.pending_withdrawal.is_some() {
             return None;
@@ -442,8 +456,8 @@ impl Feed {
     /// Starts the next reads. Nearly caught-up shards have priority but cannot starve the lagging ones.
     fn start_reads(&mut self, effects: &mut Vec<FeedEffect>) {
         while let Some(max_bytes) = self.next_read_limit_bytes() {
-            let live_first = self.consecutive_live_reads < MAX_CONSECUTIVE_LIVE_READS;
-            let chosen_shard = [live_first, !live_first]
+            let prefers_live_reads = self.consecutive_live_reads < MAX_CONSECUTIVE_LIVE_READS;
+            let chosen_shard = [prefers_live_reads, !prefers_live_reads]
                 .into_iter()
                 .find_map(|live| self.next_shard(live).map(|next| (live, next)));
             let Some((live, (shard, round_robin))) = chosen_shard else { return };

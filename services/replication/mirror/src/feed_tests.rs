@@ -16,7 +16,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(logs: impl IntoIterator<Item = (ShardId, Vec<Frame>)>) -> Self {
-        // An unlimited frame size leaves no credit for a second concurrent read.
+        // Set the maximum frame size to `u64::MAX`, so that one read reserves all credit and the feed never runs two
+        // reads at once.
         Self::with_feed(Feed::with_limits(READ_CHUNK_BYTES, u64::MAX), logs)
     }
 
@@ -41,8 +42,8 @@ impl Fixture {
             let input = match &effect {
                 FeedEffect::LookUp { shard, fetch_id, seq } => {
                     let log = &self.logs[shard];
-                    let chain = (seq.0 <= log.len() as u64).then(|| chain_hash_at(log, seq.0));
-                    FeedInput::LookedUp { shard: *shard, fetch_id: *fetch_id, chain_hash: Ok(chain) }
+                    let chain_hash = (seq.0 <= log.len() as u64).then(|| chain_hash_at(log, seq.0));
+                    FeedInput::LookedUp { shard: *shard, fetch_id: *fetch_id, chain_hash: Ok(chain_hash) }
                 }
                 FeedEffect::Read { shard, fetch_id, from: from_seq, max_bytes } => {
                     let mut total_read_bytes = 0;
@@ -70,7 +71,7 @@ impl Fixture {
     }
 
     /// Stops deferring and runs the queued effects.
-    fn run_deferred(&mut self) -> Vec<FeedEffect> {
+    fn run_deferred_effects(&mut self) -> Vec<FeedEffect> {
         self.defer_effects = false;
         let deferred = std::mem::take(&mut self.deferred_effects);
         self.run_effects(deferred)
@@ -90,11 +91,11 @@ impl Fixture {
 }
 
 fn pushed_frames(effects: &[FeedEffect]) -> Vec<Frame> {
-    let frames = |effect: &FeedEffect| match effect {
+    let frames_of = |effect: &FeedEffect| match effect {
         FeedEffect::Push { frames, .. } => frames.clone(),
         _ => Vec::new(),
     };
-    effects.iter().flat_map(frames).collect()
+    effects.iter().flat_map(frames_of).collect()
 }
 
 fn rejections(effects: &[FeedEffect]) -> Vec<(ShardId, RejectReason)> {
@@ -118,7 +119,7 @@ fn pushes_committed_frames_from_mirror_end() {
     let frames = build_log(shard_a, 1, 9, 50);
     let mut fixture = Fixture::new([(shard_a, frames.clone())]);
     fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
-    // Frames 8 and 9 are in the log, and not committed.
+    // The log has 9 frames, but only the first 7 are committed.
     let feed_effects = fixture.fetch(shard_a, 4, source_mark(7));
     assert!(
         matches!(feed_effects[0], FeedEffect::Mark(shard_id, sent_marks) if shard_id == shard_a && sent_marks == source_mark(7)),
@@ -141,11 +142,11 @@ fn does_not_push_frames_beyond_committed_position() {
     let mut fixture = Fixture::new([(shard_a, frames.clone())]);
     fixture.defer_effects = true;
     fixture.fetch(shard_a, 1, source_mark(2));
-    fixture.run_deferred();
+    fixture.run_deferred_effects();
     fixture.defer_effects = true;
     fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
     assert!(matches!(fixture.deferred_effects[..], [FeedEffect::Read { .. }]));
-    assert_eq!(pushed_frames(&fixture.run_deferred()), frames[..2]);
+    assert_eq!(pushed_frames(&fixture.run_deferred_effects()), frames[..2]);
 }
 
 #[test]
@@ -153,12 +154,12 @@ fn rejects_fetch_with_diverged_chain() {
     let shard_a = shard(0);
     let mut fixture = Fixture::new([(shard_a, build_log(shard_a, 1, 5, 10))]);
     fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
-    let diverged_chain = chain_hash_at(&build_log(shard_a, 2, 5, 10), 3);
+    let diverged_chain_hash = chain_hash_at(&build_log(shard_a, 2, 5, 10), 3);
     let fetch = FeedInput::Fetch {
         shard: shard_a,
         from: Seq(4),
         through_seq: None,
-        prev_chain_hash: diverged_chain,
+        prev_chain_hash: diverged_chain_hash,
         mark: Some(source_mark(5)),
     };
     let feed_effects = fixture.step(fetch);
@@ -267,8 +268,8 @@ fn carries_over_credit_overdraft() {
     // The feed pushes one frame although it exceeds the credit, because such a frame could otherwise never be sent.
     let feed_effects = fixture.step(FeedInput::Credit(100));
     assert_eq!(pushed_frames(&feed_effects), frames[..1]);
-    // The mirror refunds credit for every byte it receives. If the feed forgot its overdraft, the bytes in flight
-    // would grow by 988 with each refund.
+    // The mirror returns credit for every byte that it receives. The feed must remember that it has sent more than its
+    // credit, or the data in flight would grow by 988 bytes each time credit is returned.
     let mut received_frames = 1;
     for _ in 0..30 {
         let feed_effects = fixture.step(FeedInput::Credit(frame_bytes));
@@ -296,27 +297,28 @@ fn prioritises_nearly_caught_up_shards_without_starving_others() {
     fixture.fetch(second_lagging_shard, 1, source_mark(frame_count));
     fixture.fetch(live_shard, 1, source_mark(1));
     fixture.defer_effects = true;
-    let mut reads = Vec::new();
+    let mut shards_in_read_order = Vec::new();
     fixture.step(FeedInput::Credit(AMPLE_CREDIT_BYTES));
-    // The live shard gets a new frame before each read completes.
+    // Give the nearly caught-up shard a new frame before each read completes, so that it always has a frame to send.
     for i in 2..60 {
         let Some(FeedEffect::Read { shard, .. }) = fixture.deferred_effects.last() else { panic!("a read") };
-        reads.push(*shard);
-        let read = fixture.deferred_effects.pop();
+        shards_in_read_order.push(*shard);
+        let deferred_read_effect = fixture.deferred_effects.pop();
         fixture.defer_effects = false;
         let mut feed_effects = Vec::new();
         fixture.feed.step(FeedInput::Advanced(live_shard, source_mark(i)), &mut feed_effects);
         assert!(feed_effects.is_empty(), "one read at a time");
         fixture.defer_effects = true;
-        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = read.unwrap() else {
+        let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = deferred_read_effect.unwrap() else {
             panic!("a read")
         };
         let log = &fixture.logs[&shard];
         let frames = log[from_seq.0 as usize - 1..from_seq.0 as usize].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
     }
-    let count_reads_of = |s| reads.iter().filter(|read| **read == s).count();
-    assert_eq!(reads[0], live_shard);
+    let count_reads_of =
+        |s| shards_in_read_order.iter().filter(|deferred_read_effect| **deferred_read_effect == s).count();
+    assert_eq!(shards_in_read_order[0], live_shard);
     assert!(count_reads_of(live_shard) > 40, "{}", count_reads_of(live_shard));
     assert!(
         count_reads_of(lagging_shard) >= 3 && count_reads_of(second_lagging_shard) >= 3,
@@ -329,10 +331,11 @@ fn prioritises_nearly_caught_up_shards_without_starving_others() {
 #[test]
 fn reads_two_shards_concurrently_if_credit_allows() {
     let (shard_a, shard_b, shard_c) = (shard(0), shard(1), shard(2));
-    let logs = || [shard_a, shard_b, shard_c].map(|s| (s, build_log(s, 1, 40, 1000)));
-    let frame_bytes = logs()[0].1[0].encoded_len() as u64;
+    let build_logs = || [shard_a, shard_b, shard_c].map(|s| (s, build_log(s, 1, 40, 1000)));
+    let frame_bytes = build_logs()[0].1[0].encoded_len() as u64;
     let fixture_with_credit = |credit: u64| {
-        let mut fixture = Fixture::with_feed(Feed::with_limits(4 * frame_bytes, 6 * frame_bytes), logs());
+        let mut fixture =
+            Fixture::with_feed(Feed::with_limits(4 * frame_bytes, 6 * frame_bytes), build_logs());
         for s in [shard_a, shard_b, shard_c] {
             fixture.fetch(s, 1, source_mark(40));
         }
@@ -340,25 +343,25 @@ fn reads_two_shards_concurrently_if_credit_allows() {
         fixture.step(FeedInput::Credit(credit));
         fixture
     };
-    let reads = |fixture: &Fixture| {
-        let read = |effect: &FeedEffect| match effect {
+    let list_requested_reads = |fixture: &Fixture| {
+        let as_read_request = |effect: &FeedEffect| match effect {
             FeedEffect::Read { shard, max_bytes, .. } => Some((*shard, *max_bytes)),
             _ => None,
         };
-        fixture.deferred_effects.iter().filter_map(read).collect::<Vec<_>>()
+        fixture.deferred_effects.iter().filter_map(as_read_request).collect::<Vec<_>>()
     };
     assert_eq!(
-        reads(&fixture_with_credit(6 * frame_bytes)),
+        list_requested_reads(&fixture_with_credit(6 * frame_bytes)),
         [(shard_a, 4 * frame_bytes)],
         "a frame of six may come"
     );
     assert_eq!(
-        reads(&fixture_with_credit(7 * frame_bytes)),
+        list_requested_reads(&fixture_with_credit(7 * frame_bytes)),
         [(shard_a, 4 * frame_bytes), (shard_b, frame_bytes)]
     );
     let mut fixture = fixture_with_credit(AMPLE_CREDIT_BYTES);
     assert_eq!(
-        reads(&fixture),
+        list_requested_reads(&fixture),
         [(shard_a, 4 * frame_bytes), (shard_b, 4 * frame_bytes)],
         "and no more than two"
     );
@@ -369,7 +372,7 @@ fn reads_two_shards_concurrently_if_credit_allows() {
     let frames = fixture.logs[&second_shard][..4].to_vec();
     fixture.step(FeedInput::Read { shard: second_shard, fetch_id, frames: Ok(frames) });
     assert_eq!(
-        reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(),
+        list_requested_reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(),
         [shard_a, shard_c],
         "never two of one shard"
     );
@@ -388,7 +391,7 @@ fn reads_two_shards_concurrently_if_credit_allows() {
             fixture.deferred_effects.iter().any(|effect| matches!(effect, FeedEffect::Withdrawn(_)));
         assert_eq!(is_credit_returned, remaining_reads == 0);
     }
-    assert_eq!(reads(&fixture).len(), 2, "and then on");
+    assert_eq!(list_requested_reads(&fixture).len(), 2, "and then on");
 }
 
 #[test]
@@ -397,13 +400,13 @@ fn prioritises_oldest_backlog_without_starving_others() {
     let frame_count = 2000;
     let build_newer_log = |shard: ShardId| {
         let mut previous_chain_hash = ChainHash::GENESIS;
-        let restamp = |frame: Frame| {
+        let with_later_hlc = |frame: Frame| {
             let restamped_header = FrameHeader { hlc: Hlc(frame.header.hlc.0 + (1 << 50)), ..frame.header };
             let frame = Frame::build(restamped_header, previous_chain_hash, frame.payload);
             previous_chain_hash = frame.header.chain_hash;
             frame
         };
-        (shard, build_log(shard, 1, frame_count, 100).into_iter().map(restamp).collect::<Vec<_>>())
+        (shard, build_log(shard, 1, frame_count, 100).into_iter().map(with_later_hlc).collect::<Vec<_>>())
     };
     let logs = [(old, build_log(old, 1, frame_count, 100)), build_newer_log(new), build_newer_log(newer)];
     let frame_bytes = total_bytes(&logs[0].1[..1]);
@@ -458,7 +461,7 @@ fn rejects_active_fetch_when_replica_is_removed() {
     );
     assert_eq!(fixture.feed.fetched_shards().collect::<Vec<_>>(), [shard_b], "the other is still fed");
     fixture.deferred_effects.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
-    assert!(fixture.run_deferred().is_empty(), "what was read meanwhile goes nowhere");
+    assert!(fixture.run_deferred_effects().is_empty(), "what was read meanwhile goes nowhere");
     let sent_marks = fixture.step(FeedInput::SendMarks { include_unchanged: true });
     assert!(
         matches!(sent_marks[..], [FeedEffect::Mark(sent_marks, _)] if sent_marks == shard_b),
@@ -475,18 +478,18 @@ fn returns_unused_credit_after_reads_finish() {
     let frame_bytes = fixture.logs[&shard_a][0].encoded_len() as u64;
     fixture.step(FeedInput::Credit(5 * frame_bytes));
     fixture.fetch(shard_a, 1, source_mark(2));
-    let withdrawn_bytes = |effects: &[FeedEffect]| match effects {
+    let extract_withdrawn_bytes = |effects: &[FeedEffect]| match effects {
         [.., FeedEffect::Withdrawn(bytes)] => Some(*bytes),
         _ => None,
     };
-    assert_eq!(withdrawn_bytes(&fixture.step(FeedInput::Withdraw(frame_bytes))), Some(frame_bytes));
+    assert_eq!(extract_withdrawn_bytes(&fixture.step(FeedInput::Withdraw(frame_bytes))), Some(frame_bytes));
     // A read in flight reserves its credit (here two frames' worth), so the mirror cannot withdraw those bytes.
     fixture.defer_effects = true;
     fixture.step(FeedInput::Advanced(shard_a, source_mark(9)));
     assert!(fixture.step(FeedInput::Withdraw(9 * frame_bytes)).is_empty());
-    let feed_effects = fixture.run_deferred();
+    let feed_effects = fixture.run_deferred_effects();
     assert_eq!(
-        (pushed_frames(&feed_effects).len(), withdrawn_bytes(&feed_effects)),
+        (pushed_frames(&feed_effects).len(), extract_withdrawn_bytes(&feed_effects)),
         (2, Some(0)),
         "all of it is used"
     );

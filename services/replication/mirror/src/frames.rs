@@ -15,7 +15,7 @@ pub enum FramesError {
     Count { received: usize, announced: u32 },
 }
 
-/// Joins frames for the wire.
+/// Encodes frames back to back in one buffer, to be sent over a link.
 pub fn join_frames(frames: &[Frame]) -> Bytes {
     let mut out = BytesMut::with_capacity(frames.iter().map(Frame::encoded_len).sum());
     for frame in frames {

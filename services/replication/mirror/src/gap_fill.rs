@@ -1,8 +1,8 @@
-//! Passes frames from a link to a mirrored shard. If the source has deleted frames and sends a checkpoint in their
-//! place, first tries to fetch them from other nodes.
+//! Passes frames from a link to a mirrored shard. If the source sends a checkpoint in place of frames that it has
+//! deleted, this module first tries to fetch those frames from other nodes.
 //!
-//! The shard gets its own task for that search, so that the link's other shards do not wait. A frame is never appended
-//! before an earlier checkpoint.
+//! The search runs in a separate task for each shard, so that the link's other shards do not wait. Frames that follow a
+//! checkpoint are never appended before that checkpoint.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use meridian_shard::{Progress, ShardHandle};
+use meridian_shard::{ReplicaProgress, ShardHandle};
 use meridian_storage::{DroppedRun, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
 use meridian_wire::v1;
@@ -27,14 +27,16 @@ use crate::session_pool::{DialFuture, SessionPool};
 use crate::sources::{KnownNodes, Source};
 use crate::split_frames;
 
-/// Credit granted to each queried node. A single frame may exceed it.
+/// The flow-control credit granted to each node that is asked for missing frames. A node may still send a single frame
+/// that is larger than the credit.
 const CREDIT_BYTES: u64 = 8 << 20;
 /// A node that sends nothing for this long counts as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node is not asked again for frames that it lacks. It may obtain them from others later.
-const MISSING_CACHE_TTL: Duration = Duration::from_secs(10);
+/// How long to remember that a node lacks certain frames. After this time the node is asked again, because it may have
+/// obtained the frames from another node.
+const MISSING_FRAMES_CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// Decides how this region treats frames that the source dropped before they were mirrored here.
+/// Decides what this region does about frames that a link's source deleted before this region mirrored them.
 pub trait DroppedFramesHandler: Send + Sync + 'static {
     /// Whether any events in this range of deleted frames are worth requesting from other nodes.
     fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool>;
@@ -49,13 +51,14 @@ pub trait DroppedFramesHandler: Send + Sync + 'static {
     ) -> BoxFuture<'_, ()>;
 }
 
-/// Fetches frames that a link's source has dropped from the other nodes that may have them.
+/// Fills a mirror's gaps: when a link's source has already deleted frames, fetches those frames from other nodes that
+/// may still have them.
 pub(crate) struct GapFiller {
     pub identity: NodeIdentity,
     pub dialer: Arc<dyn Dialer>,
     pub peer_validator: PeerValidator,
     pub nodes: KnownNodes,
-    pub dropped_handler: Arc<dyn DroppedFramesHandler>,
+    pub dropped_frames_handler: Arc<dyn DroppedFramesHandler>,
     /// The lock ensures that one node is queried at a time, across all shards.
     pub session_pool: Mutex<SessionPool>,
 }
@@ -71,8 +74,8 @@ struct GapFillWorker {
     /// Cloned into each batch that has not been appended yet, so that the reference count shows whether the worker is
     /// busy.
     in_flight_token: Arc<()>,
-    /// When the worker got its last batch. An idle worker is kept for a while, because it caches which nodes lack
-    /// frames.
+    /// When the worker received its last batch. An idle worker is kept for a while, so that its cache of the nodes that
+    /// lack frames is not lost.
     last_used_at: Instant,
     task: AbortHandle,
 }
@@ -91,7 +94,7 @@ struct FrameBatch {
 }
 
 impl GapFillWorkers {
-    /// Creates an empty set. Without a `filler`, frames go straight to the mirror.
+    /// Creates a set with no workers. If `filler` is `None`, frames go straight to the mirror without gap filling.
     pub fn new(filler: Option<Arc<GapFiller>>) -> Self {
         Self { filler, workers: HashMap::new() }
     }
@@ -102,8 +105,9 @@ impl GapFillWorkers {
         let has_backlog = self.workers.get(&mirror.id).is_some_and(is_busy);
         let Some(filler) = self.filler.as_ref().filter(|_| has_backlog || frames.iter().any(is_checkpoint))
         else {
-            self.workers
-                .retain(|_, worker| is_busy(worker) || worker.last_used_at.elapsed() < MISSING_CACHE_TTL);
+            self.workers.retain(|_, worker| {
+                is_busy(worker) || worker.last_used_at.elapsed() < MISSING_FRAMES_CACHE_TTL
+            });
             return mirror.append_mirrored(epoch, frames).await;
         };
         let worker = self
@@ -121,7 +125,7 @@ impl GapFillWorker {
         let (batches, mut receiver) = mpsc::unbounded_channel::<FrameBatch>();
         let worker_loop = async move {
             let mut cache =
-                MissingCache { missing_frames: MissingFrames::default(), expires_at: Instant::now() };
+                MissingFramesCache { missing_frames: MissingFrames::default(), expires_at: Instant::now() };
             loop {
                 let batch = tokio::select! {
                     batch = receiver.recv() => batch,
@@ -140,18 +144,18 @@ impl GapFillWorker {
 }
 
 /// The frames that nodes have reported missing, and when that information expires.
-struct MissingCache {
+struct MissingFramesCache {
     missing_frames: MissingFrames,
     expires_at: Instant,
 }
 
-impl MissingCache {
+impl MissingFramesCache {
     fn take(&mut self) -> MissingFrames {
         let (missing, now) = (std::mem::take(&mut self.missing_frames), Instant::now());
         if now < self.expires_at {
             return missing;
         }
-        self.expires_at = now + MISSING_CACHE_TTL;
+        self.expires_at = now + MISSING_FRAMES_CACHE_TTL;
         MissingFrames::default()
     }
 }
@@ -164,7 +168,7 @@ impl GapFiller {
         mirror: &ShardHandle,
         epoch: LeaderEpoch,
         frames: Vec<Frame>,
-        cache: &mut MissingCache,
+        cache: &mut MissingFramesCache,
     ) {
         let mut consecutive_frames = Vec::new();
         for frame in frames {
@@ -192,15 +196,15 @@ impl GapFiller {
         mirror: &ShardHandle,
         epoch: LeaderEpoch,
         checkpoint: Frame,
-        cache: &mut MissingCache,
+        cache: &mut MissingFramesCache,
     ) -> Option<()> {
         let shard = mirror.id;
         let Ok(dropped_run) = DroppedRun::from_checkpoint(&checkpoint) else {
-            // Pass the invalid checkpoint on, because the shard reports the error itself.
+            // Append the checkpoint although it is invalid, so that the shard detects and reports the error.
             mirror.append_mirrored(epoch, vec![checkpoint]).await;
             return None;
         };
-        let sources = if self.dropped_handler.are_frames_needed(shard, dropped_run).await {
+        let sources = if self.dropped_frames_handler.are_frames_needed(shard, dropped_run).await {
             (self.nodes)()
         } else {
             Vec::new()
@@ -211,21 +215,21 @@ impl GapFiller {
             progress
                 .leader_epoch
                 .filter(|leader_epoch| *leader_epoch == epoch && progress.fault.is_none())?;
-            match search.next_step(progress.appended.next()) {
+            match search.next_step(progress.appended_seq.next()) {
                 None => {
-                    // Cache what nodes lack only after a completed search, because losing leadership may cut a
-                    // response short.
-                    cache.missing_frames = search.into_missing();
+                    // Cache which frames each node lacks only once the search has completed. If this node loses
+                    // leadership, a response may be cut short, and frames would wrongly appear to be missing.
+                    cache.missing_frames = search.into_missing_frames();
                     return Some(());
                 }
                 Some(SearchStep::Query(source)) => {
-                    let outcome = self.fetch_missing(&source, &search, mirror, epoch, &progress).await;
+                    let outcome = self.fetch_missing_frames(&source, &search, mirror, epoch, &progress).await;
                     search.record_outcome(source, outcome);
                 }
                 Some(SearchStep::Skip(checkpoint, unreachable_regions)) => {
-                    // Wait until the frames received so far are applied, because until then they would count as
-                    // missing.
-                    let previous_seq = progress.appended;
+                    // Wait until the frames received so far are applied, because an unapplied frame would be counted
+                    // as missing.
+                    let previous_seq = progress.appended_seq;
                     wait_until(&mut mirror.watch_progress(), epoch, |progress| {
                         progress.applied >= previous_seq
                     })
@@ -233,7 +237,7 @@ impl GapFiller {
                     .then_some(())?;
                     let (last_seq, dropped_run) =
                         (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
-                    self.dropped_handler.report_skipped(shard, dropped_run, unreachable_regions).await;
+                    self.dropped_frames_handler.report_skipped(shard, dropped_run, unreachable_regions).await;
                     let is_appended = mirror.append_mirrored(epoch, vec![checkpoint]).await
                         && wait_for_frame(&mut mirror.watch_progress(), epoch, last_seq).await;
                     is_appended.then_some(())?;
@@ -243,16 +247,17 @@ impl GapFiller {
     }
 
     /// Asks `source` for the missing frames, unless that node was recently unreachable.
-    async fn fetch_missing(
+    async fn fetch_missing_frames(
         &self,
         source: &Source,
         search: &FrameSearch,
         mirror: &ShardHandle,
         epoch: LeaderEpoch,
-        progress: &Progress,
+        progress: &ReplicaProgress,
     ) -> QueryOutcome {
         let mut pool = self.session_pool.lock().await;
-        let session = pool.take(source, search.unqueried_sources(), |source| self.open(source)).await;
+        let session =
+            pool.take_or_dial(source, search.unqueried_sources(), |source| self.open_session(source)).await;
         let Some(mut session) = session else { return QueryOutcome::Unreachable };
         let outcome = fetch_missing(&mut session, mirror, epoch, progress, search.last_seq()).await;
         match outcome {
@@ -262,7 +267,7 @@ impl GapFiller {
         outcome
     }
 
-    fn open(&self, source: &Source) -> DialFuture {
+    fn open_session(&self, source: &Source) -> DialFuture {
         let dial =
             open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
         let dial_and_grant_credit = async move {
@@ -279,10 +284,10 @@ async fn fetch_missing(
     session: &mut Session,
     mirror: &ShardHandle,
     epoch: LeaderEpoch,
-    progress: &Progress,
+    progress: &ReplicaProgress,
     last_seq: Seq,
 ) -> QueryOutcome {
-    let first_seq = progress.appended.next();
+    let first_seq = progress.appended_seq.next();
     session.send(Out::Fetch(v1::FetchShard {
         shard: Some(mirror.id.into()),
         from_seq: first_seq.0,
@@ -337,10 +342,10 @@ async fn fetch_missing(
                     None => {}
                 }
             }
-            In::Mark(mark) if is_shard(mark.shard.as_ref(), mirror.id) => {
+            In::Mark(mark) if refers_to_shard(mark.shard.as_ref(), mirror.id) => {
                 end_seq = last_seq.min(Seq(mark.committed_seq))
             }
-            In::Refused(rejection) if is_shard(rejection.shard.as_ref(), mirror.id) => {
+            In::Refused(rejection) if refers_to_shard(rejection.shard.as_ref(), mirror.id) => {
                 break delivered_or(QueryOutcome::NotFound);
             }
             _ => {}
@@ -350,18 +355,25 @@ async fn fetch_missing(
     outcome
 }
 
-/// Waits until the mirror has appended `seq`. Returns false if the leadership ends or faults first.
-async fn wait_for_frame(progress_rx: &mut watch::Receiver<Progress>, epoch: LeaderEpoch, seq: Seq) -> bool {
-    wait_until(progress_rx, epoch, |progress| progress.appended >= seq).await
+/// Waits until the mirror has appended `seq`. Returns `false` if, before then, this node stops leading in `epoch` or
+/// the mirror reports a fault.
+async fn wait_for_frame(
+    progress_rx: &mut watch::Receiver<ReplicaProgress>,
+    epoch: LeaderEpoch,
+    seq: Seq,
+) -> bool {
+    wait_until(progress_rx, epoch, |progress| progress.appended_seq >= seq).await
 }
 
-/// Waits until `is_reached` is true of the mirror's progress. Returns false if the leadership ends or faults first.
+/// Waits until the mirror's progress satisfies `is_reached`. Returns `false` if this node stops leading in `epoch`, or
+/// the mirror faults, before then.
 async fn wait_until(
-    progress_rx: &mut watch::Receiver<Progress>,
+    progress_rx: &mut watch::Receiver<ReplicaProgress>,
     epoch: LeaderEpoch,
-    is_reached: impl Fn(&Progress) -> bool,
+    is_reached: impl Fn(&ReplicaProgress) -> bool,
 ) -> bool {
-    let has_stopped = |progress: &Progress| progress.leader_epoch != Some(epoch) || progress.fault.is_some();
+    let has_stopped =
+        |progress: &ReplicaProgress| progress.leader_epoch != Some(epoch) || progress.fault.is_some();
     let result = progress_rx.wait_for(|progress| has_stopped(progress) || is_reached(progress)).await;
     result.is_ok_and(|progress| !has_stopped(&progress))
 }
@@ -370,6 +382,6 @@ fn is_checkpoint(frame: &Frame) -> bool {
     frame.header.kind == FrameKind::Checkpoint
 }
 
-fn is_shard(shard: Option<&v1::ShardRef>, expected: ShardId) -> bool {
+fn refers_to_shard(shard: Option<&v1::ShardRef>, expected: ShardId) -> bool {
     shard.and_then(|shard| ShardId::try_from(shard).ok()) == Some(expected)
 }

@@ -54,10 +54,10 @@ impl PeerHello {
         Self::parse(hello)
     }
 
-    /// Parses a `Hello`.
+    /// Parses the `Hello` handshake message of a peer.
     ///
     /// # Errors
-    /// A field is absent or malformed.
+    /// Fails if a field is absent or malformed.
     pub fn parse(hello: &v1::Hello) -> Result<Self, ApiError> {
         let identity = NodeIdentity {
             cluster: ClusterUuid(parse_uuid("cluster_uuid", &hello.cluster_uuid)?),
@@ -103,12 +103,12 @@ impl PeerHello {
 }
 
 impl PeerHello {
-    /// Checks that the peer is in this region and serves the same incarnation. This matters because a node that has not
-    /// yet learnt of a region restore would lead obsolete shards and treat writable ones as mirrors.
+    /// Checks that the peer is in this region and serves the same incarnation. A node that has not yet learnt of a
+    /// region restore would lead obsolete shards and treat writable shards as mirrors.
     ///
     /// # Errors
-    /// PEER_REFUSED, until both nodes have applied the restore.
-    pub fn check_neighbour(&self, local: &NodeIdentity) -> Result<(), ApiError> {
+    /// PEER_REFUSED if the peer is in another region, or if only one of the two nodes has applied a restore.
+    pub fn check_same_region_incarnation(&self, local: &NodeIdentity) -> Result<(), ApiError> {
         let NodeIdentity { node, region, incarnation, .. } = &self.identity;
         let message = if *region != local.region {
             format!("node {node} is in region {region}")

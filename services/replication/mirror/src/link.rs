@@ -1,7 +1,7 @@
 //! The mirror's end of a link (sans-IO): fetches and appends frames, grants credit and detects stalls.
 //!
-//! Frames go to the shard's replica, which either appends frame n+1 after frame n or faults. A fault permanently stops
-//! only that shard.
+//! Each frame is passed to the shard's replica, which appends the frame if it directly follows the previous one, and
+//! otherwise reports a fault. A fault permanently stops the mirroring of that shard, but not of other shards.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub struct LinkConfig {
     /// Delay before a shard is fetched again from a source that is behind.
     pub retry_delay_ms: u64,
     /// This region's incarnation, which is included in the durability reports sent to the source.
-    pub hosting_incarnation: u32,
+    pub local_incarnation: u32,
 }
 
 /// The state of a mirrored shard in this region.
@@ -39,9 +39,10 @@ pub struct MirrorState {
     pub appended_seq: Seq,
     /// The chain hash at `appended_seq`.
     pub chain_hash: ChainHash,
-    /// The last applied frame, if a majority of this region's replicas have it on stable storage. Zero otherwise.
+    /// Equals `applied_seq` if a majority of this region's replicas have that frame on stable storage, and is zero
+    /// otherwise.
     pub durable_seq: Seq,
-    /// The last applied frame.
+    /// The seq of the mirror's last applied frame.
     pub applied_seq: Seq,
     /// Event and byte totals up to `applied_seq`.
     pub totals: ShardTotals,
@@ -51,8 +52,8 @@ pub struct MirrorState {
     pub leader_epoch: Option<LeaderEpoch>,
     /// Whether another node of this region leads the mirror and fetches the shard.
     pub is_follower: bool,
-    /// Whether the shard belongs to an incarnation that a region restore has ended. If so, each region fetches it from
-    /// every other, and a source that is behind is not an error.
+    /// Whether the shard belongs to an incarnation that a region restore has ended. Each region fetches such a shard
+    /// from every other region, and a source that is behind is not an error.
     pub is_past_incarnation: bool,
     /// The reason why the mirror no longer accepts frames.
     pub fault: Option<ShardFault>,
@@ -82,7 +83,7 @@ pub enum LinkInput {
     },
     /// Sets the connection's share of the link's credit, in bytes.
     SetCreditShare(u64),
-    /// The source returned this much credit in reply to a withdrawal.
+    /// The source gave back this many bytes of unused credit, in reply to [`LinkEffect::Withdraw`].
     Withdrawn(u64),
     /// A ping was answered after this round-trip time.
     Pong(Duration),
@@ -119,7 +120,7 @@ pub enum LinkEffect {
 
 #[derive(Debug)]
 enum FetchState {
-    /// The shard is not fetched before this time.
+    /// Fetching of the shard is paused until the given time.
     Paused(Timestamp),
     /// A fetch has been sent.
     Requested {
@@ -137,18 +138,18 @@ enum FetchState {
 /// A shard's state while it moves between connections.
 #[derive(Debug)]
 pub(crate) struct DetachedShard {
-    mirrored: MirroredShard,
+    mirrored_shard: MirroredShard,
     fault: Option<ShardFault>,
 }
 
 /// The state of a mirrored shard's wait for frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WaitState {
+pub(crate) enum ShardWaitState {
     /// No frames are known to be missing, or this node does not mirror the shard.
     Idle,
     /// Waiting for frames from a source that has accepted the fetch.
     AwaitingFrames,
-    /// Frames are or may be missing, and no source is sending them.
+    /// The mirror lacks frames, or may lack them, and no source is sending frames.
     AwaitingSource,
 }
 
@@ -162,7 +163,7 @@ struct MirroredShard {
     /// Since when the source has rejected every fetch of this shard.
     rejected_since: Option<Timestamp>,
     /// When the source last accepted a fetch. The stall timeout starts no earlier than this time.
-    accepted_at: Timestamp,
+    last_fetch_accepted_at: Timestamp,
     /// The HLC of the source's last frame when this mirror was first observed to lag.
     behind_since_hlc: Option<Hlc>,
     /// Records when the source's log was seen to grow, to estimate the age of missing frames.
@@ -175,7 +176,8 @@ struct MirroredShard {
 }
 
 impl MirroredShard {
-    /// Whether the source has reported its position, or another node mirrors this shard.
+    /// Whether this node need not wait for the source's position: either the source has reported its position, or this
+    /// node is a follower and another node mirrors the shard.
     fn has_source_position(&self) -> bool {
         self.source_responded || self.state.is_follower
     }
@@ -185,12 +187,12 @@ impl MirroredShard {
         self.source_mark.is_some_and(|mark| mark.seq > self.state.durable_seq)
     }
 
-    /// Whether the source's reported position gives the full lag: the source is still reporting, and has caught up with
-    /// the origin.
+    /// Whether the mirror's lag behind the origin can be computed from the source's reported position. This normally
+    /// requires a source that is still reporting and has itself caught up with the origin.
     fn is_lag_known(&self) -> bool {
         let is_streaming = matches!(self.fetch_state, FetchState::Requested { pending_since: None, .. });
-        // For a past incarnation the source need not have caught up with the origin, because an origin that has
-        // stopped writing offers nothing to compare with.
+        // The source must normally have caught up with the origin. This is not required for a past incarnation, whose
+        // origin has stopped writing and so has no current position to catch up with.
         let is_complete = self.source_mark.is_some_and(|mark| mark.is_complete);
         self.state.is_follower
             || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
@@ -201,15 +203,15 @@ impl MirroredShard {
         let (source_totals, local_totals) = (self.source_mark.unwrap_or_default().totals, self.state.totals);
         ShardTotals {
             events: source_totals.events.saturating_sub(local_totals.events),
-            bytes: source_totals.bytes.saturating_sub(local_totals.bytes),
+            payload_bytes: source_totals.payload_bytes.saturating_sub(local_totals.payload_bytes),
         }
     }
 
-    /// Returns the age of the oldest missing frame, if known. That frame was written after the mirror's last frame, and
-    /// no later than the source position that first included it.
-    fn lag_age(&self, now: Timestamp) -> Option<Duration> {
+    /// Returns the age of the oldest frame that the mirror lacks, if known. That frame was written after the mirror's
+    /// last frame, and no later than the first position report from the source that included the frame.
+    fn oldest_unmirrored_age(&self, now: Timestamp) -> Option<Duration> {
         let mark_hlc = self.behind_since_hlc.or(self.source_mark.map(|mark| mark.hlc)).unwrap_or_default();
-        self.frame_ages.age(self.state.applied_seq.next(), mark_hlc.max(self.state.hlc).time(), now)
+        self.frame_ages.frame_age_ms(self.state.applied_seq.next(), mark_hlc.max(self.state.hlc).time(), now)
     }
 }
 
@@ -229,10 +231,11 @@ pub struct LinkCore {
     /// The latest time observed, to detect the clock jumping back.
     latest_seen_time: Timestamp,
     stalled: bool,
-    /// Number of reconnects caused by stalls in quick succession. Receiving frames does not reset it: on a slow link,
-    /// one shard's frames may arrive on every new connection while another shard's message never does.
+    /// Number of reconnects caused by stalls in quick succession. Receiving frames does not reset the count, because on
+    /// a slow link one shard may receive frames on every new connection while another shard stays stalled.
     consecutive_stalls: u32,
-    /// When the link last connected, stalled or had its stall count reset.
+    /// The start of the current period without stalls: when the link last connected, stalled or had its stall count
+    /// reset.
     stall_free_since: Timestamp,
     status: LinkStatus,
 }
@@ -240,8 +243,9 @@ pub struct LinkCore {
 const PING_INTERVAL_MS: u64 = 1000;
 /// The source's reported positions count as stale after this long without a message. A healthy source sends something
 /// every ping interval.
-const STALE_AFTER_MS: u64 = 3 * PING_INTERVAL_MS;
-/// Minimum interval between durable reports for a shard. A suppressed report is sent on the next tick.
+const STALE_AFTER_SILENCE_MS: u64 = 3 * PING_INTERVAL_MS;
+/// Minimum interval between a mirror's reports of how much of a shard is durable. A report that would come sooner is
+/// sent on the next tick.
 const DURABLE_REPORT_INTERVAL_MS: u64 = 10;
 
 impl LinkCore {
@@ -308,7 +312,7 @@ impl LinkCore {
             self.stall_free_since = self.stall_free_since.min(now);
             self.credit.handle_clock_regression(now);
             for mirrored_shard in self.shards.values_mut() {
-                mirrored_shard.accepted_at = mirrored_shard.accepted_at.min(now);
+                mirrored_shard.last_fetch_accepted_at = mirrored_shard.last_fetch_accepted_at.min(now);
                 mirrored_shard.rejected_since = mirrored_shard.rejected_since.map(|since| since.min(now));
                 if let FetchState::Paused(time) | FetchState::Requested { pending_since: Some(time), .. } =
                     &mut mirrored_shard.fetch_state
@@ -333,7 +337,7 @@ impl LinkCore {
             mirrored_shard.last_durable_report = None;
             mirrored_shard.source_responded = false;
             mirrored_shard.rejected_since = None;
-            Self::report_durable(self.config.hosting_incarnation, shard, mirrored_shard, now, effects);
+            Self::report_durable(self.config.local_incarnation, shard, mirrored_shard, now, effects);
             if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving) {
                 Self::send_fetch(shard, mirrored_shard, now, effects);
             }
@@ -370,8 +374,8 @@ impl LinkCore {
         effects: &mut Vec<LinkEffect>,
     ) {
         if mirrored_shard.state.leader_epoch.is_none() || !mirrored_shard.buffered_batches.is_empty() {
-            // Postpone the fetch if this node does not lead the mirror, or if frames are still being appended, because
-            // the mirror's end is then unknown.
+            // Postpone the fetch while the mirror's end is unknown: either this node does not lead the mirror, or
+            // frames are still being appended.
             mirrored_shard.fetch_state = FetchState::Paused(now);
             return;
         }
@@ -406,7 +410,7 @@ impl LinkCore {
             source_mark: None,
             source_responded: false,
             rejected_since: None,
-            accepted_at: now,
+            last_fetch_accepted_at: now,
             behind_since_hlc: None,
             frame_ages: FrameAges::default(),
             buffered_batches: VecDeque::new(),
@@ -420,7 +424,8 @@ impl LinkCore {
         if epoch_changed && !is_faulted {
             // Release the credit of frames buffered under the previous leader epoch, because they may never be
             // appended. The new epoch fetches from the log's end and sends its own durable reports.
-            self.credit.release(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
+            self.credit
+                .release_bytes(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
             mirrored_shard.last_durable_report = None;
             if mirrored_shard.state.leader_epoch.is_none() {
                 // Forget the source's position, which would go stale now that another node mirrors this shard.
@@ -444,29 +449,31 @@ impl LinkCore {
             }
             mirrored_shard.fetch_state = FetchState::Faulted;
             // Release the credit of the buffered frames, because the faulted mirror has discarded them.
-            self.credit.release(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
+            self.credit
+                .release_bytes(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
         }
         while let Some(&(seq, bytes)) = mirrored_shard.buffered_batches.front()
             && seq <= mirrored_shard.state.durable_seq
         {
             mirrored_shard.buffered_batches.pop_front();
-            self.credit.release(bytes);
+            self.credit.release_bytes(bytes);
         }
         if mirrored_shard.source_mark.is_none_or(|mark| mark.seq <= mirrored_shard.state.durable_seq) {
             mirrored_shard.behind_since_hlc = None;
         }
         if self.connected {
-            let recently_reported = mirrored_shard.last_durable_report.is_some_and(|(_, reported_at)| {
-                reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS
-            });
-            if !recently_reported {
-                Self::report_durable(self.config.hosting_incarnation, shard, mirrored_shard, now, effects);
+            let has_recent_durable_report =
+                mirrored_shard.last_durable_report.is_some_and(|(_, reported_at)| {
+                    reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS
+                });
+            if !has_recent_durable_report {
+                Self::report_durable(self.config.local_incarnation, shard, mirrored_shard, now, effects);
             }
             if matches!(mirrored_shard.fetch_state, FetchState::Paused(since) if since <= now) {
                 Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
-        self.flush_credit(self.credit.target_bytes() / 8, now, effects);
+        self.flush_credit(self.credit.target_share_bytes() / 8, now, effects);
     }
 
     fn report_durable(
@@ -479,8 +486,8 @@ impl LinkCore {
         let state = &mirrored_shard.state;
         let should_report = match mirrored_shard.last_durable_report {
             Some((reported_seq, _)) => state.durable_seq > reported_seq,
-            // An empty mirror also sends a first report, because the origin otherwise cannot tell which frames exist
-            // in no other region.
+            // Even an empty mirror sends an initial report. Without that report, the origin could not tell which of
+            // its frames exist in no other region.
             None => state.durable_seq > Seq::ZERO || state.appended_seq == Seq::ZERO,
         };
         if should_report && let Some(epoch) = state.leader_epoch {
@@ -493,15 +500,16 @@ impl LinkCore {
         }
     }
 
-    /// Grants the owed credit if it is at least `min_bytes`, and withdraws any excess over the target.
+    /// Sends the source the credit that it is owed, if that is at least `min_bytes`. Withdraws any credit beyond this
+    /// connection's target share.
     fn flush_credit(&mut self, min_bytes: u64, now: Timestamp, effects: &mut Vec<LinkEffect>) {
         if !self.connected {
             return;
         }
-        if let Some(bytes) = self.credit.take_grant(min_bytes) {
+        if let Some(bytes) = self.credit.take_grant_bytes(min_bytes) {
             effects.push(LinkEffect::Credit(bytes));
         }
-        if let Some(bytes) = self.credit.take_withdrawal(now) {
+        if let Some(bytes) = self.credit.take_withdrawal_request(now) {
             effects.push(LinkEffect::Withdraw(bytes));
         }
     }
@@ -513,7 +521,7 @@ impl LinkCore {
 
     /// The share of the link's credit that this connection should have.
     pub(crate) fn credit_target(&self) -> u64 {
-        self.credit.target_bytes()
+        self.credit.target_share_bytes()
     }
 
     /// Stops fetching a shard that is moving to another connection.
@@ -530,18 +538,18 @@ impl LinkCore {
 
     /// Removes a shard from this connection. Returns `None` while the shard has buffered frames, because they use this
     /// connection's credit, and the mirror's last seq is unknown until they are stored.
-    pub(crate) fn detach(&mut self, shard: ShardId) -> Option<DetachedShard> {
+    pub(crate) fn detach_shard(&mut self, shard: ShardId) -> Option<DetachedShard> {
         let mirrored_shard = self
             .shards
             .get(&shard)
             .filter(|mirrored_shard| mirrored_shard.buffered_batches.is_empty())
             .is_some();
         let mirrored_shard = mirrored_shard.then(|| self.shards.remove(&shard)).flatten()?;
-        Some(DetachedShard { mirrored: mirrored_shard, fault: self.faults.remove(&shard) })
+        Some(DetachedShard { mirrored_shard, fault: self.faults.remove(&shard) })
     }
 
     /// Takes over a shard from another connection and fetches it no earlier than `fetch_at`.
-    pub(crate) fn attach(
+    pub(crate) fn attach_shard(
         &mut self,
         shard: ShardId,
         detached: DetachedShard,
@@ -549,19 +557,19 @@ impl LinkCore {
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
-        let DetachedShard { mirrored: mut mirrored_shard, fault } = detached;
+        let DetachedShard { mirrored_shard: mut mirrored_shard, fault } = detached;
         if let Some(fault) = fault {
             self.faults.insert(shard, fault);
         }
         mirrored_shard.source_responded = false;
-        // The new source has received no durable report yet.
+        // Forget the last report of this mirror's durable position, so that the new source is sent one too.
         mirrored_shard.last_durable_report = None;
-        mirrored_shard.accepted_at = now;
+        mirrored_shard.last_fetch_accepted_at = now;
         if !matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
             mirrored_shard.fetch_state = FetchState::Paused(fetch_at);
         }
         if self.connected {
-            Self::report_durable(self.config.hosting_incarnation, shard, &mut mirrored_shard, now, effects);
+            Self::report_durable(self.config.local_incarnation, shard, &mut mirrored_shard, now, effects);
             if matches!(mirrored_shard.fetch_state, FetchState::Paused(fetch_at) if fetch_at <= now) {
                 Self::send_fetch(shard, &mut mirrored_shard, now, effects);
             }
@@ -569,7 +577,8 @@ impl LinkCore {
         self.shards.insert(shard, mirrored_shard);
     }
 
-    /// Delays the next fetch of a rejected shard until `fetch_at`, and keeps the rejection from triggering a reconnect.
+    /// Delays the next fetch of a shard until `fetch_at`, after the source rejected a fetch. The rejection then does
+    /// not trigger a reconnect.
     pub(crate) fn defer_fetch(&mut self, shard: ShardId, fetch_at: Timestamp) {
         if let Some(mirrored_shard) = self.shards.get_mut(&shard)
             && !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving)
@@ -590,19 +599,19 @@ impl LinkCore {
     }
 
     /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
-    pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, WaitState)> {
+    pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, ShardWaitState)> {
         self.shards.iter().map(move |(&shard, mirrored_shard)| {
             let is_streaming = self.connected
                 && matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. });
             let is_faulted = matches!(mirrored_shard.fetch_state, FetchState::Faulted);
             let wait_state = if mirrored_shard.state.leader_epoch.is_none() || is_faulted {
-                WaitState::Idle
+                ShardWaitState::Idle
             } else if mirrored_shard.is_behind() {
-                if is_streaming { WaitState::AwaitingFrames } else { WaitState::AwaitingSource }
+                if is_streaming { ShardWaitState::AwaitingFrames } else { ShardWaitState::AwaitingSource }
             } else if is_reachable && !mirrored_shard.source_responded {
-                WaitState::AwaitingSource
+                ShardWaitState::AwaitingSource
             } else {
-                WaitState::Idle
+                ShardWaitState::Idle
             };
             (shard, wait_state)
         })
@@ -611,19 +620,19 @@ impl LinkCore {
     /// Returns the state, lag and faults of this connection.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut status = self.status.clone();
-        status.oldest_missing_age = Some(Duration::ZERO);
+        status.oldest_missing_event_age = Some(Duration::ZERO);
         for mirrored_shard in self.shards.values() {
             let lag = mirrored_shard.lag();
             status.lag_events += lag.events;
-            status.lag_bytes += lag.bytes;
+            status.lag_bytes += lag.payload_bytes;
             if lag.events > 0 {
-                status.oldest_missing_age = status
-                    .oldest_missing_age
-                    .zip(mirrored_shard.lag_age(now))
+                status.oldest_missing_event_age = status
+                    .oldest_missing_event_age
+                    .zip(mirrored_shard.oldest_unmirrored_age(now))
                     .map(|(oldest_age, shard_age)| oldest_age.max(shard_age));
             }
         }
-        let is_stale = now.0 >= self.last_received_at.0 + STALE_AFTER_MS;
+        let is_stale = now.0 >= self.last_received_at.0 + STALE_AFTER_SILENCE_MS;
         status.is_lag_known =
             self.connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
         status.faults = self.faults.values().cloned().collect();

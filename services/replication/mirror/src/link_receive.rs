@@ -21,19 +21,20 @@ impl LinkCore {
         effects: &mut Vec<LinkEffect>,
     ) {
         let Some(mirrored_shard) = self.shards.get_mut(&shard) else {
-            self.credit.release(total_bytes(&frames));
+            self.credit.release_bytes(total_bytes(&frames));
             return;
         };
         if let FetchState::Requested { next_seq, .. } = mirrored_shard.fetch_state {
-            // Frames from an earlier fetch may have been in flight when the new one was sent.
+            // Drop frames that were already received. They come from an earlier fetch that was still in flight when
+            // the current fetch was sent.
             let duplicate_count =
                 frames.iter().take_while(|frame| frame.header.last_seq() < next_seq).count();
-            self.credit.release(total_bytes(&frames[..duplicate_count]));
+            self.credit.release_bytes(total_bytes(&frames[..duplicate_count]));
             frames.drain(..duplicate_count);
         }
         let received_bytes = total_bytes(&frames);
         let Some(last_seq) = frames.last().map(|last_seq| last_seq.header.last_seq()) else {
-            return self.flush_credit(self.credit.target_bytes() / 8, now, effects);
+            return self.flush_credit(self.credit.target_share_bytes() / 8, now, effects);
         };
         match (&mut mirrored_shard.fetch_state, mirrored_shard.state.leader_epoch) {
             // Accept only contiguous frames, because the peer is not trusted. Other frames are discarded and fetched
@@ -53,11 +54,11 @@ impl LinkCore {
                 self.last_progress_at = now;
                 effects.push(LinkEffect::Append(shard, epoch, frames));
             }
-            // Discard the frames and release their credit: they belong to an earlier fetch, or the mirror accepts no
-            // frames now.
-            _ => self.credit.release(received_bytes),
+            // Discard the frames and release their credit. Either the frames belong to an earlier fetch, or the mirror
+            // is not currently accepting frames.
+            _ => self.credit.release_bytes(received_bytes),
         }
-        self.flush_credit(self.credit.target_bytes() / 8, now, effects);
+        self.flush_credit(self.credit.target_share_bytes() / 8, now, effects);
     }
 
     pub(super) fn on_mark(&mut self, shard: ShardId, mark: SourceMark, now: Timestamp) {
@@ -66,13 +67,13 @@ impl LinkCore {
         if let FetchState::Requested { pending_since, .. } = &mut mirrored_shard.fetch_state
             && pending_since.take().is_some()
         {
-            mirrored_shard.accepted_at = now;
+            mirrored_shard.last_fetch_accepted_at = now;
             mirrored_shard.rejected_since = None;
         }
         if mark.seq <= mirrored_shard.state.appended_seq
             && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged)
         {
-            // The chain matches and nothing is left to read, so the source has been repaired.
+            // Clear the fault: the chain hashes match and no frames are left to read, so the source has been repaired.
             self.faults.remove(&shard);
         }
         let was_idle = mirrored_shard
@@ -80,7 +81,7 @@ impl LinkCore {
             .is_none_or(|previous| previous.seq <= mirrored_shard.state.durable_seq);
         mirrored_shard.source_mark = Some(mark);
         if mark.is_complete {
-            mirrored_shard.frame_ages.observe(mark.seq, now);
+            mirrored_shard.frame_ages.record_log_end(mark.seq, now);
         }
         if mark.seq > mirrored_shard.state.durable_seq {
             mirrored_shard.behind_since_hlc.get_or_insert(mark.hlc);
@@ -106,10 +107,10 @@ impl LinkCore {
             // mirror that accepts none.
             return;
         }
-        match reason.fault() {
+        match reason.implied_fault() {
             None if mirrored_shard.state.is_past_incarnation && reason == RejectReason::Behind => {
-                // A source may stay behind forever on a past incarnation's shard, so this rejection does not count
-                // towards a stall.
+                // The shard belongs to a past incarnation, so the source may never catch up with this mirror. The
+                // source's rejection therefore does not count towards a stall.
                 mirrored_shard.source_responded = true;
                 mirrored_shard.rejected_since = None;
                 mirrored_shard.fetch_state =
@@ -143,38 +144,39 @@ impl LinkCore {
             effects.push(LinkEffect::Ping);
         }
         for (&shard, mirrored_shard) in &mut self.shards {
-            Self::report_durable(self.config.hosting_incarnation, shard, mirrored_shard, now, effects);
+            Self::report_durable(self.config.local_incarnation, shard, mirrored_shard, now, effects);
             if matches!(mirrored_shard.fetch_state, FetchState::Paused(until) if until <= now) {
                 Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
-        // Flush even small amounts of credit, or the last bytes of a backlog would be held up.
+        // Send any pending credit to the source, however small. Otherwise the source could lack the credit to send the
+        // last bytes of a backlog.
         self.flush_credit(1, now, effects);
         // Find the longest wait for frames, counting only shards whose fetch the source has accepted.
-        let awaited_since = self
+        let longest_wait_start = self
             .shards
             .values()
             .filter(|mirrored_shard| {
                 matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. })
                     && mirrored_shard.is_behind()
             })
-            .map(|mirrored_shard| mirrored_shard.accepted_at.max(self.last_progress_at))
+            .map(|mirrored_shard| mirrored_shard.last_fetch_accepted_at.max(self.last_progress_at))
             .min();
         let timeout_ms = self.config.stall_timeout_ms << self.consecutive_stalls.min(MAX_TIMEOUT_DOUBLINGS);
         let has_timed_out = |since: Timestamp| now.0 >= since.0 + timeout_ms;
-        let request_timed_out = self.credit.withdrawal_pending_since().is_some_and(has_timed_out)
+        let has_request_timed_out = self.credit.withdrawal_pending_since().is_some_and(has_timed_out)
             || self.shards.values().any(|mirrored_shard| {
                 matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: Some(since), .. } if has_timed_out(since))
             });
-        let progress_timed_out = awaited_since.is_some_and(has_timed_out);
+        let progress_timed_out = longest_wait_start.is_some_and(has_timed_out);
         let peer_timed_out = now.0 >= self.last_received_at.0 + timeout_ms;
-        // Reconnect if a shard has been rejected for too long, because another node of the source's region may have
-        // it.
-        let rejected_too_long = self.shards.values().any(|mirrored_shard| {
+        // Reconnect if the source has rejected fetches of a shard for too long, because another node of the source's
+        // region may have the shard.
+        let rejection_timed_out = self.shards.values().any(|mirrored_shard| {
             mirrored_shard.state.leader_epoch.is_some()
                 && mirrored_shard.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)
         });
-        if progress_timed_out || peer_timed_out || request_timed_out || rejected_too_long {
+        if progress_timed_out || peer_timed_out || has_request_timed_out || rejection_timed_out {
             self.status.stall_count += 1;
             self.stalled = true;
             self.consecutive_stalls += 1;

@@ -5,12 +5,8 @@ use std::time::Duration;
 use super::*;
 use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
 
-const CONFIG: LinkConfig = LinkConfig {
-    credit_bytes: 8_000,
-    stall_timeout_ms: 10_000,
-    retry_delay_ms: 1_000,
-    hosting_incarnation: 3,
-};
+const LINK_CONFIG: LinkConfig =
+    LinkConfig { credit_bytes: 8_000, stall_timeout_ms: 10_000, retry_delay_ms: 1_000, local_incarnation: 3 };
 const EPOCH: LeaderEpoch = LeaderEpoch(2);
 
 /// A link with a simulated clock and a record of the credit it has granted.
@@ -23,14 +19,14 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self { link: LinkCore::new(CONFIG), now_ms: 1_000_000, granted_bytes: 0 }
+        Self { link: LinkCore::new(LINK_CONFIG), now_ms: 1_000_000, granted_bytes: 0 }
     }
 
     /// Creates a connected link. Each entry of `mirrors` is a log and the number of its frames already stored.
-    fn connected(mirrors: &[(&[Frame], u64)]) -> Self {
+    fn new_connected(mirrors: &[(&[Frame], u64)]) -> Self {
         let mut fixture = Self::new();
         for (log, stored_frames) in mirrors {
-            fixture.report_mirror(log, *stored_frames, *stored_frames);
+            fixture.report_mirror_progress(log, *stored_frames, *stored_frames);
         }
         fixture.step(LinkInput::Connected);
         fixture
@@ -48,7 +44,7 @@ impl Fixture {
     }
 
     /// Reports that the mirror of `log` has `appended` frames, of which `durable` are durable.
-    fn report_mirror(&mut self, log: &[Frame], appended: u64, durable: u64) -> Vec<LinkEffect> {
+    fn report_mirror_progress(&mut self, log: &[Frame], appended: u64, durable: u64) -> Vec<LinkEffect> {
         self.step(LinkInput::MirrorChanged(log[0].header.shard_id(), mirror_state(log, appended, durable)))
     }
 
@@ -136,7 +132,7 @@ fn total_bytes(frames: &[Frame]) -> u64 {
 fn fetches_from_end_of_each_mirror() {
     let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
     let mut fixture = Fixture::new();
-    assert!(fixture.report_mirror(&shard_log, 4, 2).is_empty(), "not connected");
+    assert!(fixture.report_mirror_progress(&shard_log, 4, 2).is_empty(), "not connected");
     let effects = fixture.step(LinkInput::Connected);
     assert_eq!(
         fetch_requests(&effects),
@@ -145,11 +141,11 @@ fn fetches_from_end_of_each_mirror() {
     );
     assert!(matches!(effects[0], LinkEffect::Credit(8_000)));
     assert_eq!(
-        fetch_requests(&fixture.report_mirror(&log_b, 0, 0)),
+        fetch_requests(&fixture.report_mirror_progress(&log_b, 0, 0)),
         [(shard(1), 1, ChainHash::GENESIS)],
         "a copy that is opened later"
     );
-    assert!(fetch_requests(&fixture.report_mirror(&log_b, 0, 0)).is_empty(), "once");
+    assert!(fetch_requests(&fixture.report_mirror_progress(&log_b, 0, 0)).is_empty(), "once");
 }
 
 #[test]
@@ -163,7 +159,7 @@ fn fetches_only_once_mirror_has_leader() {
     ));
     assert!(fetch_requests(&fixture.advance_clock(2_000, true)).is_empty());
     assert_eq!(
-        fetch_requests(&fixture.report_mirror(&shard_log, 3, 3)),
+        fetch_requests(&fixture.report_mirror_progress(&shard_log, 3, 3)),
         [(shard(0), 4, chain_hash_at(&shard_log, 3))]
     );
 }
@@ -171,7 +167,7 @@ fn fetches_only_once_mirror_has_leader() {
 #[test]
 fn appends_frames_in_order_exactly_once() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 2)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 2)]);
     assert_eq!(appended_frames(&fixture.receive_frames(&shard_log[2..4])), shard_log[2..4]);
     assert!(appended_frames(&fixture.receive_frames(&shard_log[2..4])).is_empty(), "twice");
     assert!(appended_frames(&fixture.receive_frames(&shard_log[6..7])).is_empty(), "with a hole");
@@ -189,8 +185,8 @@ fn appends_frames_in_order_exactly_once() {
         appended_frames(&fixture.receive_frames(&build_log(shard(5), 1, 1, 10))).is_empty(),
         "frames of an unrequested shard are ignored"
     );
-    // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
-    fixture.report_mirror(&shard_log, 6, 6);
+    // All credit is refunded: immediately for discarded frames, and for appended frames once they are durable.
+    fixture.report_mirror_progress(&shard_log, 6, 6);
     fixture.advance_clock(100, true);
     let discarded_bytes = total_bytes(&shard_log[2..4])
         + total_bytes(&shard_log[3..4])
@@ -204,7 +200,7 @@ fn appends_frames_in_order_exactly_once() {
 fn retries_lagging_source_after_delay() {
     let shard_log = build_log(shard(0), 1, 9, 10);
     for reason in [RejectReason::Behind, RejectReason::UnknownShard] {
-        let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+        let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
         assert_eq!(fixture.status().state, LinkState::Connecting, "what is missing is not known yet");
         fixture.reject(shard(0), reason);
         assert!(fetch_requests(&fixture.advance_clock(900, true)).is_empty());
@@ -225,7 +221,7 @@ fn divergence_permanently_faults_only_its_shard() {
         [(RejectReason::ChainDiffers, "CHAIN_DIFFERS"), (RejectReason::OriginShorter, "ORIGIN_SHORTER")]
     {
         let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
-        let mut fixture = Fixture::connected(&[(&shard_log, 5), (&log_b, 5)]);
+        let mut fixture = Fixture::new_connected(&[(&shard_log, 5), (&log_b, 5)]);
         fixture.reject(shard(0), reason);
         let status = fixture.status();
         assert_eq!(status.state, LinkState::Faulted);
@@ -237,11 +233,11 @@ fn divergence_permanently_faults_only_its_shard() {
             "other shards continue"
         );
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
-        assert!(fetch_requests(&fixture.report_mirror(&shard_log, 5, 5)).is_empty());
+        assert!(fetch_requests(&fixture.report_mirror_progress(&shard_log, 5, 5)).is_empty());
         fixture.reject(shard(0), RejectReason::Behind);
         fixture.reject(shard(0), RejectReason::Damaged);
         assert!(fetch_requests(&fixture.advance_clock(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
-        fixture.report_mirror(&log_b, 7, 7);
+        fixture.report_mirror_progress(&log_b, 7, 7);
         fixture.step(LinkInput::Disconnected);
         assert_eq!(
             fetch_requests(&fixture.step(LinkInput::Connected)),
@@ -254,7 +250,7 @@ fn divergence_permanently_faults_only_its_shard() {
 #[test]
 fn faulted_mirror_drops_frames_and_releases_credit() {
     let shard_log = build_log(shard(0), 1, 9, 500);
-    let mut fixture = Fixture::connected(&[(&shard_log, 2)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 2)]);
     fixture.receive_frames(&shard_log[2..6]);
     let fault = ShardFault {
         shard: shard(0),
@@ -280,7 +276,7 @@ fn faulted_mirror_drops_frames_and_releases_credit() {
 #[test]
 fn retries_damaged_source_and_clears_fault_on_delivery() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     fixture.reject(shard(0), RejectReason::Damaged);
     assert_eq!(fixture.status().faults[0].reason, FaultReason::Damaged);
     assert_eq!(
@@ -295,7 +291,7 @@ fn retries_damaged_source_and_clears_fault_on_delivery() {
 #[test]
 fn damaged_source_does_not_count_as_stall() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     for _ in 0..5 {
         fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
         fixture.reject(shard(0), RejectReason::Damaged);
@@ -315,7 +311,7 @@ fn damaged_source_does_not_count_as_stall() {
 #[test]
 fn refetches_after_reconnect_once_mirror_end_is_known() {
     let (shard_log, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&shard_log, 2), (&log_b, 0)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 2), (&log_b, 0)]);
     fixture.receive_frames(&shard_log[2..5]);
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().state, LinkState::Connecting);
@@ -326,14 +322,14 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
         "frames 3 to 5 are still on their way to their copy"
     );
     assert_eq!(fixture.granted_bytes, 8_000 - total_bytes(&shard_log[2..5]), "and still fill memory");
-    assert!(fetch_requests(&fixture.report_mirror(&shard_log, 4, 3)).is_empty());
+    assert!(fetch_requests(&fixture.report_mirror_progress(&shard_log, 4, 3)).is_empty());
     assert!(fetch_requests(&fixture.advance_clock(500, true)).is_empty());
     assert!(
-        fetch_requests(&fixture.report_mirror(&shard_log, 5, 4)).is_empty(),
+        fetch_requests(&fixture.report_mirror_progress(&shard_log, 5, 4)).is_empty(),
         "appended is not yet durable"
     );
     assert_eq!(
-        fetch_requests(&fixture.report_mirror(&shard_log, 5, 5)),
+        fetch_requests(&fixture.report_mirror_progress(&shard_log, 5, 5)),
         [(shard(0), 6, chain_hash_at(&shard_log, 5))]
     );
     assert_eq!(
@@ -342,7 +338,7 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
         "only requested frames are appended"
     );
     assert!(appended_frames(&fixture.receive_frames(&shard_log[5..6])).is_empty());
-    fixture.report_mirror(&shard_log, 6, 6);
+    fixture.report_mirror_progress(&shard_log, 6, 6);
     fixture.advance_clock(100, true);
     assert_eq!(
         fixture.granted_bytes,
@@ -354,10 +350,10 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
 #[test]
 fn credit_released_while_disconnected_is_granted_once() {
     let shard_log = build_log(shard(0), 1, 9, 1000);
-    let mut fixture = Fixture::connected(&[(&shard_log, 0)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
     fixture.receive_frames(&shard_log[..4]);
     fixture.step(LinkInput::Disconnected);
-    fixture.report_mirror(&shard_log, 4, 4);
+    fixture.report_mirror_progress(&shard_log, 4, 4);
     fixture.advance_clock(300, false);
     fixture.step(LinkInput::Connected);
     fixture.advance_clock(300, true);
@@ -367,7 +363,7 @@ fn credit_released_while_disconnected_is_granted_once() {
 #[test]
 fn reconnect_grants_no_credit_while_buffer_is_full() {
     let (shard_log, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&shard_log, 0), (&log_b, 0)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 0), (&log_b, 0)]);
     fixture.receive_frames(&shard_log[..8]);
     assert!(total_bytes(&shard_log[..8]) > 8_000, "the last frame overdraws");
     for _ in 0..10 {
@@ -376,7 +372,7 @@ fn reconnect_grants_no_credit_while_buffer_is_full() {
         fixture.advance_clock(500, true);
         assert_eq!(fixture.granted_bytes, 0);
     }
-    fixture.report_mirror(&shard_log, 8, 8);
+    fixture.report_mirror_progress(&shard_log, 8, 8);
     fixture.advance_clock(100, true);
     assert_eq!(fixture.granted_bytes, 8_000, "what was over the credit is not given again");
 }
@@ -385,15 +381,15 @@ fn reconnect_grants_no_credit_while_buffer_is_full() {
 fn batches_credit_until_threshold_or_next_tick() {
     let shard_log = build_log(shard(0), 1, 9, 100);
     let frame_bytes = total_bytes(&shard_log[..1]);
-    let mut fixture = Fixture::connected(&[(&shard_log, 0)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
     for frame in &shard_log {
         fixture.receive_frames(std::slice::from_ref(frame));
     }
-    fixture.report_mirror(&shard_log, 9, 1);
+    fixture.report_mirror_progress(&shard_log, 9, 1);
     assert_eq!(fixture.granted_bytes, 8_000, "one frame is not worth it");
-    fixture.report_mirror(&shard_log, 9, 8);
+    fixture.report_mirror_progress(&shard_log, 9, 8);
     assert_eq!(fixture.granted_bytes, 8_000 + 8 * frame_bytes);
-    fixture.report_mirror(&shard_log, 9, 9);
+    fixture.report_mirror_progress(&shard_log, 9, 9);
     assert_eq!(fixture.granted_bytes, 8_000 + 8 * frame_bytes);
     fixture.advance_clock(100, true);
     assert_eq!(
@@ -407,7 +403,7 @@ fn batches_credit_until_threshold_or_next_tick() {
 fn reports_durable_seqs_and_repeats_them_on_reconnect() {
     let shard_log = build_log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
-    fixture.report_mirror(&shard_log, 4, 3);
+    fixture.report_mirror_progress(&shard_log, 4, 3);
     let expected_report = |seq| {
         (
             shard(0),
@@ -420,20 +416,23 @@ fn reports_durable_seqs_and_repeats_them_on_reconnect() {
         "the source keeps them in memory alone"
     );
     assert_eq!(
-        durable_reports(&fixture.report_mirror(&shard_log, 4, 4)),
+        durable_reports(&fixture.report_mirror_progress(&shard_log, 4, 4)),
         [],
         "not one by one: a word of its own wakes the source's node"
     );
     assert_eq!(durable_reports(&fixture.advance_clock(100, true)), [expected_report(4)]);
-    assert!(durable_reports(&fixture.report_mirror(&shard_log, 5, 4)).is_empty(), "appended is not durable");
+    assert!(
+        durable_reports(&fixture.report_mirror_progress(&shard_log, 5, 4)).is_empty(),
+        "appended is not durable"
+    );
     fixture.advance_clock(100, true);
     assert_eq!(
-        durable_reports(&fixture.report_mirror(&shard_log, 6, 5)),
+        durable_reports(&fixture.report_mirror_progress(&shard_log, 6, 5)),
         [expected_report(5)],
         "at once after a while"
     );
     fixture.step(LinkInput::Disconnected);
-    assert_eq!(durable_reports(&fixture.report_mirror(&shard_log, 6, 6)), []);
+    assert_eq!(durable_reports(&fixture.report_mirror_progress(&shard_log, 6, 6)), []);
     assert_eq!(durable_reports(&fixture.step(LinkInput::Connected)), [expected_report(6)]);
     assert!(durable_reports(&fixture.advance_clock(1_000, true)).is_empty());
 }
@@ -441,7 +440,7 @@ fn reports_durable_seqs_and_repeats_them_on_reconnect() {
 #[test]
 fn backlog_without_progress_is_a_stall() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
     assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "nothing to read");
     fixture.step(LinkInput::Mark(shard(0), source_mark(6)));
@@ -460,7 +459,7 @@ fn backlog_without_progress_is_a_stall() {
     );
     fixture.advance_clock(5_000, true);
     fixture.receive_frames(&shard_log[5..6]);
-    fixture.report_mirror(&shard_log, 6, 6);
+    fixture.report_mirror_progress(&shard_log, 6, 6);
     assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0);
     assert_eq!(fixture.status().state, LinkState::Live);
 }
@@ -468,7 +467,7 @@ fn backlog_without_progress_is_a_stall() {
 #[test]
 fn unresponsive_peer_is_a_stall() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     // The peer never sent a mark, so it is unknown whether there is anything to read.
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, false)), 0);
     assert_eq!(count_reconnects(&fixture.advance_clock(100, false)), 1);
@@ -477,7 +476,7 @@ fn unresponsive_peer_is_a_stall() {
 #[test]
 fn unanswered_fetch_is_a_stall() {
     let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 200, 10));
-    let mut fixture = Fixture::connected(&[(&shard_log, 9), (&log_b, 0)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 9), (&log_b, 0)]);
     fixture.step(LinkInput::Mark(shard(1), source_mark(200)));
     // Shard 1 keeps making progress, while the fetch of shard 0, which may have nothing to read, is never answered.
     let mut reconnect_count = 0;
@@ -487,7 +486,7 @@ fn unanswered_fetch_is_a_stall() {
     }
     assert_eq!(reconnect_count, 0);
     assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1);
-    fixture.report_mirror(&log_b, 99, 99);
+    fixture.report_mirror_progress(&log_b, 99, 99);
     fixture.step(LinkInput::Disconnected);
     fixture.step(LinkInput::Connected);
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
@@ -498,7 +497,7 @@ fn unanswered_fetch_is_a_stall() {
 #[test]
 fn doubles_stall_timeout_after_each_stall() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     for timeout_ms in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
         assert_eq!(count_reconnects(&fixture.advance_clock(timeout_ms - 100, true)), 0);
@@ -507,7 +506,7 @@ fn doubles_stall_timeout_after_each_stall() {
         fixture.step(LinkInput::Connected);
     }
     fixture.receive_frames(&shard_log[5..9]);
-    fixture.report_mirror(&shard_log, 9, 9);
+    fixture.report_mirror_progress(&shard_log, 9, 9);
     fixture.advance_clock(100, true);
     fixture.step(LinkInput::Mark(shard(0), source_mark(12)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
@@ -521,17 +520,17 @@ fn doubles_stall_timeout_after_each_stall() {
 #[test]
 fn busy_shard_does_not_block_large_message_of_another() {
     let (busy_log, slow_log) = (build_log(shard(0), 1, 30, 10), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&busy_log, 5), (&slow_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&busy_log, 5), (&slow_log, 5)]);
     let transfer_ms = 35_000;
     let mut received_frames = 5;
     for connection in 0.. {
         assert!(connection < 4, "given up again and again");
-        // The busy shard's new frames arrive first, and then the large message occupies the connection.
+        // The busy shard's new frames arrive first. The other shard's large message then occupies the connection.
         fixture.step(LinkInput::Mark(shard(0), source_mark(received_frames as u64 + 2)));
         fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
         fixture.receive_frames(&busy_log[received_frames..received_frames + 1]);
         received_frames += 1;
-        fixture.report_mirror(&busy_log, received_frames as u64, received_frames as u64);
+        fixture.report_mirror_progress(&busy_log, received_frames as u64, received_frames as u64);
         let mut reconnect_count = 0;
         for _ in 0..transfer_ms / 100 {
             reconnect_count = count_reconnects(&fixture.advance_clock(100, false));
@@ -546,13 +545,13 @@ fn busy_shard_does_not_block_large_message_of_another() {
         fixture.step(LinkInput::Connected);
     }
     fixture.receive_frames(&slow_log[5..9]);
-    fixture.report_mirror(&slow_log, 9, 9);
+    fixture.report_mirror_progress(&slow_log, 9, 9);
 }
 
 #[test]
 fn stops_fetch_when_mirror_faults() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
     let fault = ShardFault {
         shard: shard(0),
@@ -571,7 +570,7 @@ fn stops_fetch_when_mirror_faults() {
 #[test]
 fn repaired_source_clears_fault_without_new_frames() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 9)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 9)]);
     fixture.reject(shard(0), RejectReason::Damaged);
     assert_eq!(fixture.status().state, LinkState::Faulted);
     assert_eq!(
@@ -585,7 +584,7 @@ fn repaired_source_clears_fault_without_new_frames() {
 #[test]
 fn clock_jumping_back_does_not_delay_timers() {
     let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&shard_log, 5), (&log_b, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5), (&log_b, 5)]);
     fixture.reject(shard(0), RejectReason::Behind);
     fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
     fixture.now_ms -= 600_000;
@@ -598,46 +597,46 @@ fn clock_jumping_back_does_not_delay_timers() {
 #[test]
 fn reports_backlog_relative_to_source_position() {
     let (shard_log, log_b) = (build_log(shard(0), 1, 20, 10), build_log(shard(1), 1, 9, 10));
-    let mut fixture = Fixture::connected(&[(&shard_log, 10), (&log_b, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 10), (&log_b, 5)]);
     fixture.now_ms = 50_000;
     fixture.step(LinkInput::Mark(shard(0), source_mark(18)));
     fixture.step(LinkInput::Mark(shard(1), source_mark(5)));
     let status = fixture.status();
     assert_eq!((status.lag_events, status.lag_bytes), (80, 800));
-    // The only known timestamp for the oldest missing frame (frame 11) is HLC 18, from the source position that first
-    // included it.
-    assert_eq!(status.oldest_missing_age, Some(Duration::from_millis(50_000 - 18)));
+    // The age of the oldest missing frame (frame 11) is measured from HLC 18: the timestamp of the first source
+    // position that included the frame. The mirror knows no other timestamp for that frame.
+    assert_eq!(status.oldest_missing_event_age, Some(Duration::from_millis(50_000 - 18)));
     fixture.step(LinkInput::Mark(shard(0), source_mark(20)));
     assert_eq!(
-        fixture.status().oldest_missing_age,
+        fixture.status().oldest_missing_event_age,
         Some(Duration::from_millis(50_000 - 18)),
         "what was missing then is missing still"
     );
     fixture.receive_frames(&shard_log[10..20]);
-    fixture.report_mirror(&shard_log, 20, 19);
+    fixture.report_mirror_progress(&shard_log, 20, 19);
     assert_eq!(
         (fixture.status().lag_events, fixture.status().lag_bytes),
         (10, 100),
         "appended is not durable"
     );
     assert_eq!(
-        fixture.status().oldest_missing_age,
+        fixture.status().oldest_missing_event_age,
         Some(Duration::ZERO),
         "frame 20 was not there a moment ago"
     );
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
-    fixture.report_mirror(&shard_log, 20, 20);
+    fixture.report_mirror_progress(&shard_log, 20, 20);
     let status = fixture.status();
     assert_eq!(
-        (status.lag_events, status.lag_bytes, status.oldest_missing_age),
+        (status.lag_events, status.lag_bytes, status.oldest_missing_event_age),
         (0, 0, Some(Duration::ZERO))
     );
 }
 
 #[test]
 fn measures_round_trip_time() {
-    let mut fixture = Fixture::connected(&[]);
+    let mut fixture = Fixture::new_connected(&[]);
     let effects = fixture.advance_clock(1_000, false);
     assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Ping)));
     assert_eq!(fixture.status().round_trip, None);
@@ -648,7 +647,7 @@ fn measures_round_trip_time() {
 #[test]
 fn new_leadership_refetches_from_log_end() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 0)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
     fixture.step(LinkInput::Frames { shard: shard(0), frames: shard_log[..4].to_vec() });
     // Another node becomes leader before the frames are durable, and then the local node is re-elected.
     let follower_state =
@@ -670,10 +669,10 @@ fn new_leadership_refetches_from_log_end() {
     );
 }
 
-/// A shard of a past incarnation is fetched from every region, so a source that is behind is normal and causes no
-/// reconnect.
+/// A link does not reconnect when its source is behind on a shard of a past incarnation. Such a shard is fetched from
+/// every region, so it is normal for a source to be behind.
 #[test]
-fn stays_with_source_behind_on_past_incarnation() {
+fn keeps_lagging_source_for_shard_of_past_incarnation() {
     for is_past_incarnation in [true, false] {
         let shard_log = build_log(shard(0), 1, 5, 10);
         let mut fixture = Fixture::new();
@@ -711,14 +710,14 @@ fn stays_with_source_behind_on_past_incarnation() {
 #[test]
 fn lag_is_known_only_while_source_has_caught_up_with_origin() {
     let shard_log = build_log(shard(0), 1, 9, 10);
-    let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+    let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     let lag_status = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
     assert_eq!(lag_status(&fixture), (false, 0), "the source has sent nothing yet");
     fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
     assert_eq!(lag_status(&fixture), (true, 20));
-    fixture.report_mirror(&shard_log, 7, 7);
+    fixture.report_mirror_progress(&shard_log, 7, 7);
     assert_eq!(lag_status(&fixture), (true, 0));
-    // An incomplete position report comes from a lagging relay, or from a node cut off from its peers.
+    // Simulate an incomplete position report, as sent by a lagging relay or by a node that is cut off from its peers.
     fixture.step(LinkInput::Mark(shard(0), SourceMark { is_complete: false, ..source_mark(7) }));
     assert_eq!(lag_status(&fixture), (false, 0));
     fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
@@ -744,26 +743,27 @@ fn lag_is_known_only_while_source_has_caught_up_with_origin() {
 fn lag_age_is_independent_of_origin_clock() {
     let shard_log = build_log(shard(0), 1, 9, 10);
     for origin_time_ms in [0, 5_000_000] {
-        let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+        let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
         fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
         fixture.advance_clock(1_000, true);
         fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
-        assert_eq!(fixture.status().oldest_missing_age, Some(Duration::ZERO), "nothing is missing");
+        assert_eq!(fixture.status().oldest_missing_event_age, Some(Duration::ZERO), "nothing is missing");
         fixture.advance_clock(100, true);
         fixture
             .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..source_mark(6) }));
         fixture.advance_clock(2_000, true);
-        let oldest_age = fixture.status().oldest_missing_age.expect("the frame's arrival was observed");
+        let oldest_age = fixture.status().oldest_missing_event_age.expect("the frame's arrival was observed");
         assert!((2_000..=2_100).contains(&oldest_age.as_millis()), "{oldest_age:?}");
     }
-    // A frame that predates the link is aged by its own timestamp, unless that is impossible.
+    // For a frame written before the link connected, the age comes from the frame's own timestamp. The age is unknown
+    // if that timestamp is in the future.
     for (written_at_ms, expected_age_ms) in [(400_000, Some(602_000)), (5_000_000, None)] {
-        let mut fixture = Fixture::connected(&[(&shard_log, 5)]);
+        let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
         fixture
             .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written_at_ms << 16), ..source_mark(6) }));
         fixture.advance_clock(2_000, true);
         assert_eq!(
-            fixture.status().oldest_missing_age.map(|oldest_age| oldest_age.as_millis()),
+            fixture.status().oldest_missing_event_age.map(|oldest_age| oldest_age.as_millis()),
             expected_age_ms
         );
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{Progress, ShardHandle};
+use meridian_shard::{ReplicaProgress, ShardHandle};
 use meridian_types::{Clock, RegionName, Seq, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -25,7 +25,7 @@ const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns whether all of this region's replicas of a shard are on other nodes.
 pub type IsPlacedElsewhere = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
 
-/// The links into this region.
+/// This node's links for mirroring other regions' events, one per origin region.
 pub struct Links {
     identity: NodeIdentity,
     config: LinkConfig,
@@ -34,7 +34,7 @@ pub struct Links {
     peer_validator: PeerValidator,
     nodes: KnownNodes,
     is_placed_elsewhere: IsPlacedElsewhere,
-    dropped_handler: Option<Arc<dyn DroppedFramesHandler>>,
+    dropped_frames_handler: Option<Arc<dyn DroppedFramesHandler>>,
     links: Mutex<BTreeMap<RegionName, LinkHandle>>,
 }
 
@@ -76,7 +76,7 @@ impl Links {
             peer_validator,
             nodes,
             is_placed_elsewhere,
-            dropped_handler: None,
+            dropped_frames_handler: None,
             links: Mutex::default(),
         }
     }
@@ -84,8 +84,8 @@ impl Links {
     /// Makes the links ask all other nodes for frames that a source has dropped. `handler` is told of frames that no
     /// node has.
     #[must_use]
-    pub fn with_gap_fill(self, handler: Arc<dyn DroppedFramesHandler>) -> Self {
-        Self { dropped_handler: Some(handler), ..self }
+    pub fn with_dropped_frames_handler(self, handler: Arc<dyn DroppedFramesHandler>) -> Self {
+        Self { dropped_frames_handler: Some(handler), ..self }
     }
 
     /// Starts a link to `region` if there is none. It mirrors nothing until [`Links::add_shard`] is called.
@@ -98,13 +98,13 @@ impl Links {
         let (mirror_updates, inbox) = mpsc::channel(1024);
         // Spread this region's nodes over the source region's nodes.
         let start_index = self.identity.node.0 as usize;
-        let gap_filler = self.dropped_handler.as_ref().map(|handler| {
+        let gap_filler = self.dropped_frames_handler.as_ref().map(|handler| {
             Arc::new(GapFiller {
                 identity: self.identity.clone(),
                 dialer: self.dialer.clone(),
                 peer_validator: self.peer_validator.clone(),
                 nodes: self.nodes.clone(),
-                dropped_handler: handler.clone(),
+                dropped_frames_handler: handler.clone(),
                 session_pool: Default::default(),
             })
         });
@@ -135,13 +135,15 @@ impl Links {
         if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past_incarnation) {
             return;
         }
-        let watcher = spawn_watcher(
+        let shard_watcher_task = spawn_watcher(
             mirror.clone(),
             is_past_incarnation,
             self.is_placed_elsewhere.clone(),
             link.mirror_updates.clone(),
         );
-        if let Some((_, previous_watcher)) = link.watchers.insert(mirror.id, (is_past_incarnation, watcher)) {
+        if let Some((_, previous_watcher)) =
+            link.watchers.insert(mirror.id, (is_past_incarnation, shard_watcher_task))
+        {
             previous_watcher.abort();
         }
     }
@@ -182,24 +184,25 @@ impl Links {
 
 /// Spawns a task that sends a mirror's state now and after every change.
 fn spawn_watcher(
-    mirror: ShardHandle,
+    mirror_shard: ShardHandle,
     is_past_incarnation: bool,
     is_placed_elsewhere: IsPlacedElsewhere,
     mirror_updates: mpsc::Sender<(ShardHandle, MirrorState)>,
 ) -> JoinHandle<()> {
-    let mut progress_rx = mirror.watch_progress();
+    let mut progress_rx = mirror_shard.watch_progress();
     tokio::spawn(async move {
         loop {
-            let is_elsewhere = is_placed_elsewhere(mirror.id);
+            let was_placed_elsewhere = is_placed_elsewhere(mirror_shard.id);
             let mut state =
-                mirror_state(mirror.id, &progress_rx.borrow_and_update().clone(), is_past_incarnation);
-            // A node without a replica counts as a follower, because another node mirrors the shard.
-            state.is_follower |= is_elsewhere && state.leader_epoch.is_none();
-            if mirror_updates.send((mirror.clone(), state)).await.is_err() {
+                mirror_state(mirror_shard.id, &progress_rx.borrow_and_update().clone(), is_past_incarnation);
+            // If the shard is placed on other nodes, one of those nodes mirrors it, so report this node as a follower
+            // unless it still leads the shard.
+            state.is_follower |= was_placed_elsewhere && state.leader_epoch.is_none();
+            if mirror_updates.send((mirror_shard.clone(), state)).await.is_err() {
                 return;
             }
             let placement_changed = async {
-                while is_placed_elsewhere(mirror.id) == is_elsewhere {
+                while is_placed_elsewhere(mirror_shard.id) == was_placed_elsewhere {
                     tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
                 }
             };
@@ -213,17 +216,17 @@ fn spawn_watcher(
 
 /// Converts a shard's progress into the `MirrorState` that a link uses. `is_past_incarnation` means that the origin no
 /// longer writes under the shard's incarnation.
-pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bool) -> MirrorState {
+pub fn mirror_state(shard: ShardId, progress: &ReplicaProgress, is_past_incarnation: bool) -> MirrorState {
     let fault = progress.fault.as_ref().map(|fault| ShardFault {
         shard,
-        seq: progress.appended.next(),
+        seq: progress.appended_seq.next(),
         reason: FaultReason::ChainDiffers,
         message: fault.to_string(),
     });
-    // Report damage only if the replica has frames and follows no leader. A follower is repaired by its leader, and a
-    // node without frames may not be a replica at all.
+    // Report damage only if it cannot be repaired. A follower is repaired by its leader, and a node without frames may
+    // not be a replica at all.
     let is_unrepairable =
-        progress.is_damaged && progress.followed_leader.is_none() && progress.appended > Seq::ZERO;
+        progress.is_damaged && progress.followed_leader.is_none() && progress.appended_seq > Seq::ZERO;
     let damage_fault = is_unrepairable.then(|| ShardFault {
         shard,
         seq: progress.applied.next(),
@@ -233,11 +236,15 @@ pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bo
                 .into(),
     });
     MirrorState {
-        appended_seq: progress.appended,
+        appended_seq: progress.appended_seq,
         chain_hash: progress.chain_hash,
-        // Report zero until all applied frames are durable, because `totals` covers all applied frames and would not
-        // match a lower seq.
-        durable_seq: if progress.durable == progress.applied { progress.durable } else { Seq::ZERO },
+        // Report a durable seq of zero until all applied frames are durable. `totals` covers all applied frames, so it
+        // would be inconsistent with a lower durable seq.
+        durable_seq: if progress.majority_durable_seq == progress.applied {
+            progress.majority_durable_seq
+        } else {
+            Seq::ZERO
+        },
         applied_seq: progress.applied,
         totals: progress.totals,
         hlc: progress.hlc,

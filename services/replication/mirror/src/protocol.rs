@@ -15,7 +15,8 @@ pub struct SourceMark {
     pub totals: ShardTotals,
     /// The HLC of frame `seq`.
     pub hlc: Hlc,
-    /// Whether the source leads the shard in its origin and has committed in its epoch, so that no node has more.
+    /// Whether the source is the shard's leader in the origin region and has committed in its current epoch. If so, no
+    /// node has more committed frames than the source.
     pub is_origin_leader: bool,
     /// Whether the source has everything that the origin has, apart from frames in flight.
     pub is_complete: bool,
@@ -28,9 +29,9 @@ pub enum RejectReason {
     ChainDiffers,
     /// The origin's leader has fewer frames than the mirror.
     OriginShorter,
-    /// The source lags behind the mirror.
+    /// The source node has fewer frames than the mirror that is fetching from it.
     Behind,
-    /// The source does not have the shard.
+    /// The source node does not host the requested shard.
     UnknownShard,
     /// The source's replica is damaged at the requested position.
     Damaged,
@@ -38,7 +39,7 @@ pub enum RejectReason {
 
 impl RejectReason {
     /// Returns the fault that this rejection implies, or `None` if the fetch is simply retried.
-    pub(crate) const fn fault(self) -> Option<FaultReason> {
+    pub(crate) const fn implied_fault(self) -> Option<FaultReason> {
         match self {
             Self::ChainDiffers => Some(FaultReason::ChainDiffers),
             Self::OriginShorter => Some(FaultReason::OriginShorter),

@@ -21,14 +21,15 @@ use crate::session::{Dialer, Session, open};
 use crate::sources::Source;
 use crate::split_frames;
 
-/// Credit granted to the source. A single frame may exceed it.
-const CREDIT_BYTES: u64 = 1024 * 1024;
+/// Flow-control credit granted to the node that supplies the frames. That node may still send a single frame that is
+/// larger.
+const REPAIR_CREDIT_BYTES: u64 = 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source that sends nothing for this long is abandoned.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum backoff after a repair pass in which no node supplied the damaged frames.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_REPAIR_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Returns the nodes to fetch a shard's frames from, in order of preference.
 pub type RepairSources = Arc<dyn Fn(ShardId) -> Vec<Source> + Send + Sync>;
@@ -100,7 +101,7 @@ impl Repairer {
                 quarantine.wait_for_damage().await;
                 continue;
             }
-            backoff = if made_progress { MIN_BACKOFF } else { (2 * backoff).min(MAX_BACKOFF) };
+            backoff = if made_progress { MIN_BACKOFF } else { (2 * backoff).min(MAX_REPAIR_BACKOFF) };
             tokio::select! {
                 () = tokio::time::sleep(backoff) => {}
                 () = quarantine.wait_for_damage() => {}
@@ -108,7 +109,8 @@ impl Repairer {
         }
     }
 
-    /// Repairs the damaged range containing `seq`, or its first part. Returns the seq after the repaired frames.
+    /// Repairs the damaged range that contains `seq`. One call may repair only the first part of the range. Returns the
+    /// seq after the repaired frames.
     async fn repair(&mut self, shard: ShardId, seq: Seq) -> Result<Seq, String> {
         let reader = self.shard_host.reader();
         let range_lookup = tokio::task::spawn_blocking(move || {
@@ -133,13 +135,13 @@ impl Repairer {
             }
             match self.fetch_range(&source, &range).await {
                 Ok(verified_frames) => {
-                    let count = self
+                    let repaired_frame_count = self
                         .shard_host
                         .store_repaired(verified_frames)
                         .await
                         .map_err(|error| error.to_string())?;
-                    tracing::warn!(%shard, %first, %last, count, node = %source.node, region = %source.region, "repaired damaged frames");
-                    return Ok(Seq(first.0 + count));
+                    tracing::warn!(%shard, %first, %last, repaired_frame_count, node = %source.node, region = %source.region, "repaired damaged frames");
+                    return Ok(Seq(first.0 + repaired_frame_count));
                 }
                 Err(failure) => {
                     self.sessions.remove(&source.node);
@@ -152,14 +154,14 @@ impl Repairer {
 
     async fn fetch_range(&mut self, source: &Source, range: &DamagedRange) -> Result<VerifiedFrames, String> {
         if !self.sessions.contains_key(&source.node) {
-            let dial =
+            let dial_result =
                 open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
-            let dial = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
-            let dial = dial.unwrap_or_else(|_| Err("timed out".to_owned()));
-            let session = dial.inspect_err(|_| {
+            let dial_result = tokio::time::timeout(CONNECT_TIMEOUT, dial_result).await;
+            let dial_result = dial_result.unwrap_or_else(|_| Err("timed out".to_owned()));
+            let session = dial_result.inspect_err(|_| {
                 self.unreachable_nodes.insert(source.node);
             })?;
-            session.send(Out::Credit(v1::LinkCredit { bytes: CREDIT_BYTES }));
+            session.send(Out::Credit(v1::LinkCredit { bytes: REPAIR_CREDIT_BYTES }));
             self.sessions.insert(source.node, session);
         }
         let session = self.sessions.get_mut(&source.node).ok_or("its connection was lost")?;
@@ -179,7 +181,7 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
     let mut verifier = RepairVerifier::new(range.clone());
     let mut expected_seq = range.first_seq;
     loop {
-        let message = tokio::time::timeout(RESPONSE_TIMEOUT, session.responses.message()).await;
+        let message = tokio::time::timeout(SOURCE_RESPONSE_TIMEOUT, session.responses.message()).await;
         let message = message.map_err(|_| "the node did not respond in time")?;
         let message =
             message.map_err(|status| status.to_string())?.ok_or("the node closed the connection")?;
@@ -203,11 +205,12 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
                     }
                 }
             }
-            Some(In::Refused(rejection)) if is_shard(rejection.shard.as_ref(), range.shard) => {
+            Some(In::Refused(rejection)) if is_expected_shard(rejection.shard.as_ref(), range.shard) => {
                 return Err(rejection.message);
             }
             Some(In::Mark(mark))
-                if is_shard(mark.shard.as_ref(), range.shard) && mark.committed_seq < range.last_seq.0 =>
+                if is_expected_shard(mark.shard.as_ref(), range.shard)
+                    && mark.committed_seq < range.last_seq.0 =>
             {
                 return Err(format!(
                     "the node does not have all the data needed for the repair: its replica of the shard \
@@ -220,6 +223,6 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
     }
 }
 
-fn is_shard(shard: Option<&v1::ShardRef>, expected: ShardId) -> bool {
+fn is_expected_shard(shard: Option<&v1::ShardRef>, expected: ShardId) -> bool {
     shard.and_then(|shard| ShardId::try_from(shard).ok()) == Some(expected)
 }

@@ -1,7 +1,9 @@
-//! Sans-IO search for frames that a link's source has dropped. All other nodes are queried before a mirror skips them.
+//! Searches other nodes for frames that a link's source has deleted. A mirror skips those frames only after every other
+//! node has been asked. This module does no I/O.
 //!
-//! The search always terminates, because each response advances the mirror or removes a candidate. A node is not asked
-//! again for frames it has reported missing, since a log may have a checkpoint every few frames.
+//! The search always terminates, because each response either advances the mirror or removes a candidate node. A node
+//! is not asked again for frames that it has reported missing. This avoids repeated queries when a log has a checkpoint
+//! every few frames.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,17 +25,18 @@ pub(crate) enum QueryOutcome {
     Unreachable,
 }
 
-/// The next action in a search.
+/// The next action in a search for frames that a link's source has dropped.
 #[derive(Debug)]
 pub(crate) enum SearchStep {
-    /// Fetch from this node, starting at the mirror's end.
+    /// Fetch from the given source node, starting at the end of the mirror's log.
     Query(Source),
     /// No node has the next frame, so append this checkpoint and continue after it. The listed regions were
     /// unreachable.
     Skip(Frame, Vec<RegionName>),
 }
 
-/// The frames of a shard that each node has reported missing. Valid only briefly, because a node may still obtain them.
+/// The frames of a shard that each node has reported missing. The reports are valid only briefly, because a node may
+/// obtain the frames later.
 #[derive(Debug, Default)]
 pub(crate) struct MissingFrames(BTreeMap<NodeId, MissingRange>);
 
@@ -46,7 +49,7 @@ enum MissingRange {
 }
 
 impl MissingFrames {
-    /// Whether no node has reported anything missing.
+    /// Returns whether the cache is empty, which means that no node has reported missing frames.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -64,12 +67,12 @@ impl MissingFrames {
     }
 }
 
-/// A search for the frames that one checkpoint replaces.
+/// A search on other nodes for the deleted frames that one checkpoint replaces.
 #[derive(Debug)]
 pub(crate) struct FrameSearch {
     checkpoint: Frame,
-    /// Of the checkpoints (placeholders for deleted frames) that cover the next frame, the one that ends first. Other
-    /// nodes may have the frames after it.
+    /// The checkpoint (a placeholder for deleted frames) that ends first among those that cover the next frame. Other
+    /// nodes may still have the frames that follow this checkpoint.
     shortest_checkpoint: Frame,
     sources: Vec<Source>,
     /// The nodes still to be queried for the next frame.
@@ -82,8 +85,8 @@ pub(crate) struct FrameSearch {
 }
 
 impl FrameSearch {
-    /// Starts a search for the range of `checkpoint`, reusing the missing frames reported in earlier searches. Without
-    /// sources, the whole range is skipped.
+    /// Starts a search for the frames that `checkpoint` replaces. `missing_frames` holds what earlier searches reported
+    /// as missing. If `sources` is empty, the whole range is skipped.
     pub fn new(checkpoint: Frame, sources: Vec<Source>, missing_frames: MissingFrames) -> Self {
         let (responded_regions, unreachable_regions) = Default::default();
         let (shortest_checkpoint, unqueried_sources, first_seq) =
@@ -101,7 +104,7 @@ impl FrameSearch {
     }
 
     /// Returns the missing frames recorded so far, for the next search.
-    pub fn into_missing(self) -> MissingFrames {
+    pub fn into_missing_frames(self) -> MissingFrames {
         self.missing_frames
     }
 
@@ -156,7 +159,7 @@ impl FrameSearch {
                 return;
             }
             QueryOutcome::Delivered => {
-                // Query this node again first, because it may have more.
+                // The source that just responded may have more frames, so query it again before the other sources.
                 self.unqueried_sources =
                     self.sources.iter().filter(|candidate| **candidate != source).cloned().collect();
                 self.unqueried_sources.push(source.clone());
@@ -191,30 +194,30 @@ mod tests {
 
     /// The frames between 1 and 100 that a fake node holds.
     enum NodeContents {
-        /// All frames except this inclusive range.
+        /// The node has all frames except those in this inclusive range of seqs.
         AllBut(u64, u64),
         Nothing,
         Unreachable,
     }
 
-    /// The first and last skipped frame, and the regions that were unreachable.
+    /// The seqs of the first and last skipped frames, and the names of the regions that were unreachable.
     type SkippedRange = (u64, u64, Vec<String>);
 
     /// Searches for frames 1 to 100. Returns the received frames, the number of queries and the skipped ranges.
     fn search(nodes: &[(&str, NodeContents)]) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
-        search_for((1, 100), nodes, &mut MissingFrames::default())
+        run_search((1, 100), nodes, &mut MissingFrames::default())
     }
 
-    fn search_for(
+    fn run_search(
         (first_seq, last_seq): (u64, u64),
         nodes: &[(&str, NodeContents)],
         missing_frames: &mut MissingFrames,
     ) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
-        let source = |index: usize| Source {
+        let source_at = |index: usize| Source {
             region: RegionName::new(nodes[index].0).unwrap(),
             node: NodeId(index as u32),
         };
-        let sources = (0..nodes.len()).map(source).collect();
+        let sources = (0..nodes.len()).map(source_at).collect();
         let mut search =
             FrameSearch::new(checkpoint(first_seq, last_seq), sources, std::mem::take(missing_frames));
         let (mut received_seqs, mut next_seq, mut skipped_ranges) = (BTreeSet::new(), first_seq, Vec::new());
@@ -263,7 +266,7 @@ mod tests {
             query_counts.values().all(|query_count| *query_count <= nodes.len()),
             "each node is queried once per frame: {query_counts:?}"
         );
-        *missing_frames = search.into_missing();
+        *missing_frames = search.into_missing_frames();
         (received_seqs, query_counts.values().sum(), skipped_ranges)
     }
 
@@ -306,18 +309,19 @@ mod tests {
         ];
         let missing_frames = &mut MissingFrames::default();
         let unreachable_regions = || vec!["sa".to_owned()];
-        let (_, query_counts, skipped_ranges) = search_for((1, 10), &nodes, missing_frames);
+        let (_, query_counts, skipped_ranges) = run_search((1, 10), &nodes, missing_frames);
         assert_eq!((query_counts, skipped_ranges), (3, vec![(1, 10, unreachable_regions())]));
-        // The link delivers one frame between checkpoints. Only the unreachable node is queried again.
+        // Search for three missing ranges, each one frame apart. Each search should query only the unreachable node
+        // again.
         for first_seq in [12, 22, 32] {
             let (_, query_counts, skipped_ranges) =
-                search_for((first_seq, first_seq + 8), &nodes, missing_frames);
+                run_search((first_seq, first_seq + 8), &nodes, missing_frames);
             assert_eq!(
                 (query_counts, skipped_ranges),
                 (1, vec![(first_seq, first_seq + 8, unreachable_regions())])
             );
         }
-        let (received_seqs, _, skipped_ranges) = search_for((55, 70), &nodes, missing_frames);
+        let (received_seqs, _, skipped_ranges) = run_search((55, 70), &nodes, missing_frames);
         assert_eq!(
             skipped_ranges,
             [(55, 60, unreachable_regions())],

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::Stream;
-use meridian_shard::{Progress, Reader, ShardHandle, ShardHost, ShardTotals};
+use meridian_shard::{Reader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
 use meridian_storage::ChainHash;
 use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -22,9 +22,10 @@ use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::protocol::{RejectReason, SourceMark};
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput, join_frames};
 
-/// How often changed shard positions are sent to the mirror. Every tenth time, unchanged ones are sent too.
-const MARK_INTERVAL: Duration = Duration::from_millis(100);
-/// Requests are not read while this many responses are queued for a peer.
+/// Interval at which the shard positions that have changed are sent to the mirror. At every tenth interval, the
+/// unchanged positions are sent too.
+const POSITION_REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of responses queued for a peer. At this limit, the server stops reading the peer's requests.
 const MAX_PENDING_RESPONSES: usize = 64;
 /// Requests are not read while this many disk reads are in flight for a peer.
 const MAX_CONCURRENT_READS: usize = 64;
@@ -38,7 +39,7 @@ const INBOX_CAPACITY: usize = 64;
 pub struct PeerServer {
     identity: NodeIdentity,
     /// Set once this node has opened its shards.
-    host: Arc<OnceLock<Arc<ShardHost>>>,
+    shard_host: Arc<OnceLock<Arc<ShardHost>>>,
     peer_validator: PeerValidator,
     durable_marks: Arc<DurableMarks>,
     region_peers: Arc<dyn RegionPeers>,
@@ -46,7 +47,8 @@ pub struct PeerServer {
 
 /// The server's view of the other nodes of this region.
 pub trait RegionPeers: Send + Sync + 'static {
-    /// Forwards another region's durable mark to the other nodes, since each link reports to only one of them.
+    /// Tells the other nodes of this region how far `region` has durably stored the shard. Each link reports this
+    /// position to only one node.
     fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark);
 
     /// Whether only other nodes have replicas of the shard.
@@ -64,12 +66,12 @@ impl PeerServer {
     /// `host` is set, it only answers greetings.
     pub fn new(
         identity: NodeIdentity,
-        host: Arc<OnceLock<Arc<ShardHost>>>,
+        shard_host: Arc<OnceLock<Arc<ShardHost>>>,
         peer_validator: PeerValidator,
         durable_marks: Arc<DurableMarks>,
         region_peers: Arc<dyn RegionPeers>,
     ) -> Self {
-        Self { identity, host, peer_validator, durable_marks, region_peers }
+        Self { identity, shard_host, peer_validator, durable_marks, region_peers }
     }
 
     fn validate_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
@@ -98,26 +100,26 @@ impl v1::peer_service_server::PeerService for PeerServer {
             .into());
         };
         let peer = self.validate_peer(&hello, &extensions)?;
-        let host = self.host.get().cloned().ok_or_else(|| {
+        let shard_host = self.shard_host.get().cloned().ok_or_else(|| {
             ApiError::new(Reason::NotReady, "this node has not opened its shards yet")
-                .retry_after(MARK_INTERVAL)
+                .retry_after(POSITION_REPORT_INTERVAL)
         })?;
         tracing::info!(node = %peer.identity.node, region = %peer.identity.region, "a mirror connected");
 
         let (responses, stream) = mpsc::channel(2);
         let (inbox_sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         let session = FeedSession {
-            reader: host.reader(),
-            host,
+            reader: shard_host.reader(),
+            shard_host,
             durable_marks: self.durable_marks.clone(),
             region_peers: self.region_peers.clone(),
             peer_region: peer.identity.region,
             feed: Feed::default(),
-            watchers: HashMap::new(),
+            shard_watch_tasks: HashMap::new(),
             inbox_sender,
             pending_responses: VecDeque::from([Out::Hello(self.identity.to_hello())]),
             cached_reads: VecDeque::new(),
-            read_guard: Arc::new(()),
+            in_flight_read_counter: Arc::new(()),
         };
         tokio::spawn(session.run(requests, inbox, responses));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -130,22 +132,22 @@ impl v1::peer_service_server::PeerService for PeerServer {
 }
 
 struct FeedSession {
-    host: Arc<ShardHost>,
+    shard_host: Arc<ShardHost>,
     reader: Reader,
     durable_marks: Arc<DurableMarks>,
     region_peers: Arc<dyn RegionPeers>,
     peer_region: RegionName,
     feed: Feed,
-    watchers: HashMap<ShardId, AbortHandle>,
+    shard_watch_tasks: HashMap<ShardId, AbortHandle>,
     inbox_sender: mpsc::Sender<FeedInput>,
     /// Responses waiting to be sent. The queue stays small, because inputs that could produce more frames are processed
     /// only when it is empty.
     pending_responses: VecDeque<Out>,
-    /// Results of reads served from memory. They are processed only when `pending_responses` is empty, so that frames
-    /// are not queued up to the full credit limit at once.
+    /// Results of reads served from memory. Each result is processed only when `pending_responses` is empty; otherwise
+    /// a whole credit's worth of frames would be queued for sending at once.
     cached_reads: VecDeque<FeedInput>,
-    /// Cloned by each read in flight, to count them.
-    read_guard: Arc<()>,
+    /// Each read in flight holds a clone of this `Arc`, so the reference count shows how many reads are in flight.
+    in_flight_read_counter: Arc<()>,
 }
 
 impl FeedSession {
@@ -155,11 +157,11 @@ impl FeedSession {
         mut inbox: mpsc::Receiver<FeedInput>,
         responses: mpsc::Sender<Result<v1::LinkResponse, Status>>,
     ) {
-        let mut ticks = tokio::time::interval(MARK_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut mark_timer = tokio::time::interval(POSITION_REPORT_INTERVAL);
+        mark_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut tick_count = 0u64;
         loop {
-            // Drain the inbox first, so that a long run of cached frames cannot starve it.
+            // Handle the inbox first, so that a long run of cached frames cannot delay its inputs indefinitely.
             for _ in 0..INBOX_CAPACITY {
                 let Some(input) = self.pending_responses.is_empty().then(|| inbox.try_recv().ok()).flatten()
                 else {
@@ -197,14 +199,14 @@ impl FeedSession {
                     }
                 },
                 Some(input) = inbox.recv(), if is_idle => self.step(input),
-                _ = ticks.tick(), if accepts_requests => {
+                _ = mark_timer.tick(), if accepts_requests => {
                     tick_count += 1;
-                    self.reject_moved_shards();
+                    self.reject_moved_shard_fetches();
                     self.step(FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) });
                 }
             }
         }
-        for watcher in self.watchers.into_values() {
+        for watcher in self.shard_watch_tasks.into_values() {
             watcher.abort();
         }
     }
@@ -218,34 +220,35 @@ impl FeedSession {
                     .try_into()
                     .map_err(|_| ApiError::new(Reason::InvalidArgument, "chain_before must have 16 bytes"))?;
                 let from = Seq(fetch.from_seq.max(1));
-                let handle = self.host.get(shard);
+                let shard_handle = self.shard_host.get(shard);
                 if fetch.through_seq > 0 {
                     self.fetch_range(
                         shard,
                         from..=Seq(fetch.through_seq),
                         ChainHash(chain_hash_bytes),
-                        handle,
+                        shard_handle,
                     );
                     return Ok(());
                 }
                 // Ignore a local replica that has left the replica set, because it gets no new frames.
-                let handle = handle.filter(|_| !self.region_peers.is_placed_elsewhere(shard));
-                let mark = handle.as_ref().map(|handle| current_mark(handle, &self.host));
-                if let Some(handle) = &handle {
-                    self.watch_shard(handle.clone());
+                let shard_handle = shard_handle.filter(|_| !self.region_peers.is_placed_elsewhere(shard));
+                let mark =
+                    shard_handle.as_ref().map(|shard_handle| current_mark(shard_handle, &self.shard_host));
+                if let Some(shard_handle) = &shard_handle {
+                    self.watch_shard(shard_handle.clone());
                 }
-                let fetch = move |mark| FeedInput::Fetch {
+                let to_fetch_input = move |mark| FeedInput::Fetch {
                     shard,
                     from,
                     through_seq: None,
                     prev_chain_hash: ChainHash(chain_hash_bytes),
                     mark,
                 };
-                match (handle, mark) {
-                    (Some(handle), Some(mark)) if mark.is_origin_leader && from.prev() > mark.seq => {
-                        self.confirm_leadership(handle, mark, from.prev(), fetch);
+                match (shard_handle, mark) {
+                    (Some(shard_handle), Some(mark)) if mark.is_origin_leader && from.prev() > mark.seq => {
+                        self.confirm_leadership(shard_handle, mark, from.prev(), to_fetch_input);
                     }
-                    _ => self.step(fetch(mark)),
+                    _ => self.step(to_fetch_input(mark)),
                 }
             }
             In::Stop(stop) => {
@@ -257,9 +260,9 @@ impl FeedSession {
             In::Withdraw(credit) => self.step(FeedInput::Withdraw(credit.bytes)),
             In::Durable(mark) => {
                 let shard = parse_shard(mark.shard.as_ref())?;
-                let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
+                let totals = ShardTotals { events: mark.events, payload_bytes: mark.bytes };
                 let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
-                if self.host.get(shard).is_none() {
+                if self.shard_host.get(shard).is_none() {
                     // Ignore reports for unknown shards, so that a peer cannot make this node store an unbounded
                     // number of them.
                     return Ok(());
@@ -274,8 +277,9 @@ impl FeedSession {
         Ok(())
     }
 
-    /// Serves a fetch of a fixed seq range, as used for repairs. Applied frames stay valid even if the replica has
-    /// moved, so the shard is not watched and [`FeedSession::reject_moved_shards`] ignores it.
+    /// Serves a fetch of a fixed seq range, as used for repairs. The shard is not watched, so
+    /// [`FeedSession::reject_moved_shard_fetches`] ignores it: its applied frames stay valid even if the replica moves to
+    /// another node.
     fn fetch_range(
         &mut self,
         shard: ShardId,
@@ -284,15 +288,17 @@ impl FeedSession {
         handle: Option<ShardHandle>,
     ) {
         self.unwatch_shard(shard);
-        let mark = handle.map(|handle| current_mark(&handle, &self.host));
-        let mark = mark.map(|mark| SourceMark { is_origin_leader: false, ..mark });
+        let source_mark = handle.map(|handle| current_mark(&handle, &self.shard_host));
+        let source_mark =
+            source_mark.map(|source_mark| SourceMark { is_origin_leader: false, ..source_mark });
         let (from, through_seq) = (*seq_range.start(), Some(*seq_range.end()));
-        self.step(FeedInput::Fetch { shard, from, through_seq, prev_chain_hash, mark });
+        self.step(FeedInput::Fetch { shard, from, through_seq, prev_chain_hash, mark: source_mark });
     }
 
-    /// Confirms this node's leadership with a majority before reporting that a mirror is ahead of the leader, which is
-    /// a serious fault. If the confirmation fails, this node may have been deposed, so it reports only that it is
-    /// behind.
+    /// Confirms with a majority that this node still leads the shard, when a mirror appears to be ahead of this node.
+    ///
+    /// A mirror that is ahead of the true leader is a serious fault. Without the confirmation, this node may have been
+    /// deposed, so the mirror is told only that this node is behind.
     fn confirm_leadership(
         &self,
         handle: ShardHandle,
@@ -300,7 +306,7 @@ impl FeedSession {
         mirror_end_seq: Seq,
         fetch: impl FnOnce(Option<SourceMark>) -> FeedInput + Send + 'static,
     ) {
-        let (inputs, read_guard) = (self.inbox_sender.clone(), self.read_guard.clone());
+        let (inputs, read_guard) = (self.inbox_sender.clone(), self.in_flight_read_counter.clone());
         tokio::spawn(async move {
             let confirmation =
                 tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_mark()).await;
@@ -314,7 +320,7 @@ impl FeedSession {
     /// Forwards each change of a shard's position to the feed, coalescing changes while the inbox is full.
     fn watch_shard(&mut self, handle: ShardHandle) {
         let shard = handle.id;
-        let (inputs, host) = (self.inbox_sender.clone(), self.host.clone());
+        let (inputs, host) = (self.inbox_sender.clone(), self.shard_host.clone());
         let mut progress_rx = handle.watch_progress();
         let watcher = tokio::spawn(async move {
             let mut last_sent_mark = None;
@@ -329,20 +335,21 @@ impl FeedSession {
                 }
             }
         });
-        if let Some(previous_watcher) = self.watchers.insert(shard, watcher.abort_handle()) {
+        if let Some(previous_watcher) = self.shard_watch_tasks.insert(shard, watcher.abort_handle()) {
             previous_watcher.abort();
         }
     }
 
     fn unwatch_shard(&mut self, shard: ShardId) {
-        if let Some(watcher) = self.watchers.remove(&shard) {
+        if let Some(watcher) = self.shard_watch_tasks.remove(&shard) {
             watcher.abort();
         }
     }
 
     /// Rejects the fetches of shards whose replica has left this node, so that the link moves to a node that has one.
-    fn reject_moved_shards(&mut self) {
-        let watched_shards = self.feed.fetched_shards().filter(|shard| self.watchers.contains_key(shard));
+    fn reject_moved_shard_fetches(&mut self) {
+        let watched_shards =
+            self.feed.fetched_shards().filter(|shard| self.shard_watch_tasks.contains_key(shard));
         let moved_shards = watched_shards.filter(|shard| self.region_peers.is_placed_elsewhere(*shard));
         for shard in moved_shards.collect::<Vec<_>>() {
             self.unwatch_shard(shard);
@@ -402,7 +409,7 @@ impl FeedSession {
                 shard: Some(shard.into()),
                 committed_seq: mark.seq.0,
                 events: mark.totals.events,
-                bytes: mark.totals.bytes,
+                bytes: mark.totals.payload_bytes,
                 hlc: mark.hlc.0,
                 is_all: Some(self.region_peers.is_up_to_date(shard)),
             })),
@@ -431,21 +438,21 @@ impl FeedSession {
     /// Runs a disk read on the blocking pool and sends the result to the inbox.
     fn spawn_read(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
         let (inputs, reader, read_guard) =
-            (self.inbox_sender.clone(), self.reader.clone(), self.read_guard.clone());
+            (self.inbox_sender.clone(), self.reader.clone(), self.in_flight_read_counter.clone());
         tokio::spawn(async move {
-            let prefetcher = reader.clone();
+            let prefetch_reader = reader.clone();
             if let Ok(input) = tokio::task::spawn_blocking(move || read(&reader)).await
                 && inputs.send(input).await.is_ok()
             {
                 // Prefetch the following frames while these are being sent.
-                let _ = tokio::task::spawn_blocking(move || prefetcher.read_ahead()).await;
+                let _ = tokio::task::spawn_blocking(move || prefetch_reader.read_ahead()).await;
             }
             drop(read_guard);
         });
     }
 
     fn reads_in_flight(&self) -> usize {
-        Arc::strong_count(&self.read_guard) - 1
+        Arc::strong_count(&self.in_flight_read_counter) - 1
     }
 }
 
@@ -460,13 +467,14 @@ fn current_mark(handle: &ShardHandle, host: &ShardHost) -> SourceMark {
     mark_from_progress(&handle.progress(), handle.id, host)
 }
 
-fn mark_from_progress(progress: &Progress, shard: ShardId, host: &ShardHost) -> SourceMark {
+fn mark_from_progress(progress: &ReplicaProgress, shard: ShardId, host: &ShardHost) -> SourceMark {
     SourceMark {
         seq: progress.applied,
         totals: progress.totals,
         hlc: progress.hlc,
         is_origin_leader: shard.origin == host.local_origin() && progress.is_ready,
-        // Set when the position is sent, because a node that gets cut off from its peers produces no progress update.
+        // `is_complete` is filled in when the mark is sent. It cannot be derived from progress, because a node that
+        // gets cut off from its peers produces no progress update.
         is_complete: false,
     }
 }

@@ -1,4 +1,4 @@
-//! Pools connections to the nodes that are queried for frames that a link's source has dropped.
+//! Pools the connections that are used to ask other nodes for frames that a link's source has deleted.
 //!
 //! Nodes are dialled concurrently. Waiting for dead nodes one by one would take too long, because a link reconnects
 //! after a few seconds without progress.
@@ -15,14 +15,14 @@ use crate::sources::Source;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A pooled connection is closed after being unused for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An unreachable node is not dialled again for this long, for any shard.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A pending attempt to open a session with a node.
 pub(crate) type DialFuture = BoxFuture<'static, Result<Session, String>>;
 
-/// Open sessions and recent failures of the nodes queried lately.
+/// Keeps idle sessions to recently queried nodes for reuse, and remembers which nodes were recently unreachable.
 #[derive(Default)]
 pub(crate) struct SessionPool {
     /// Idle sessions and the time of their last use.
@@ -32,27 +32,27 @@ pub(crate) struct SessionPool {
 }
 
 impl SessionPool {
-    /// Takes the session to `source` out of the pool. If it must be dialled, `other_sources` are dialled concurrently.
-    /// Returns `None` if the node is unreachable or recently was.
-    pub async fn take(
+    /// Takes the session to `source` out of the pool. If there is none yet, dials `source` and, concurrently,
+    /// `other_sources`. Returns `None` if `source` is unreachable or was recently found to be unreachable.
+    pub async fn take_or_dial(
         &mut self,
         source: &Source,
         other_sources: &[Source],
         open_session: impl Fn(&Source) -> DialFuture,
     ) -> Option<Session> {
         self.unreachable_since.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
-        self.sessions.retain(|_, (_, last_used)| last_used.elapsed() < IDLE_TIMEOUT);
+        self.sessions.retain(|_, (_, last_used)| last_used.elapsed() < CONNECTION_IDLE_TIMEOUT);
         if !self.has_dial_result(source) {
             let mut sources_to_dial: Vec<&Source> = other_sources
                 .iter()
                 .filter(|other| *other != source && !self.has_dial_result(other))
                 .collect();
             sources_to_dial.push(source);
-            let dials = sources_to_dial.into_iter().map(|source| {
-                let dial = timeout(CONNECT_TIMEOUT, open_session(source));
-                async move { (source.node, dial.await.ok().and_then(Result::ok)) }
+            let dial_futures = sources_to_dial.into_iter().map(|source| {
+                let dial_future = timeout(CONNECT_TIMEOUT, open_session(source));
+                async move { (source.node, dial_future.await.ok().and_then(Result::ok)) }
             });
-            for (node, session) in join_all(dials).await {
+            for (node, session) in join_all(dial_futures).await {
                 match session {
                     Some(session) => self.put_back(node, session),
                     None => self.mark_unreachable(node),
@@ -88,8 +88,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn dials_dead_nodes_concurrently() {
-        let source = |node| Source { region: RegionName::new("eu").unwrap(), node: NodeId(node) };
-        let sources: Vec<Source> = (0..9).map(source).collect();
+        let new_source = |node| Source { region: RegionName::new("eu").unwrap(), node: NodeId(node) };
+        let sources: Vec<Source> = (0..9).map(new_source).collect();
         let dial_count = Cell::new(0);
         let open_session = |_: &Source| {
             dial_count.set(dial_count.get() + 1);
@@ -97,12 +97,12 @@ mod tests {
         };
         let (mut pool, start) = (SessionPool::default(), Instant::now());
         for (index, source) in sources.iter().enumerate() {
-            assert!(pool.take(source, &sources[index..], open_session).await.is_none());
+            assert!(pool.take_or_dial(source, &sources[index..], open_session).await.is_none());
         }
         assert!(start.elapsed() < 2 * CONNECT_TIMEOUT);
         assert_eq!(dial_count.get(), 9);
         tokio::time::advance(UNREACHABLE_BACKOFF).await;
-        assert!(pool.take(&sources[0], &sources[..2], open_session).await.is_none());
+        assert!(pool.take_or_dial(&sources[0], &sources[..2], open_session).await.is_none());
         assert_eq!(dial_count.get(), 11, "they may be back");
     }
 }

@@ -21,7 +21,7 @@ pub type KnownNodes = Arc<dyn Fn() -> Vec<Source> + Send + Sync>;
 pub(crate) struct SourceSelector {
     origin_region: RegionName,
     nodes: KnownNodes,
-    direct_cursor: usize,
+    origin_node_cursor: usize,
     relay_cursor: usize,
     consecutive_failures: usize,
 }
@@ -29,28 +29,38 @@ pub(crate) struct SourceSelector {
 impl SourceSelector {
     /// Creates a selector for `region`'s frames. Callers vary `start_index` to spread their nodes over the sources.
     pub fn new(origin_region: RegionName, nodes: KnownNodes, start_index: usize) -> Self {
-        Self { origin_region, nodes, direct_cursor: start_index, relay_cursor: 0, consecutive_failures: 0 }
+        Self {
+            origin_region,
+            nodes,
+            origin_node_cursor: start_index,
+            relay_cursor: 0,
+            consecutive_failures: 0,
+        }
     }
 
-    /// Returns the next node to dial, or `None` if none is known. Cycles through the origin's nodes. Once a connection
-    /// is lost and every origin node has failed, alternates between relays and origin nodes.
+    /// Returns the next node to dial, or `None` if none is known.
+    ///
+    /// Normally cycles through the origin's nodes. If the connection was lost and every origin node has failed since,
+    /// alternates between relays (nodes of other regions) and origin nodes.
     pub fn next_source(&mut self) -> Option<Source> {
         let (origin_nodes, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));
-        let extra_failures = self.consecutive_failures.checked_sub(origin_nodes.len() + 1);
+        let failures_after_origin_attempts = self.consecutive_failures.checked_sub(origin_nodes.len() + 1);
         if !relays.is_empty()
             && (origin_nodes.is_empty()
-                || extra_failures.is_some_and(|extra_failures| extra_failures.is_multiple_of(2)))
+                || failures_after_origin_attempts.is_some_and(|failures_after_origin_attempts| {
+                    failures_after_origin_attempts.is_multiple_of(2)
+                }))
         {
-            return round_robin(relays, &mut self.relay_cursor);
+            return pick_round_robin(relays, &mut self.relay_cursor);
         }
-        round_robin(origin_nodes, &mut self.direct_cursor)
+        pick_round_robin(origin_nodes, &mut self.origin_node_cursor)
     }
 
-    /// Returns the next node of the origin.
-    pub fn next_direct(&mut self) -> Option<Source> {
+    /// Returns the next node of the origin region to connect to directly (without a relay), in round-robin order.
+    pub fn next_origin_node(&mut self) -> Option<Source> {
         let origin_nodes = (self.nodes)().into_iter().filter(|source| self.is_direct(source)).collect();
-        round_robin(origin_nodes, &mut self.direct_cursor)
+        pick_round_robin(origin_nodes, &mut self.origin_node_cursor)
     }
 
     /// Records a failed attempt or a lost connection.
@@ -58,7 +68,7 @@ impl SourceSelector {
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
     }
 
-    /// Makes the next pick a relay, after a trial connection to the origin delivered nothing.
+    /// Makes the next selected source a relay. Called after a trial connection to the origin has delivered nothing.
     pub fn fall_back_to_relay(&mut self) {
         let origin_node_count = (self.nodes)().iter().filter(|source| self.is_direct(source)).count();
         self.consecutive_failures = origin_node_count + 1;
@@ -87,7 +97,7 @@ impl SourceSelector {
     }
 }
 
-fn round_robin(sources: Vec<Source>, cursor: &mut usize) -> Option<Source> {
+fn pick_round_robin(sources: Vec<Source>, cursor: &mut usize) -> Option<Source> {
     // Returns `None` without advancing the cursor if there are no sources.
     let index = cursor.checked_rem(sources.len())?;
     *cursor = cursor.wrapping_add(1);
@@ -98,7 +108,7 @@ fn round_robin(sources: Vec<Source>, cursor: &mut usize) -> Option<Source> {
 mod tests {
     use super::*;
 
-    fn source(region: &str, node: u32) -> Source {
+    fn make_source(region: &str, node: u32) -> Source {
         Source { region: RegionName::new(region).unwrap(), node: NodeId(node) }
     }
 
@@ -117,21 +127,29 @@ mod tests {
 
     #[test]
     fn uses_relays_after_all_origin_nodes_fail() {
-        let mut sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4), source("ap", 7)]);
-        assert_eq!(pick_and_fail(&mut sources, 8), [1, 2, 1, 4, 2, 7, 1, 4]);
-        sources.record_progress();
-        assert_eq!(pick_and_fail(&mut sources, 2), [2, 1], "from the start again");
-        assert!(sources.is_direct(&source("us", 2)) && !sources.is_direct(&source("eu", 4)));
+        let mut source_selector = selector(vec![
+            make_source("us", 1),
+            make_source("us", 2),
+            make_source("eu", 4),
+            make_source("ap", 7),
+        ]);
+        assert_eq!(pick_and_fail(&mut source_selector, 8), [1, 2, 1, 4, 2, 7, 1, 4]);
+        source_selector.record_progress();
+        assert_eq!(pick_and_fail(&mut source_selector, 2), [2, 1], "from the start again");
+        assert!(
+            source_selector.is_direct(&make_source("us", 2))
+                && !source_selector.is_direct(&make_source("eu", 4))
+        );
     }
 
     #[test]
     fn keeps_retrying_origin_without_relays() {
-        assert_eq!(pick_and_fail(&mut selector(vec![source("us", 1)]), 4), [1, 1, 1, 1]);
+        assert_eq!(pick_and_fail(&mut selector(vec![make_source("us", 1)]), 4), [1, 1, 1, 1]);
     }
 
     #[test]
     fn picks_relay_after_fallback() {
-        let mut sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4)]);
+        let mut sources = selector(vec![make_source("us", 1), make_source("us", 2), make_source("eu", 4)]);
         let _ = sources.next_source();
         sources.record_failure();
         sources.fall_back_to_relay();
@@ -140,10 +158,10 @@ mod tests {
 
     #[test]
     fn finds_node_only_in_same_region() {
-        let sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4)]);
-        assert_eq!(sources.node_in_same_region(&source("us", 1), NodeId(2)), Some(source("us", 2)));
-        assert_eq!(sources.node_in_same_region(&source("us", 1), NodeId(4)), None, "another region's");
-        assert_eq!(sources.node_in_same_region(&source("us", 1), NodeId(9)), None, "nobody's");
+        let sources = selector(vec![make_source("us", 1), make_source("us", 2), make_source("eu", 4)]);
+        assert_eq!(sources.node_in_same_region(&make_source("us", 1), NodeId(2)), Some(make_source("us", 2)));
+        assert_eq!(sources.node_in_same_region(&make_source("us", 1), NodeId(4)), None, "another region's");
+        assert_eq!(sources.node_in_same_region(&make_source("us", 1), NodeId(9)), None, "nobody's");
     }
 
     #[test]
@@ -152,12 +170,12 @@ mod tests {
         let shared_nodes = known_nodes.clone();
         let nodes: KnownNodes = Arc::new(move || shared_nodes.lock().clone());
         let mut sources = SourceSelector::new(RegionName::new("us").unwrap(), nodes, 0);
-        assert_eq!((sources.next_source(), sources.next_direct()), (None, None));
-        *known_nodes.lock() = vec![source("eu", 4)];
-        assert_eq!((sources.next_source(), sources.next_direct()), (Some(source("eu", 4)), None));
-        *known_nodes.lock() = vec![source("us", 1), source("us", 3)];
+        assert_eq!((sources.next_source(), sources.next_origin_node()), (None, None));
+        *known_nodes.lock() = vec![make_source("eu", 4)];
+        assert_eq!((sources.next_source(), sources.next_origin_node()), (Some(make_source("eu", 4)), None));
+        *known_nodes.lock() = vec![make_source("us", 1), make_source("us", 3)];
         assert_eq!(pick_and_fail(&mut sources, 2), [1, 3]);
-        *known_nodes.lock() = vec![source("us", 3)];
+        *known_nodes.lock() = vec![make_source("us", 3)];
         assert_eq!(pick_and_fail(&mut sources, 2), [3, 3]);
     }
 }

@@ -11,7 +11,7 @@ pub enum LinkState {
     /// is the last known value.
     #[default]
     Connecting,
-    /// Frames flow, or there is nothing to read.
+    /// The link is delivering frames, or has no frames left to fetch.
     Live,
     /// The link has frames to read but makes no progress.
     Stalled,
@@ -26,10 +26,10 @@ pub enum FaultReason {
     ChainDiffers,
     /// The origin's leader has fewer frames than the mirror.
     OriginShorter,
-    /// The source is damaged at this position, and may be repaired.
+    /// The next events to mirror are damaged on the source node. The damage may be repaired later.
     Damaged,
-    /// This region's replica has lost the end of its log, and accepts no frames until it follows a leader or leads
-    /// again.
+    /// The mirror's replica in this region has lost the end of its log. The replica accepts no frames until it follows
+    /// a leader or becomes the leader again.
     CopyDamaged,
 }
 
@@ -97,15 +97,15 @@ pub struct LinkStatus {
     /// The region that relays the frames, if they do not come directly from the origin.
     pub relay_region: Option<RegionName>,
     pub state: LinkState,
-    /// Whether `lag_events` is the whole lag behind the origin. It may not be while the source is a relay, is cut off
-    /// from its peers, or is unresponsive.
+    /// Whether `lag_events` is the whole lag behind the origin. `lag_events` may be too low while the source is a
+    /// relay, is cut off from its peers, or is unresponsive.
     pub is_lag_known: bool,
     /// Events that the source is known to have committed and this region has not.
     pub lag_events: u64,
     /// The size in bytes of the events counted in `lag_events`.
     pub lag_bytes: u64,
     /// The age of the oldest missing event, or `None` if unknown.
-    pub oldest_missing_age: Option<Duration>,
+    pub oldest_missing_event_age: Option<Duration>,
     /// The last measured round-trip time.
     pub round_trip: Option<Duration>,
     pub faults: Vec<ShardFault>,
@@ -113,9 +113,10 @@ pub struct LinkStatus {
     pub reconnect_count: u64,
     /// Number of reconnects caused by a lack of progress.
     pub stall_count: u64,
-    /// Total time with frames to read and no progress, across reconnects.
+    /// Total time during which the link had frames to fetch but made no progress. Reconnecting does not reset it.
     pub stalled_time: Duration,
-    /// Number of extra connections. They go to nodes that have shards which the main connection's node lacks.
+    /// Number of connections besides the link's main one. The extra connections fetch shards that are not on the node
+    /// at the other end of the main connection.
     pub extra_connections: u32,
 }
 
@@ -124,11 +125,11 @@ const MAX_IN_FLIGHT_AGE: Duration = Duration::from_secs(1);
 
 impl LinkStatus {
     /// Whether events arrive directly from the origin and without a backlog. A relayed link never qualifies, because
-    /// two regions relaying for each other would confirm each other forever.
+    /// two regions that relay for each other would otherwise both appear up to date forever.
     pub fn is_up_to_date(&self) -> bool {
         self.relay_region.is_none()
             && self.is_lag_known
-            && self.oldest_missing_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
+            && self.oldest_missing_event_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
     }
 }
 
@@ -140,14 +141,14 @@ mod tests {
     fn only_direct_link_without_backlog_is_up_to_date() {
         let direct_status = LinkStatus {
             is_lag_known: true,
-            oldest_missing_age: Some(Duration::from_millis(300)),
+            oldest_missing_event_age: Some(Duration::from_millis(300)),
             ..LinkStatus::default()
         };
         assert!(direct_status.is_up_to_date());
         let relayed_status = LinkStatus { relay_region: RegionName::new("ap").ok(), ..direct_status.clone() };
         let lagging_status =
-            LinkStatus { oldest_missing_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
-        let unknown_age_status = LinkStatus { oldest_missing_age: None, ..direct_status.clone() };
+            LinkStatus { oldest_missing_event_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
+        let unknown_age_status = LinkStatus { oldest_missing_event_age: None, ..direct_status.clone() };
         assert!(
             ![
                 relayed_status,

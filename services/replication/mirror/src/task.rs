@@ -31,22 +31,22 @@ use crate::split_frames;
 use crate::status::LinkStatus;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(3);
+const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(3);
 /// Frame payloads smaller than this are copied out of the receive buffer.
-const COPY_THRESHOLD_BYTES: usize = 64 * 1024;
+const PAYLOAD_COPY_THRESHOLD_BYTES: usize = 64 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Connect timeout of an additional connection. It is shorter than [`CONNECT_TIMEOUT`], because the waiting shards
-/// could be fetched from another node.
-const EXTRA_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The connect timeout of any connection other than the link's main connection. It is shorter than [`CONNECT_TIMEOUT`],
+/// because the shards that wait for the connection could be fetched from another node instead.
+const EXTRA_CONNECTION_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Caps the list of replica nodes accepted from a peer. No shard has this many replicas.
 const MAX_REPORTED_REPLICAS: usize = 64;
 
 /// A connection's responses, followed by `Ok(None)` when it ends.
 type ResponseStream = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
-type MainDial = BoxFuture<'static, Result<Session, String>>;
+type MainDialFuture = BoxFuture<'static, Result<Session, String>>;
 /// A pending dial of an extra connection, tagged with its node and attempt number.
-type ExtraDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
+type ExtraConnectionDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
 
 /// The request channel of a connection, and the node that it leads to.
 struct ConnectionSender {
@@ -61,11 +61,11 @@ pub(crate) struct LinkTask {
     gap_fill_workers: GapFillWorkers,
     senders: HashMap<ConnectionId, ConnectionSender>,
     responses: StreamMap<ConnectionId, ResponseStream>,
-    /// The current attempt number and target of each extra connection being dialled.
+    /// The attempt number and the target of each pending attempt to open a connection other than the link's main one.
     pending_dials: HashMap<NodeId, (u64, Source)>,
     dial_attempts: u64,
     origin_probe: OriginProbe,
-    /// Pings carry the time elapsed since this instant, which is immune to wall-clock steps.
+    /// The reference point for the timestamps in pings. It is monotonic, so steps of the wall clock do not affect them.
     started_at: Instant,
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct LinkContext {
     pub sources: SourceSelector,
     pub connections: LinkConnections,
     pub status: watch::Sender<LinkStatus>,
-    /// Fetches frames that the source has dropped from other nodes.
+    /// Fetches frames from other nodes when the link's source has already dropped those frames.
     pub gap_filler: Option<Arc<GapFiller>>,
 }
 
@@ -102,16 +102,16 @@ impl LinkTask {
 
     /// Runs the link until aborted. `mirror_updates` delivers the state of the mirrored shards.
     pub async fn run(mut self, mut mirror_updates: mpsc::Receiver<(ShardHandle, MirrorState)>) {
-        let mut ticks = tokio::time::interval(TICK_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick_timer = tokio::time::interval(TICK_INTERVAL);
+        tick_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let first_source = self.context.sources.next_source();
-        let mut main_dial: Option<MainDial> =
+        let mut pending_main_dial: Option<MainDialFuture> =
             Some(self.connect(first_source, Duration::ZERO, CONNECT_TIMEOUT));
         // Retries the direct connection to the origin while frames come through a relay.
-        let mut origin_dial: Option<MainDial> = None;
-        // Replaces a healthy main connection when it reaches its maximum age.
-        let mut renewal_dial: Option<MainDial> = None;
-        let mut extra_dials: FuturesUnordered<ExtraDial> = FuturesUnordered::new();
+        let mut origin_dial: Option<MainDialFuture> = None;
+        // The dial in progress, if any, that will replace a healthy main connection that has reached its maximum age.
+        let mut renewal_dial: Option<MainDialFuture> = None;
+        let mut extra_dials: FuturesUnordered<ExtraConnectionDial> = FuturesUnordered::new();
         loop {
             let mut effects = Vec::new();
             let mut disconnect_reason = None;
@@ -122,13 +122,13 @@ impl LinkTask {
                     self.mirrors.entry(shard).or_insert(mirror);
                     self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), clock.now(), &mut effects);
                 }
-                _ = ticks.tick() => {
+                _ = tick_timer.tick() => {
                     let now = clock.now();
                     self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
                     self.publish_status(now);
                 }
-                dial_result = async { main_dial.as_mut().expect("checked by the guard").await }, if main_dial.is_some() => {
-                    main_dial = None;
+                dial_result = async { pending_main_dial.as_mut().expect("checked by the guard").await }, if pending_main_dial.is_some() => {
+                    pending_main_dial = None;
                     match dial_result {
                         Ok(session) => {
                             tracing::info!(region = %self.context.region, node = %session.source.node, through = %session.source.region, "connected to the remote region for mirroring");
@@ -145,7 +145,7 @@ impl LinkTask {
                                 tracing::warn!(region = %self.context.region, reason, "failed to connect to the remote region for mirroring; retrying");
                             }
                             self.context.sources.record_failure();
-                            main_dial = Some(self.connect_next());
+                            pending_main_dial = Some(self.connect_to_next_source());
                         }
                     }
                 }
@@ -155,7 +155,7 @@ impl LinkTask {
                         Ok(session) => {
                             tracing::info!(region = %self.context.region, node = %session.source.node, "the origin region is reachable again; mirroring from it directly instead of \
                              through another region");
-                            self.leave_relay(&mut effects);
+                            self.close_relay_connections(&mut effects);
                             renewal_dial = self.schedule_renewal(&session.source);
                             self.on_connected(ConnectionId::Main, session, &mut effects);
                         }
@@ -218,13 +218,14 @@ impl LinkTask {
                 let mut effects = Vec::new();
                 self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, &mut effects);
                 self.context.sources.record_failure();
-                if self.origin_probe.on_lost() {
+                if self.origin_probe.on_connection_lost() {
                     self.context.sources.fall_back_to_relay();
                 }
                 self.publish_status(now);
                 (origin_dial, renewal_dial) = (None, None);
-                main_dial = Some(self.connect_next());
-                // The main connection is already closed, so the result can be ignored.
+                pending_main_dial = Some(self.connect_to_next_source());
+                // `execute` returns a reason to close the main connection. Ignore the reason, because that connection
+                // is already closed.
                 let _ = self.execute(effects, &mut extra_dials).await;
             }
         }
@@ -246,9 +247,9 @@ impl LinkTask {
     }
 
     /// Closes the main connection and every other connection to a relay node, now that the origin is reachable.
-    fn leave_relay(&mut self, effects: &mut Vec<ConnectionsEffect>) {
+    fn close_relay_connections(&mut self, effects: &mut Vec<ConnectionsEffect>) {
         let now = self.context.clock.now();
-        self.origin_probe.start_trial();
+        self.origin_probe.start_direct_connection_trial();
         self.close(ConnectionId::Main);
         self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
         let open_extra_connections = self.senders.iter().filter_map(|(id, outbound)| match id {
@@ -269,41 +270,42 @@ impl LinkTask {
     /// Returns an exponential backoff with full jitter, so that a recovering region is not dialled by all nodes at
     /// once.
     fn backoff(&self) -> Duration {
-        let max_delay = MAX_BACKOFF
-            .min(MIN_BACKOFF * 2u32.saturating_pow(self.context.sources.consecutive_failures().min(10)));
-        rand::rng().random_range(MIN_BACKOFF / 2..=max_delay)
+        let max_retry_delay = MAX_RECONNECT_BACKOFF.min(
+            MIN_RECONNECT_BACKOFF * 2u32.saturating_pow(self.context.sources.consecutive_failures().min(10)),
+        );
+        rand::rng().random_range(MIN_RECONNECT_BACKOFF / 2..=max_retry_delay)
     }
 
-    fn connect_next(&mut self) -> MainDial {
+    fn connect_to_next_source(&mut self) -> MainDialFuture {
         let (source, delay) = (self.context.sources.next_source(), self.backoff());
         self.connect(source, delay, CONNECT_TIMEOUT)
     }
 
-    fn connect_directly(&mut self) -> MainDial {
-        let source = self.context.sources.next_direct();
+    fn connect_directly(&mut self) -> MainDialFuture {
+        let source = self.context.sources.next_origin_node();
         self.connect(source, self.origin_probe.retry_interval(), CONNECT_TIMEOUT)
     }
 
     /// Schedules a replacement connection to the same node. Returns `None` if connections have no maximum age.
-    fn schedule_renewal(&self, source: &Source) -> Option<MainDial> {
-        let max_age = self.context.dialer.max_connection_age()?;
-        Some(self.connect(Some(source.clone()), max_age, CONNECT_TIMEOUT))
+    fn schedule_renewal(&self, source: &Source) -> Option<MainDialFuture> {
+        let max_connection_age = self.context.dialer.max_connection_age()?;
+        Some(self.connect(Some(source.clone()), max_connection_age, CONNECT_TIMEOUT))
     }
 
     /// Dials an extra connection to a node in the main connection's region.
-    fn dial_extra(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraDial> {
+    fn dial_extra_connection(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraConnectionDial> {
         let source =
             self.context.sources.node_in_same_region(&self.senders.get(&ConnectionId::Main)?.source, node)?;
         self.dial_attempts += 1;
         let attempt = self.dial_attempts;
         self.pending_dials.insert(node, (attempt, source.clone()));
-        let delay = rand::rng().random_range(Duration::ZERO..=max_jitter);
-        let dial = self.connect(Some(source), delay, EXTRA_CONNECT_TIMEOUT);
-        Some(dial.map(move |result| (node, attempt, result)).boxed())
+        let dial_jitter = rand::rng().random_range(Duration::ZERO..=max_jitter);
+        let dial_future = self.connect(Some(source), dial_jitter, EXTRA_CONNECTION_DIAL_TIMEOUT);
+        Some(dial_future.map(move |result| (node, attempt, result)).boxed())
     }
 
     fn publish_status(&mut self, now: Timestamp) {
-        if self.origin_probe.is_on_trial() && self.context.connections.is_caught_up() {
+        if self.origin_probe.is_awaiting_first_delivery() && self.context.connections.is_caught_up() {
             self.origin_probe.on_delivered();
         }
         let source_region =
@@ -312,7 +314,7 @@ impl LinkTask {
         self.context.status.send_replace(LinkStatus { relay_region, ..self.context.connections.status(now) });
     }
 
-    fn connect(&self, source: Option<Source>, delay: Duration, timeout: Duration) -> MainDial {
+    fn connect(&self, source: Option<Source>, delay: Duration, timeout: Duration) -> MainDialFuture {
         let (dialer, identity, peer_validator) =
             (self.context.dialer.clone(), self.context.identity.clone(), self.context.peer_validator.clone());
         Box::pin(async move {
@@ -343,7 +345,7 @@ impl LinkTask {
                 // Copy small payloads, because a slice would keep the whole shared receive buffer alive while the
                 // frames are cached in the log's tail.
                 let frame_bytes = message.frames;
-                let frame_bytes = if frame_bytes.len() < COPY_THRESHOLD_BYTES {
+                let frame_bytes = if frame_bytes.len() < PAYLOAD_COPY_THRESHOLD_BYTES {
                     Bytes::copy_from_slice(&frame_bytes)
                 } else {
                     frame_bytes
@@ -359,15 +361,25 @@ impl LinkTask {
             }
             In::Mark(mark) => {
                 let shard = parse_shard(mark.shard.as_ref())?;
-                let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
+                let totals = ShardTotals { events: mark.events, payload_bytes: mark.bytes };
                 let (seq, hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
-                // Version 0.1.0 omits this flag. Assume then that only a node in the origin region has all frames.
-                let is_complete = mark.is_all.unwrap_or_else(|| self.is_direct(id));
-                LinkInput::Mark(shard, SourceMark { seq, totals, hlc, is_origin_leader: false, is_complete })
+                // Version 0.1.0 does not send `is_all`. Without that flag, assume that the source has all frames only
+                // if it is in the origin region.
+                let source_has_all_frames = mark.is_all.unwrap_or_else(|| self.is_direct(id));
+                LinkInput::Mark(
+                    shard,
+                    SourceMark {
+                        seq,
+                        totals,
+                        hlc,
+                        is_origin_leader: false,
+                        is_complete: source_has_all_frames,
+                    },
+                )
             }
-            In::Refused(rejection) => {
-                let shard = parse_shard(rejection.shard.as_ref())?;
-                let reason = match rejection.reason() {
+            In::Refused(rejection_input) => {
+                let shard = parse_shard(rejection_input.shard.as_ref())?;
+                let reason = match rejection_input.reason() {
                     v1::shard_refused::Reason::ChainDiffers => RejectReason::ChainDiffers,
                     v1::shard_refused::Reason::OriginShorter => RejectReason::OriginShorter,
                     v1::shard_refused::Reason::Damaged => RejectReason::Damaged,
@@ -376,11 +388,17 @@ impl LinkTask {
                         RejectReason::Behind
                     }
                 };
-                let (last_seq, message) = (Seq(rejection.last_seq), rejection.message);
-                let holders = self.valid_replica_nodes(id, &rejection.holders);
-                let rejection =
-                    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
-                self.context.connections.step(rejection, now, effects);
+                let (last_seq, message) = (Seq(rejection_input.last_seq), rejection_input.message);
+                let replica_nodes = self.valid_replica_nodes(id, &rejection_input.holders);
+                let rejection_input = ConnectionsInput::Rejected {
+                    connection: id,
+                    shard,
+                    reason,
+                    last_seq,
+                    message,
+                    holders: replica_nodes,
+                };
+                self.context.connections.step(rejection_input, now, effects);
                 return Ok(());
             }
             In::Withdrawn(credit) => LinkInput::Withdrawn(credit.bytes),
@@ -394,18 +412,18 @@ impl LinkTask {
         Ok(())
     }
 
-    /// Returns the replica nodes that a source reported, without the source itself and without nodes unknown in its
-    /// region.
+    /// Filters the replica nodes that a source reported. Omits the source itself, and any node that is not known to be
+    /// in the source's region.
     fn valid_replica_nodes(&self, id: ConnectionId, reported_nodes: &[u32]) -> Vec<NodeId> {
         let Some(outbound) = self.senders.get(&id) else { return Vec::new() };
         let reported_nodes = reported_nodes.iter().take(MAX_REPORTED_REPLICAS).map(|node| NodeId(*node));
         let other_nodes = reported_nodes.filter(|node| *node != outbound.source.node);
-        let mut holders: Vec<NodeId> = other_nodes
+        let mut replica_nodes: Vec<NodeId> = other_nodes
             .filter(|node| self.context.sources.node_in_same_region(&outbound.source, *node).is_some())
             .collect();
-        holders.sort_unstable();
-        holders.dedup();
-        holders
+        replica_nodes.sort_unstable();
+        replica_nodes.dedup();
+        replica_nodes
     }
 
     fn is_direct(&self, id: ConnectionId) -> bool {
@@ -416,7 +434,7 @@ impl LinkTask {
     async fn execute(
         &mut self,
         effects: Vec<ConnectionsEffect>,
-        extra_dials: &mut FuturesUnordered<ExtraDial>,
+        extra_dials: &mut FuturesUnordered<ExtraConnectionDial>,
     ) -> Option<String> {
         let mut disconnect_reason = None;
         let mut effects = VecDeque::from(effects);
@@ -424,7 +442,7 @@ impl LinkTask {
             let (id, effect) = match effect {
                 ConnectionsEffect::On(id, effect) => (id, effect),
                 ConnectionsEffect::Open(node, max_jitter) => {
-                    if let Some(attempt) = self.dial_extra(node, max_jitter) {
+                    if let Some(attempt) = self.dial_extra_connection(node, max_jitter) {
                         extra_dials.push(attempt);
                     } else {
                         let mut follow_up_effects = Vec::new();
@@ -477,7 +495,7 @@ impl LinkTask {
                     shard: Some(shard.into()),
                     seq: mark.seq.0,
                     events: mark.totals.events,
-                    bytes: mark.totals.bytes,
+                    bytes: mark.totals.payload_bytes,
                     hosting_incarnation: mark.incarnation_and_epoch.0,
                     leader_epoch: mark.incarnation_and_epoch.1.0,
                 }),

@@ -1,4 +1,4 @@
-//! Builds frame logs and marks for this crate's tests.
+//! Builds shard logs and `SourceMark` values for this crate's tests.
 
 use bytes::Bytes;
 use meridian_shard::ShardTotals;
@@ -33,8 +33,12 @@ pub fn build_log(shard: ShardId, history_id: u32, count: u64, payload_bytes: usi
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        let previous_chain = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
-        frames.push(Frame::build(header, previous_chain, Bytes::from(vec![history_id as u8; payload_bytes])));
+        let previous_chain_hash = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
+        frames.push(Frame::build(
+            header,
+            previous_chain_hash,
+            Bytes::from(vec![history_id as u8; payload_bytes]),
+        ));
     }
     frames
 }
@@ -48,7 +52,7 @@ pub fn chain_hash_at(log: &[Frame], seq: u64) -> ChainHash {
 pub fn source_mark(seq: u64) -> SourceMark {
     SourceMark {
         seq: Seq(seq),
-        totals: ShardTotals { events: seq * 10, bytes: seq * 100 },
+        totals: ShardTotals { events: seq * 10, payload_bytes: seq * 100 },
         hlc: Hlc(seq << 16),
         is_origin_leader: false,
         is_complete: true,

@@ -21,11 +21,11 @@ use crate::elections;
 use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::region::{Region, RegionConfig};
 
-const TICK_INTERVAL: Duration = Duration::from_millis(20);
+const AGENT_TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner that lags by at most this many frames counts as caught up.
 const CAUGHT_UP_LAG_FRAMES: u64 = 1024;
 /// How long a new leader of the placement Raft group waits to apply every change that the previous leader acknowledged.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The background task that sends heartbeats and runs the placement driver.
 pub struct RegionAgent {
@@ -68,7 +68,7 @@ impl RegionAgent {
 
     /// Runs until the placement group stops. The region's shard host must be set first.
     pub async fn run(mut self) {
-        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        let mut ticks = tokio::time::interval(AGENT_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut placement_changes = self.region.0.placement.watch_applied();
         self.region.sync_connections();
@@ -86,7 +86,7 @@ impl RegionAgent {
                     self.step(Input::StateChanged);
                 }
                 _ = ticks.tick() => {
-                    self.sync_driver_role().await;
+                    self.start_or_stop_driver().await;
                     self.step(Input::Tick);
                     if Instant::now() >= self.next_heartbeat_at {
                         self.next_heartbeat_at = Instant::now() + self.region.0.config.heartbeat_interval;
@@ -111,15 +111,16 @@ impl RegionAgent {
 
     /// Starts the driver when this node believes that it leads the placement group, and stops it otherwise. A stale
     /// belief is harmless, because a deposed leader's proposals fail.
-    async fn sync_driver_role(&mut self) {
+    async fn start_or_stop_driver(&mut self) {
         let is_leader = self.region.0.placement.status().role == Role::Leader;
         if !is_leader {
             self.driver = None;
         } else if self.driver.is_none() {
-            match self.region.0.placement.barrier(BARRIER_TIMEOUT).await {
+            match self.region.0.placement.read_barrier(LEADER_CATCH_UP_TIMEOUT).await {
                 Ok(()) => {
                     tracing::info!("this node now manages the region's shard placement and leader elections");
-                    // Process the queued heartbeats first, or their senders would look dead.
+                    // Process the queued heartbeats before creating the driver, which would otherwise consider their
+                    // senders dead.
                     while let Ok(event) = self.events.try_recv() {
                         self.on_event(event);
                     }
@@ -159,7 +160,8 @@ impl RegionAgent {
         }
     }
 
-    /// Tells the driver if the set of shards has changed, as it does when a region is restored.
+    /// Tells the placement driver if the set of shards that the region should have has changed, as happens when a
+    /// region is restored.
     fn refresh_desired_shards(&mut self) {
         if self.driver.is_none() {
             return;
@@ -173,7 +175,8 @@ impl RegionAgent {
 
     async fn send_heartbeat(&mut self) {
         let heartbeat = self.build_heartbeat().await;
-        // Broadcast, so that the next driver knows immediately which nodes are alive.
+        // Send the heartbeat to all nodes, so that whichever node next runs the driver knows immediately which nodes
+        // are alive.
         let catalog_revision = self.region.0.shard_catalog.revision();
         self.region.0.broadcast(&Word::Heartbeat(heartbeat_to_wire(
             &heartbeat,
@@ -189,9 +192,9 @@ impl RegionAgent {
         let inner = &self.region.0;
         let (node, boot) = (inner.identity.node, inner.identity.boot_count);
         let mut led_shards = Vec::new();
-        let mut disk_full = false;
+        let mut is_disk_full = false;
         if let Some(host) = inner.shard_host.get() {
-            disk_full = host.is_full();
+            is_disk_full = host.is_full();
             let state = inner.placement.state();
             for handle in host.all_shards() {
                 let progress = handle.progress();
@@ -199,13 +202,13 @@ impl RegionAgent {
                 let learner = state.shard(handle.id).and_then(|row| row.learner);
                 let mut caught_up_learner = None;
                 if let Some(learner) = learner
-                    && let Some(flushed_seq) = handle.flushed_by(learner).await
-                    && flushed_seq.0 + CAUGHT_UP_LAG_FRAMES >= progress.appended.0
+                    && let Some(flushed_seq) = handle.seq_flushed_by(learner).await
+                    && flushed_seq.0 + CAUGHT_UP_LAG_FRAMES >= progress.appended_seq.0
                 {
                     caught_up_learner = Some(learner);
                 }
                 let (shard, committed_in_epoch, durable_seq) =
-                    (handle.id, progress.is_settled, progress.durable);
+                    (handle.id, progress.is_settled, progress.majority_durable_seq);
                 led_shards.push(LeaderReport {
                     shard,
                     epoch,
@@ -215,6 +218,6 @@ impl RegionAgent {
                 });
             }
         }
-        Heartbeat { node, boot, disk_full, led_shards }
+        Heartbeat { node, boot, is_disk_full, led_shards }
     }
 }

@@ -1,9 +1,10 @@
 //! Restores a region automatically once a majority of its placement voters, or of a shard's replicas, has been
 //! replaced.
 //!
-//! An operator declared each disk lost when adding its replacement, so this only completes what `meridian region
-//! restore` would do. It is more cautious: it waits for every node that may hold data or know another voter set, so
-//! that nothing is abandoned that is merely unreachable.
+//! An operator has already declared each disk lost by adding its replacement, so the automatic restore only does what
+//! `meridian region restore` would do. The automatic restore is more cautious than that command: it waits for every
+//! node that may hold data or know another voter set, so that data is not abandoned merely because its node is
+//! unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use tonic::transport::Endpoint;
 
 use crate::region::Region;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the placement group must be leaderless before a restore (a few election timeouts). A group with a leader
 /// needs no restore, because it has a majority and drains the replaced nodes itself.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub async fn run_auto_restore(
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
 ) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    let mut ticks = tokio::time::interval(RESTORE_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut last_led_at = Instant::now();
     let mut down_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
@@ -98,11 +99,11 @@ async fn try_restore_region(
         }
         statuses.insert(*node, group_status);
     }
-    let restore = required_restore(&state, region, &statuses);
-    let restore =
-        restore.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
+    let restore_command = required_restore(&state, region, &statuses);
+    let restore_command =
+        restore_command.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
-    execute_restore(restore, &non_member_nodes, catalog, clock).await
+    execute_restore(restore_command, &non_member_nodes, catalog, clock).await
 }
 
 /// Restores the region if the placement group has a majority but some shards' replica sets do not. Runs only on the
@@ -116,7 +117,7 @@ async fn try_restore_shards(
 ) -> Result<(), String> {
     if lost_nodes.is_empty()
         || placement.status().role != Role::Leader
-        || placement.barrier(NODE_RESPONSE_TIMEOUT).await.is_err()
+        || placement.read_barrier(NODE_RESPONSE_TIMEOUT).await.is_err()
     {
         return Ok(());
     }
@@ -131,7 +132,7 @@ async fn try_restore_shards(
     execute_restore(restore, &BTreeSet::new(), catalog, clock).await
 }
 
-/// Surveys the surviving data and proposes the restore.
+/// Asks the region's nodes which data they still store, and then proposes the region's restore to the catalog.
 async fn execute_restore(
     restore: RestoreRegion,
     non_member_nodes: &BTreeSet<NodeId>,
@@ -168,14 +169,15 @@ async fn execute_restore(
 /// Queries every node that may have shards of the incarnations that the restore ends. Returns the last surviving seq of
 /// each shard, and the nodes that did not respond.
 pub async fn survey_surviving_data(
-    state: &Catalog,
+    catalog_state: &Catalog,
     restore: &RestoreRegion,
     non_member_nodes: &BTreeSet<NodeId>,
     timeout: Duration,
 ) -> (Vec<PastIncarnation>, Vec<NodeId>) {
-    let candidates = state.nodes_to_query(restore, non_member_nodes);
+    let candidates = catalog_state.nodes_to_query(restore, non_member_nodes);
     let responses =
-        join_all(candidates.iter().map(|node| query_node_shards(state.cluster(), node, timeout))).await;
+        join_all(candidates.iter().map(|node| query_node_shards(catalog_state.cluster(), node, timeout)))
+            .await;
     let mut unreachable_nodes = Vec::new();
     let mut reports = Vec::new();
     for (node, response) in candidates.iter().zip(responses) {
@@ -184,11 +186,14 @@ pub async fn survey_surviving_data(
             None => unreachable_nodes.push(node.id),
         }
     }
-    (summarise_past_shards(state, restore, &reports), unreachable_nodes)
+    (summarise_past_shards(catalog_state, restore, &reports), unreachable_nodes)
 }
 
-/// Returns one of `suspects` that is still alive, and a node that can reach it. All other nodes probe the suspects, so
-/// the result depends neither on a suspect's advertised address nor on who reported it lost.
+/// Checks whether any node that is suspected to be lost is still alive. Returns the first such suspect and a node that
+/// can reach the suspect.
+///
+/// All other nodes probe the suspects, so the result depends neither on a suspect's advertised address nor on who
+/// reported the suspect lost.
 pub async fn find_live_suspect(
     catalog: &CatalogHandle,
     suspects: impl IntoIterator<Item = NodeId>,
@@ -204,7 +209,7 @@ pub async fn find_live_suspect(
 /// of the region's nodes have its frames.
 fn summarise_past_shards(
     catalog: &Catalog,
-    restore: &RestoreRegion,
+    restore_command: &RestoreRegion,
     reports: &[v1::ListShardsResponse],
 ) -> Vec<PastIncarnation> {
     let to_applied_seq = |shard: &v1::Shard| {
@@ -212,7 +217,7 @@ fn summarise_past_shards(
         let id = ShardId::try_from(&shard_ref).ok()?;
         Some(((id.origin, shard.number), Seq(shard.applied)))
     };
-    let is_in_region = |node| catalog.node(node).is_some_and(|row| row.region == restore.region);
+    let is_in_region = |node| catalog.node(node).is_some_and(|row| row.region == restore_command.region);
     let reports: Vec<_> = reports
         .iter()
         .map(|reports| {
@@ -220,7 +225,7 @@ fn summarise_past_shards(
             (node, is_in_region(node), reports.shards.iter().filter_map(to_applied_seq).collect())
         })
         .collect();
-    let origins = catalog.past_origins_after_restore(restore.region).into_iter();
+    let origins = catalog.past_origins_after_restore(restore_command.region).into_iter();
     origins.map(|(origin, shards)| PastIncarnation::from_reports(origin, shards, &reports)).collect()
 }
 
@@ -303,7 +308,7 @@ mod tests {
             })
         };
         catalog.apply(Command::new(Timestamp(1), register_node(2))).unwrap();
-        let restore = |incarnation: u16| RestoreRegion {
+        let build_restore_command = |incarnation: u16| RestoreRegion {
             region: RegionId(1),
             incarnation: Incarnation(incarnation),
             voters: vec![NodeId(9)],
@@ -323,28 +328,31 @@ mod tests {
                 .collect(),
             ..v1::ListShardsResponse::default()
         };
-        let first_restore =
-            RestoreRegion { voters: vec![NodeId(2)], lost_nodes: vec![NodeId(2)], ..restore(1) };
+        let first_restore = RestoreRegion {
+            voters: vec![NodeId(2)],
+            lost_nodes: vec![NodeId(2)],
+            ..build_restore_command(1)
+        };
         let register_node_3 = register_node(3);
         catalog.apply(Command::new(Timestamp(2), Change::RestoreRegion(first_restore))).unwrap();
         catalog.apply(Command::new(Timestamp(3), register_node_3)).unwrap();
-        let entries = [
+        let seqs = [
             build_report(1, &[(1, 0, 99), (2, 0, 5), (2, 2, 1), (3, 0, 4)]),
             build_report(3, &[(2, 0, 4), (2, 2, 7), (2, 9, 9)]),
             build_report(7, &[(1, 1, 3), (2, 0, 6)]),
         ];
-        let past_incarnations = summarise_past_shards(&catalog, &restore(2), &entries);
-        let highest_seqs = |past_incarnations: &PastIncarnation| {
-            let entries = (0..3).filter_map(|no| past_incarnations.highest_seq(no)).collect::<Vec<_>>();
-            (past_incarnations.origin.incarnation.0, entries)
+        let past_incarnations = summarise_past_shards(&catalog, &build_restore_command(2), &seqs);
+        let extract_highest_seqs = |past_incarnations: &PastIncarnation| {
+            let seqs = (0..3).filter_map(|no| past_incarnations.highest_seq(no)).collect::<Vec<_>>();
+            (past_incarnations.origin.incarnation.0, seqs)
         };
         assert_eq!(
-            past_incarnations.iter().map(highest_seqs).collect::<Vec<_>>(),
+            past_incarnations.iter().map(extract_highest_seqs).collect::<Vec<_>>(),
             [(1, vec![Seq(99), Seq(3), Seq(0)]), (2, vec![Seq(6), Seq(0), Seq(7)])],
             "of all that is over"
         );
         let seqs_on_node =
-            |node: u32, index: usize| past_incarnations[index].node_seqs.get(&NodeId(node)).cloned();
+            |node: u32, index: usize| past_incarnations[index].shard_seqs_by_node.get(&NodeId(node)).cloned();
         assert_eq!(seqs_on_node(1, 0), Some(vec![Seq(99), Seq(0), Seq(0)]));
         assert_eq!(
             (seqs_on_node(3, 0), seqs_on_node(7, 1)),

@@ -1,13 +1,13 @@
 //! Bootstraps a cluster and joins nodes to it.
 //!
-//! The very first start writes the genesis, once. Later starts need only the local disk, plus a brief check that no
-//! peer reports the node as removed. A node added later waits until an operator admits it, and the Raft leaders then
-//! send it the state.
+//! The cluster's first start writes the genesis, the catalog's initial state. Later starts need only the local disk,
+//! plus a brief check that no peer reports the node as removed. A node added later waits until an operator admits it,
+//! and the Raft leaders then send it the state.
 //!
-//! A formatted node without a catalog greets the others, and exits if they know its ID with another disk. The lowest
-//! founder proposes the genesis only after all founders have exchanged their disk IDs. One surviving founder therefore
-//! prevents a second bootstrap, even while unreachable. [`crate::split_brain`] covers the case that all founders have
-//! lost their disks.
+//! A formatted node without a catalog contacts its peers, and exits if a peer has the node's ID registered with another
+//! disk. The founder with the lowest ID proposes the genesis only after all founders have exchanged their disk IDs. One
+//! surviving founder therefore prevents a second bootstrap, even while unreachable. [`crate::split_brain`] covers the
+//! case that all founders have lost their disks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,19 +25,19 @@ use meridian_wire::v1::peer_service_client::PeerServiceClient;
 use meridian_wire::{ApiError, Reason};
 use tokio::task::JoinSet;
 
-use crate::split_brain::{existing_member, wait_until_superseded};
+use crate::split_brain::{find_conflicting_member, wait_until_superseded};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Interval between non-urgent checks and retries.
+/// How long to wait before repeating a check or a failed step that is not urgent.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-const GREET_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the other founders of a region wait for the lowest one to bootstrap it.
-const LOWEST_FOUNDER_GRACE: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a region's other founders wait for the founder with the lowest node ID to bootstrap the region's placement.
+const WAIT_FOR_LOWEST_FOUNDER: Duration = Duration::from_secs(5);
 const GROUP_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of greetings used to measure the round trip to a node.
-const ROUND_TRIP_SAMPLES: usize = 5;
+const MAX_ROUND_TRIP_SAMPLES: usize = 5;
 /// How often a node that cannot join yet logs the reason again.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a starting node waits for peers to report that it was removed.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -54,7 +54,7 @@ pub struct ClusterPlan {
     /// Replicas per shard, used if this node bootstraps its region's placement.
     pub replication_factor: u8,
     /// This node's peer address and client address.
-    pub local_addresses: (String, String),
+    pub peer_and_client_addresses: (String, String),
     /// The command with which an operator admits this node or updates its addresses.
     pub admission_command: String,
     /// Checks that leaders can be elected with a given round-trip time. The error states the delay and the remedy.
@@ -103,7 +103,7 @@ pub enum BootstrapError {
     #[error("node {peer} is {reason}")]
     TooFar {
         peer: NodeId,
-        /// The measured delay and the remedy.
+        /// A message that states the measured network delay and how to fix the problem.
         reason: String,
     },
 }
@@ -120,12 +120,12 @@ impl BootstrapError {
 }
 
 /// Returns the reason, if any, why a node without a catalog must not help to bootstrap a cluster.
-fn bootstrap_veto(
+fn bootstrap_veto_reason(
     cluster: ClusterUuid,
     allow_founding: bool,
     group: &GroupHandle<impl StateMachine>,
 ) -> Option<String> {
-    match existing_member(cluster, group) {
+    match find_conflicting_member(cluster, group) {
         Some(member) => {
             Some(format!("cluster {cluster} already exists (its node {member} contacted this node)"))
         }
@@ -133,13 +133,14 @@ fn bootstrap_veto(
     }
 }
 
-/// Builds the check that validates a peer against the catalog.
+/// Builds the function that accepts or rejects a peer's `Hello`, based on the catalog.
 pub fn build_peer_validator(catalog: CatalogHandle, allow_founding: bool) -> PeerValidator {
     Arc::new(move |peer: &PeerHello| {
         let state = catalog.state();
         if state.cluster().is_none() {
-            // Before the bootstrap, founders accept each other. The genesis then records their disks.
-            return bootstrap_veto(peer.identity.cluster, allow_founding, &catalog).map_or(
+            // Until the cluster is bootstrapped, founders accept each other without a check of disk UUIDs. The
+            // catalog's first command, `Genesis`, then records those UUIDs.
+            return bootstrap_veto_reason(peer.identity.cluster, allow_founding, &catalog).map_or(
                 Ok(()),
                 |veto_reason| {
                     Err(ApiError::new(
@@ -178,15 +179,16 @@ pub fn build_peer_validator(catalog: CatalogHandle, allow_founding: bool) -> Pee
     })
 }
 
-/// Waits until this node belongs to a bootstrapped cluster, and bootstraps it if this node is the lowest founder.
-/// `report` receives what the node is waiting for. Unauthenticated callers see that text, so addresses and paths go
-/// only to the log.
+/// Waits until this node belongs to a bootstrapped cluster. The founder with the lowest ID bootstraps the cluster.
+///
+/// `report_status` receives a description of what the node is waiting for. Unauthenticated callers see that text, so
+/// addresses and paths go only to the log.
 ///
 /// # Errors
-/// [`BootstrapError`] if this node can never join as it is.
+/// [`BootstrapError`] if this node can never join in its current state.
 pub async fn join_cluster(
     plan: &ClusterPlan,
-    local: &NodeIdentity,
+    local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
     peers: &Arc<dyn PeerChannels>,
@@ -195,42 +197,44 @@ pub async fn join_cluster(
 ) -> Result<(), BootstrapError> {
     let mut last_logged_at: BTreeMap<String, Instant> = BTreeMap::new();
     let mut should_log = |message: &str| {
-        last_logged_at.retain(|_, logged_at| logged_at.elapsed() < REMINDER_INTERVAL);
+        last_logged_at.retain(|_, logged_at| logged_at.elapsed() < LOG_REPEAT_INTERVAL);
         !last_logged_at.contains_key(message)
             && last_logged_at.insert(message.to_owned(), Instant::now()).is_none()
     };
-    let is_founder = plan.founders.iter().any(|founder| founder.id == local.node);
-    let lowest_founder = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local.node);
+    let is_founder = plan.founders.iter().any(|founder| founder.id == local_identity.node);
+    let lowest_founder = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local_identity.node);
     let started_at = Instant::now();
     let mut veto_reason = None;
-    let mut round_trips_checked = false;
-    let mut state_changes = catalog.watch_applied();
+    let mut has_checked_round_trips = false;
+    let mut catalog_changes = catalog.watch_applied();
     let state = loop {
-        state_changes.mark_unchanged();
+        catalog_changes.mark_unchanged();
         let state = catalog.state();
-        if state.is_removed(local.node) {
-            return Err(BootstrapError::Removed(local.node));
+        if state.is_removed(local_identity.node) {
+            return Err(BootstrapError::Removed(local_identity.node));
         }
         // Wait until the catalog lists this node, because a new node replays the catalog from the start and briefly
         // knows the cluster but not itself.
-        if state.node(local.node).is_some() {
+        if state.node(local_identity.node).is_some() {
             break state;
         }
-        // Check `founding_delay` before contacting the other founders, so that their responses are from after the
-        // whole delay.
+        // Check `founding_delay` before contacting the other founders, so that a decision to bootstrap uses only
+        // responses that were sent after the delay had elapsed.
         let founding_delay_elapsed = started_at.elapsed() >= plan.founding_delay;
-        let greeting_outcome = greet_founders(plan, local, peers).await?;
+        let greeting_outcome = greet_founders(plan, local_identity, peers).await?;
         let may_bootstrap = is_founder && state.cluster().is_none();
         if matches!(greeting_outcome, GreetingOutcome::AllConnected(_))
             && state.cluster().is_none()
-            && !std::mem::replace(&mut round_trips_checked, true)
+            && !std::mem::replace(&mut has_checked_round_trips, true)
         {
-            check_round_trips(plan, local, peers).await?;
+            check_round_trips(plan, local_identity, peers).await?;
         }
-        veto_reason = veto_reason.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, catalog));
+        veto_reason = veto_reason
+            .or_else(|| bootstrap_veto_reason(local_identity.cluster, plan.allow_founding, catalog));
         // Check the placement Raft group too. Nodes of release 0.2.0 do not announce an existing cluster, and their
         // placement group elects a leader much sooner than their catalog group.
-        veto_reason = veto_reason.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, placement));
+        veto_reason = veto_reason
+            .or_else(|| bootstrap_veto_reason(local_identity.cluster, plan.allow_founding, placement));
         report_status(match (&greeting_outcome, &veto_reason) {
             (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
             _ if !may_bootstrap => "waiting to be admitted and to receive the catalog".to_owned(),
@@ -253,17 +257,18 @@ pub async fn join_cluster(
         let wait_message = match (greeting_outcome, &veto_reason) {
             (GreetingOutcome::NotAdmitted, _) => Some(format!(
                 "node {} is not a member of the cluster yet and is waiting to be admitted: {}",
-                local.node, plan.admission_command
+                local_identity.node, plan.admission_command
             )),
-            _ if !may_bootstrap => {
-                Some(format!("node {} is waiting to be admitted and to receive the catalog", local.node))
-            }
+            _ if !may_bootstrap => Some(format!(
+                "node {} is waiting to be admitted and to receive the catalog",
+                local_identity.node
+            )),
             (_, Some(veto_reason)) => {
                 let message = format!(
                     "node {} has no catalog and will not bootstrap a cluster: {veto_reason}. This node serves \
                      no requests. A node that lost its disk must rejoin as a new node: give it a new id, \
                      and admit it with `meridian node add --replaces {}`",
-                    local.node, local.node
+                    local_identity.node, local_identity.node
                 );
                 if should_log(&message) {
                     tracing::warn!("{message}");
@@ -275,15 +280,17 @@ pub async fn join_cluster(
                  founders are connected: waiting for {}",
                 missing_founders.into_values().collect::<Vec<_>>().join("; ")
             )),
-            (GreetingOutcome::AllConnected(_), None) if local.node != lowest_founder => Some(format!(
-                "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
-            )),
+            (GreetingOutcome::AllConnected(_), None) if local_identity.node != lowest_founder => {
+                Some(format!(
+                    "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
+                ))
+            }
             (GreetingOutcome::AllConnected(_), None) if !founding_delay_elapsed => Some(
                 "checking for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
                     .to_owned(),
             ),
             (GreetingOutcome::AllConnected(disks), None) => {
-                bootstrap_cluster(plan, local, catalog, &disks, clock).await;
+                bootstrap_cluster(plan, local_identity, catalog, &disks, clock).await;
                 None
             }
         };
@@ -291,17 +298,17 @@ pub async fn join_cluster(
             tracing::info!("{message}");
         }
         // Wake up early if the catalog arrives.
-        let _ = tokio::time::timeout(RETRY_INTERVAL, state_changes.changed()).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, catalog_changes.changed()).await;
     };
     check_regions(plan, &state)?;
-    match state.node(local.node) {
-        Some(node) if node.disk != local.disk => Err(BootstrapError::CatalogMismatch(format!(
+    match state.node(local_identity.node) {
+        Some(node) if node.disk != local_identity.disk => Err(BootstrapError::CatalogMismatch(format!(
             "node {} is registered with disk {}, but this data directory has disk {}: a node that lost \
              its disk must rejoin as a new node; give it a new id",
-            local.node, node.disk, local.disk
+            local_identity.node, node.disk, local_identity.disk
         ))),
         Some(node) => {
-            let (peer, client) = &plan.local_addresses;
+            let (peer, client) = &plan.peer_and_client_addresses;
             if (peer, client) != (&node.peer_address, &node.client_address) {
                 tracing::warn!(
                     peer,
@@ -312,7 +319,7 @@ pub async fn join_cluster(
                     plan.admission_command
                 );
             }
-            check_not_removed(local, catalog, peers).await
+            check_not_removed(local_identity, catalog, peers).await
         }
         None => Ok(()),
     }
@@ -321,8 +328,8 @@ pub async fn join_cluster(
 /// Checks, before serving, that this node was not removed while it was down. Otherwise nodes removed together with
 /// their region could still form a majority and acknowledge writes that would be lost.
 ///
-/// As in [`wait_until_removed`], removal needs two reports from peers. Between them the node takes part in the Raft
-/// groups but opens no shards.
+/// As in [`wait_until_removed`], the node accepts that it was removed only after two reports from peers. Between the
+/// first and second report, the node takes part in the Raft groups but opens no shards.
 async fn check_not_removed(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -331,13 +338,13 @@ async fn check_not_removed(
     let mut removal_reported = false;
     loop {
         let state = catalog.state();
-        let mut greetings = JoinSet::new();
+        let mut greeting_tasks = JoinSet::new();
         for peer in state.nodes().map(|node| node.id).filter(|node| *node != local.node) {
             let (local, peers) = (local.clone(), peers.clone());
-            greetings.spawn(async move { (peer, greet(&local, &peers, peer).await) });
+            greeting_tasks.spawn(async move { (peer, exchange_hello(&local, &peers, peer).await) });
         }
         let wait_for_rejection = async {
-            while let Some(response) = greetings.join_next().await {
+            while let Some(response) = greeting_tasks.join_next().await {
                 match response {
                     Ok((peer, Err(GreetError::Rejected(error)))) if error.reason == Reason::NodeRemoved => {
                         return Some(BootstrapError::Rejected { peer, error });
@@ -349,7 +356,8 @@ async fn check_not_removed(
         };
         match tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, wait_for_rejection).await.ok().flatten() {
             None if !removal_reported => return Ok(()),
-            // A peer has already reported the removal, which is permanent, so keep waiting for a second report.
+            // No peer reported this node's removal in this poll, but one did earlier. Removal is permanent, so keep
+            // polling until a second report confirms it.
             None => {}
             Some(error) if removal_reported => return Err(error),
             Some(error) => {
@@ -373,18 +381,20 @@ enum GreetingOutcome {
 
 async fn greet_founders(
     plan: &ClusterPlan,
-    local: &NodeIdentity,
+    local_identity: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
 ) -> Result<GreetingOutcome, BootstrapError> {
     let other_founders: Vec<&Founder> =
-        plan.founders.iter().filter(|founder| founder.id != local.node).collect();
-    let responses = join_all(other_founders.iter().map(|founder| greet(local, peers, founder.id))).await;
-    let mut disks = BTreeMap::from([(local.node, local.disk)]);
+        plan.founders.iter().filter(|founder| founder.id != local_identity.node).collect();
+    let responses =
+        join_all(other_founders.iter().map(|founder| exchange_hello(local_identity, peers, founder.id)))
+            .await;
+    let mut founder_disks = BTreeMap::from([(local_identity.node, local_identity.disk)]);
     let (mut is_unknown, mut missing_founders) = (false, BTreeMap::new());
     for (founder, response) in other_founders.into_iter().zip(responses) {
         let peer = founder.id;
         match response {
-            Ok(disk) => drop(disks.insert(peer, disk)),
+            Ok(disk) => drop(founder_disks.insert(peer, disk)),
             Err(GreetError::Rejected(error)) if error.reason == Reason::NodeUnknown => is_unknown = true,
             Err(GreetError::Rejected(error)) => return Err(BootstrapError::Rejected { peer, error }),
             Err(GreetError::NoResponse(reason)) => {
@@ -394,52 +404,55 @@ async fn greet_founders(
     }
     Ok(match (is_unknown, missing_founders.is_empty()) {
         (true, _) => GreetingOutcome::NotAdmitted,
-        (false, true) => GreetingOutcome::AllConnected(disks),
+        (false, true) => GreetingOutcome::AllConnected(founder_disks),
         (false, false) => GreetingOutcome::Missing(missing_founders),
     })
 }
 
-/// Checks that the round trip to each other founder allows leader election. Uses the fastest sample, because the first
-/// includes connecting and a busy machine responds late.
+/// Checks that the round-trip time to each other founder is short enough for leader election.
+///
+/// Uses the fastest of several samples, because the first sample includes the time to connect, and a busy machine may
+/// respond late.
 async fn check_round_trips(
     plan: &ClusterPlan,
     local: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
 ) -> Result<(), BootstrapError> {
     for peer in plan.other_founders(local.node) {
-        let mut round_trip = Duration::MAX;
-        for _ in 0..ROUND_TRIP_SAMPLES {
+        let mut min_round_trip = Duration::MAX;
+        for _ in 0..MAX_ROUND_TRIP_SAMPLES {
             let sent_at = Instant::now();
-            // A failed greeting says nothing about the round trip, so let the check pass.
-            if greet(local, peers, peer).await.is_err() {
-                round_trip = Duration::ZERO;
+            // A failed request does not measure the round-trip time, so use zero, which passes the check.
+            if exchange_hello(local, peers, peer).await.is_err() {
+                min_round_trip = Duration::ZERO;
             }
-            round_trip = round_trip.min(sent_at.elapsed());
-            if (plan.check_round_trip)(round_trip).is_ok() {
+            min_round_trip = min_round_trip.min(sent_at.elapsed());
+            if (plan.check_round_trip)(min_round_trip).is_ok() {
                 break;
             }
         }
-        (plan.check_round_trip)(round_trip).map_err(|reason| BootstrapError::TooFar { peer, reason })?;
+        (plan.check_round_trip)(min_round_trip).map_err(|reason| BootstrapError::TooFar { peer, reason })?;
     }
     Ok(())
 }
 
-/// Waits until this node must stop permanently, because it was removed or its cluster duplicates an earlier one.
+/// Waits until this node must stop permanently, because the node was removed or its cluster is superseded by an earlier
+/// one. Returns the reason.
 pub async fn wait_until_excluded(
-    local: &NodeIdentity,
+    local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
 ) -> BootstrapError {
     tokio::select! {
-        error = wait_until_removed(local, catalog, peers) => error,
-        member = wait_until_superseded(local, catalog) => BootstrapError::Superseded(member),
+        error = wait_until_removed(local_identity, catalog, peers) => error,
+        member = wait_until_superseded(local_identity, catalog) => BootstrapError::Superseded(member),
     }
 }
 
-/// Polls peers until two responses say that this node was removed, which may have happened while it was down. Waiting
-/// for a second response keeps the node up while Raft may still need its vote to commit the removal.
+/// Polls peers until two responses say that this node was removed from the cluster, possibly while it was down. Waiting
+/// for the second response keeps this node running while Raft may still need its vote to commit the removal.
 async fn wait_until_removed(
-    local: &NodeIdentity,
+    local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
 ) -> BootstrapError {
@@ -447,27 +460,30 @@ async fn wait_until_removed(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let state = catalog.state();
-        let other_nodes = || state.nodes().map(|node| node.id).filter(|node| *node != local.node);
-        let Some(peer) = other_nodes().find(|node| *node > last_peer).or_else(|| other_nodes().next()) else {
+        let iter_other_nodes =
+            || state.nodes().map(|node| node.id).filter(|node| *node != local_identity.node);
+        let Some(peer) =
+            iter_other_nodes().find(|node| *node > last_peer).or_else(|| iter_other_nodes().next())
+        else {
             continue;
         };
         last_peer = peer;
-        removal_reported = match greet(local, peers, peer).await {
+        removal_reported = match exchange_hello(local_identity, peers, peer).await {
             Err(GreetError::Rejected(error)) if error.reason == Reason::NodeRemoved => {
                 if removal_reported {
                     return BootstrapError::Rejected { peer, error };
                 }
                 true
             }
-            // Remember an earlier report of removal, because removal is permanent, and a peer that was itself removed
-            // would not confirm it.
+            // Keep any earlier report that this node was removed. Removal is permanent, and a peer that has itself
+            // been removed would not repeat the report.
             _ => removal_reported,
         };
     }
 }
 
-/// Updates this node's feature level in the catalog if it differs from this build's, as after an upgrade or an
-/// admission that did not know it.
+/// Records this build's maximum feature level in this node's catalog row, if the row has another level. The levels
+/// differ after an upgrade, or if the node's level was unknown when the node was admitted.
 pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
     loop {
         let Some(registered_node) = catalog.state().node(local).cloned() else { return };
@@ -487,14 +503,15 @@ pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: 
     }
 }
 
-/// Waits until this region's placement is bootstrapped, and bootstraps it if this node is the region's lowest reachable
-/// founder. Two founders may do so concurrently, because they name the same voters.
+/// Waits until this region's placement is bootstrapped. This node does the bootstrap if it has the lowest ID of the
+/// region's reachable founders. It is safe for two founders to bootstrap concurrently, because both propose the same
+/// voters.
 ///
 /// # Errors
-/// [`BootstrapError`] if this node can never join as it is.
+/// [`BootstrapError`] if this node can never join with its current configuration and state.
 pub async fn join_region(
     plan: &ClusterPlan,
-    local: &NodeIdentity,
+    local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
 ) -> Result<(), BootstrapError> {
@@ -502,29 +519,29 @@ pub async fn join_region(
     let started_at = Instant::now();
     while placement.state().region_info().is_none() {
         let state = catalog.state();
-        let Some(region) = state.region_by_name(&local.region) else {
+        let Some(region) = state.region_by_name(&local_identity.region) else {
             return Err(BootstrapError::CatalogMismatch(format!(
                 "region {} does not exist in the catalog",
-                local.region
+                local_identity.region
             )));
         };
         let nodes = region_founders(&state, region);
-        let is_founder = nodes.iter().any(|node| node.node == local.node);
-        let is_lowest_founder = is_founder && nodes.iter().all(|node| node.node >= local.node);
-        // The founder with the lowest id goes first, and the others bootstrap only after a grace period. If it starts
-        // late, it may find the placement already bootstrapped.
+        let is_founder = nodes.iter().any(|node| node.node == local_identity.node);
+        let is_lowest_founder = is_founder && nodes.iter().all(|node| node.node >= local_identity.node);
+        // The founder with the lowest id bootstraps the placement, and the other founders may do so only after a grace
+        // period. If the lowest founder starts late, it may therefore find the placement already bootstrapped.
         let mut is_bootstrapper = is_lowest_founder;
-        if is_founder && !is_lowest_founder && started_at.elapsed() >= LOWEST_FOUNDER_GRACE {
+        if is_founder && !is_lowest_founder && started_at.elapsed() >= WAIT_FOR_LOWEST_FOUNDER {
             let region_peers =
-                || state.nodes().filter(|node| node.region == region.id && node.id != local.node);
+                || state.nodes().filter(|node| node.region == region.id && node.id != local_identity.node);
             let queries =
                 region_peers().map(|node| placement.quorum_status_of(node.id, GROUP_STATUS_TIMEOUT));
             let statuses = region_peers().map(|node| node.id).zip(join_all(queries).await).collect();
-            is_bootstrapper = should_bootstrap(local.node, &nodes, &statuses);
+            is_bootstrapper = should_bootstrap(local_identity.node, &nodes, &statuses);
         }
         if is_bootstrapper {
             let command = Bootstrap {
-                cluster: local.cluster,
+                cluster: local_identity.cluster,
                 region: region.id,
                 replication_factor: plan.replication_factor,
                 nodes,
@@ -538,12 +555,12 @@ pub async fn join_region(
     Ok(())
 }
 
-/// Returns the founders of a region's placement group. Empty if a founder was removed, because the group must then have
-/// been bootstrapped earlier.
+/// Returns the founders of a region's placement group. Returns an empty list if a founder has since been removed,
+/// because a removal shows that the group was already bootstrapped.
 fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<JoinRequest> {
     let nodes: Vec<JoinRequest> = state
         .nodes()
-        // Nodes added later join a region that is already bootstrapped.
+        // Exclude nodes that were added later, because those nodes join a region that is already bootstrapped.
         .filter(|node| match &region.founders[..] {
             [] => node.region == region.id && !node.added_after_genesis,
             founders => founders.contains(&node.id),
@@ -561,17 +578,19 @@ fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<JoinRequest> {
 /// Whether a founder that does not have the lowest id should bootstrap the placement: no founder with a lower id
 /// responds, and no responding node knows of an existing placement group.
 fn should_bootstrap(
-    local: NodeId,
+    local_node_id: NodeId,
     founders: &[JoinRequest],
     statuses: &BTreeMap<NodeId, Option<QuorumStatus>>,
 ) -> bool {
     let has_responded = |node: &NodeId| statuses.get(node).is_some_and(Option::is_some);
-    let lower_founders = founders.iter().map(|founder| founder.node).filter(|node| *node < local);
+    let founders_with_lower_id =
+        founders.iter().map(|founder| founder.node).filter(|node| *node < local_node_id);
     let is_bootstrapped = statuses.values().flatten().any(|status| !status.voter_sets.is_empty());
-    !is_bootstrapped && !lower_founders.into_iter().any(|node| has_responded(&node))
+    !is_bootstrapped && !founders_with_lower_id.into_iter().any(|node| has_responded(&node))
 }
 
-/// Checks that the configured regions match those of the bootstrap. A difference would otherwise be silently ignored.
+/// Checks that the configured regions match the regions that the catalog recorded at bootstrap. A difference would
+/// otherwise be silently ignored.
 fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapError> {
     let registered_regions: BTreeMap<_, _> =
         state.regions().map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
@@ -595,7 +614,7 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapErr
 
 async fn bootstrap_cluster(
     plan: &ClusterPlan,
-    local: &NodeIdentity,
+    local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     disks: &BTreeMap<NodeId, DiskUuid>,
     clock: &dyn Clock,
@@ -616,7 +635,7 @@ async fn bootstrap_cluster(
             })
         })
         .collect();
-    let (cluster, regions) = (local.cluster, plan.regions.clone());
+    let (cluster, regions) = (local_identity.cluster, plan.regions.clone());
     let genesis = Genesis { cluster, feature_level: MAX_FEATURE_LEVEL, regions, nodes };
     tracing::info!(%cluster, "all founders are connected: bootstrapping the cluster");
     let command = Command::new(clock.now(), Change::Genesis(genesis));
@@ -625,7 +644,8 @@ async fn bootstrap_cluster(
     }
 }
 
-/// Whether retrying cannot fix a rejection. [`Reason::NodeUnknown`] is included, although an operator can fix it.
+/// Whether a rejection is permanent, so that retrying is pointless. [`Reason::NodeUnknown`] counts as permanent,
+/// because only an operator can fix it.
 fn is_permanent_rejection(reason: Reason) -> bool {
     use Reason::{NodeRemoved, NodeUnknown, PeerRefused, VersionUnsupported};
     matches!(reason, PeerRefused | NodeUnknown | NodeRemoved | VersionUnsupported)
@@ -642,14 +662,14 @@ fn root_cause(status: &tonic::Status) -> String {
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-async fn greet(
-    local: &NodeIdentity,
+async fn exchange_hello(
+    local_identity: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
     node: NodeId,
 ) -> Result<DiskUuid, GreetError> {
     let channel = peers.channel(node).map_err(|error| GreetError::NoResponse(error.to_string()))?;
     let mut client = PeerServiceClient::new(channel);
-    let response = tokio::time::timeout(GREET_TIMEOUT, client.greet(local.to_hello())).await;
+    let response = tokio::time::timeout(GREETING_TIMEOUT, client.greet(local_identity.to_hello())).await;
     let hello = match response {
         Ok(Ok(hello)) => hello.into_inner(),
         Ok(Err(status)) => {
@@ -661,7 +681,7 @@ async fn greet(
         }
         Err(_) => return Err(GreetError::NoResponse("timed out".to_owned())),
     };
-    let peer = PeerHello::parse(&hello).and_then(|peer| peer.check_compatible(local).map(|()| peer));
+    let peer = PeerHello::parse(&hello).and_then(|peer| peer.check_compatible(local_identity).map(|()| peer));
     match peer {
         Ok(peer) if peer.identity.node == node => Ok(peer.identity.disk),
         Ok(peer) => Err(GreetError::NoResponse(format!("its address leads to node {}", peer.identity.node))),
@@ -675,13 +695,13 @@ mod tests {
 
     #[test]
     fn lowest_reachable_founder_bootstraps_unless_group_exists() {
-        let founder = |id: u32| JoinRequest {
+        let founder_join_request = |id: u32| JoinRequest {
             node: NodeId(id),
             disk: DiskUuid::default(),
             peer_address: String::new(),
             client_address: String::new(),
         };
-        let founders: Vec<JoinRequest> = [3, 4, 5].map(founder).into();
+        let founders: Vec<JoinRequest> = [3, 4, 5].map(founder_join_request).into();
         let would_bootstrap = |local: u32, responses: &[(u32, Option<&[u32]>)]| {
             let status = |voters: &[u32]| QuorumStatus {
                 voter_sets: if voters.is_empty() {

@@ -8,12 +8,12 @@ use meridian_metadata::{CatalogHandle, DesiredMembersFn};
 
 /// Continuously aligns the members of the catalog's Raft group with the nodes listed in the catalog.
 pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
-    let handle = catalog.clone();
+    let catalog_handle = catalog.clone();
     let desired_members: DesiredMembersFn = Arc::new(move || {
         let to_member = |node: &Arc<NodeRow>| {
             (node.id, DesiredMember { region: node.region, peer_address: node.peer_address.clone() })
         };
-        handle.state().nodes().map(to_member).collect()
+        catalog_handle.state().nodes().map(to_member).collect()
     });
     catalog.reconcile_members(VoterPolicy::Catalog, desired_members).await;
 }

@@ -7,7 +7,7 @@ use meridian_types::{NodeId, Origin, Seq, ShardId};
 
 use crate::inputs::ShardCatalog;
 
-/// Implements `ShardCatalog` from the catalog, for a node that writes as `local_origin`.
+/// A `ShardCatalog` that is backed by the cluster's catalog, for a node whose origin is `local_origin`.
 pub struct CatalogShards {
     pub catalog: CatalogHandle,
     /// The region and incarnation that this process serves.
@@ -16,7 +16,7 @@ pub struct CatalogShards {
 
 impl ShardCatalog for CatalogShards {
     fn desired_shards(&self) -> Vec<ShardId> {
-        self.catalog.state().shards_for(self.local_origin)
+        self.catalog.state().servable_shards(self.local_origin)
     }
 
     fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {

@@ -41,7 +41,7 @@ fn probe_to_wire(attempt: u32, point: LogPoint) -> v1::ReplicaProbe {
     }
 }
 
-fn point_from_wire(probe: &v1::ReplicaProbe) -> Result<LogPoint, DecodeError> {
+fn log_point_from_wire(probe: &v1::ReplicaProbe) -> Result<LogPoint, DecodeError> {
     let chain_hash: [u8; 16] = probe.chain[..].try_into().map_err(|_| missing_field("16-byte chain hash"))?;
     Ok(LogPoint { seq: Seq(probe.seq), epoch: LogEpoch(probe.log_epoch), chain_hash: ChainHash(chain_hash) })
 }
@@ -63,14 +63,14 @@ pub(crate) fn replica_message_to_wire(shard: ShardId, message: &Message) -> v1::
         Message::Mismatch { epoch, attempt, leader_point: local_point } => {
             (epoch, Word::Mismatch(probe_to_wire(*attempt, *local_point)))
         }
-        Message::Match { epoch, attempt, point, end } => {
-            let end = end.map(|seq| seq.0);
-            (epoch, Word::Match(v1::ReplicaProbe { end, ..probe_to_wire(*attempt, *point) }))
+        Message::Match { epoch, attempt, point, end: end_seq } => {
+            let end_seq = end_seq.map(|seq| seq.0);
+            (epoch, Word::Match(v1::ReplicaProbe { end: end_seq, ..probe_to_wire(*attempt, *point) }))
         }
         Message::Frames { epoch, frames, committed } => {
-            let count = u32::try_from(frames.len()).unwrap_or(u32::MAX);
+            let frame_count = u32::try_from(frames.len()).unwrap_or(u32::MAX);
             let frames = join_frames(frames);
-            (epoch, Word::Frames(v1::ReplicaFrames { count, frames, committed: committed.0 }))
+            (epoch, Word::Frames(v1::ReplicaFrames { count: frame_count, frames, committed: committed.0 }))
         }
         Message::Committed { epoch, seq } => (epoch, Word::Committed(seq.0)),
         Message::Flushed { epoch, set, seq } => {
@@ -92,15 +92,21 @@ pub(crate) fn replica_message_from_wire(payload: v1::ReplicaWord) -> Result<(Sha
     let message = match payload.word.ok_or_else(|| missing_field("content that this release supports"))? {
         Word::Probe(probe) => {
             let v1::ReplicaProbe { attempt, doubt: in_doubt, applied: is_known_to_match, .. } = probe;
-            Message::Probe { epoch, attempt, point: point_from_wire(&probe)?, in_doubt, is_known_to_match }
+            Message::Probe {
+                epoch,
+                attempt,
+                point: log_point_from_wire(&probe)?,
+                in_doubt,
+                is_known_to_match,
+            }
         }
         Word::Mismatch(probe) => {
-            Message::Mismatch { epoch, attempt: probe.attempt, leader_point: point_from_wire(&probe)? }
+            Message::Mismatch { epoch, attempt: probe.attempt, leader_point: log_point_from_wire(&probe)? }
         }
         Word::Match(probe) => Message::Match {
             epoch,
             attempt: probe.attempt,
-            point: point_from_wire(&probe)?,
+            point: log_point_from_wire(&probe)?,
             end: probe.end.map(Seq),
         },
         Word::Frames(frames) => Message::Frames {
@@ -135,7 +141,7 @@ pub(crate) fn heartbeat_to_wire(
         catalog: Some(catalog_revision),
         node: heartbeat.node.0,
         boot: heartbeat.boot.0,
-        full: heartbeat.disk_full,
+        full: heartbeat.is_disk_full,
         leads: heartbeat
             .led_shards
             .iter()
@@ -151,7 +157,7 @@ pub(crate) fn heartbeat_to_wire(
 }
 
 pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heartbeat, DecodeError> {
-    let led_shard = |led_shard: &v1::LedShard| {
+    let decode_led_shard = |led_shard: &v1::LedShard| {
         Ok(LeaderReport {
             shard: shard_from_wire(led_shard.shard.as_ref())?,
             epoch: LeaderEpoch(led_shard.epoch),
@@ -163,14 +169,14 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
     Ok(Heartbeat {
         node: NodeId(heartbeat.node),
         boot: Boot(heartbeat.boot),
-        disk_full: heartbeat.full,
-        led_shards: heartbeat.leads.iter().map(led_shard).collect::<Result<_, _>>()?,
+        is_disk_full: heartbeat.full,
+        led_shards: heartbeat.leads.iter().map(decode_led_shard).collect::<Result<_, _>>()?,
     })
 }
 
 pub(crate) fn fence_responses_to_wire(
     node: NodeId,
-    boot: Boot,
+    boot_count: Boot,
     responses: &[FenceResponse],
 ) -> v1::NodeFenced {
     use v1::shard_fenced::Outcome;
@@ -186,12 +192,12 @@ pub(crate) fn fence_responses_to_wire(
             FenceOutcome::Rejected { promised_epoch } => Outcome::Refused(promised_epoch.0),
         }),
     });
-    v1::NodeFenced { node: node.0, boot: boot.0, answers: responses.collect() }
+    v1::NodeFenced { node: node.0, boot: boot_count.0, answers: responses.collect() }
 }
 
 pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<FenceResponse>, DecodeError> {
     use v1::shard_fenced::Outcome;
-    let response = |response: &v1::ShardFenced| {
+    let decode_response = |response: &v1::ShardFenced| {
         Ok(FenceResponse {
             shard: shard_from_wire(response.shard.as_ref())?,
             epoch: LeaderEpoch(response.epoch),
@@ -206,7 +212,7 @@ pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<F
             },
         })
     };
-    fenced.answers.iter().map(response).collect()
+    fenced.answers.iter().map(decode_response).collect()
 }
 
 pub(crate) fn elections_to_wire(elections: &[DriverElection]) -> v1::TellElections {
@@ -224,39 +230,43 @@ pub(crate) fn elections_to_wire(elections: &[DriverElection]) -> v1::TellElectio
 pub(crate) fn elections_from_wire(
     notice: &v1::TellElections,
 ) -> Result<Vec<(ShardId, Election)>, DecodeError> {
-    let election = |notice: &v1::ToldElection| {
+    let decode_election = |notice: &v1::ToldElection| {
         let members = notice.members.iter().copied().map(NodeId).collect();
-        let elected = ElectedLeader {
+        let elected_leader = ElectedLeader {
             epoch: LeaderEpoch(notice.epoch),
             node: NodeId(notice.leader),
             boot: Boot(notice.boot),
         };
         Ok((
             shard_from_wire(notice.shard.as_ref())?,
-            to_election(elected, SetVersion(notice.set_version), members),
+            to_replica_election(elected_leader, SetVersion(notice.set_version), members),
         ))
     };
-    notice.elections.iter().map(election).collect()
+    notice.elections.iter().map(decode_election).collect()
 }
 
 /// Converts an election result from the placement state into the `Election` that a shard replica accepts.
-pub(crate) fn to_election(elected: ElectedLeader, version: SetVersion, members: Vec<NodeId>) -> Election {
+pub(crate) fn to_replica_election(
+    elected: ElectedLeader,
+    version: SetVersion,
+    members: Vec<NodeId>,
+) -> Election {
     let ElectedLeader { epoch, node, boot } = elected;
     Election { epoch, leader: node, boot, replica_set: ReplicaSet { version, members } }
 }
 
 pub(crate) fn partitioning_to_wire(partitioning: KeyPartitioning) -> v1::PartitionChoice {
-    let KeyPartitioning { assumed_partitions, current_partitions, continues_sequence } = partitioning;
-    v1::PartitionChoice { among: assumed_partitions, of: current_partitions, goes_on: continues_sequence }
+    let KeyPartitioning { assumed_partitions, current_partitions, may_continue_sequence } = partitioning;
+    v1::PartitionChoice { among: assumed_partitions, of: current_partitions, goes_on: may_continue_sequence }
 }
 
 pub(crate) fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning {
     let v1::PartitionChoice {
         among: assumed_partitions,
         of: current_partitions,
-        goes_on: continues_sequence,
+        goes_on: may_continue_sequence,
     } = partitioning;
-    KeyPartitioning { assumed_partitions, current_partitions, continues_sequence }
+    KeyPartitioning { assumed_partitions, current_partitions, may_continue_sequence }
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
@@ -266,7 +276,7 @@ pub(crate) fn forward_result_to_wire(
 ) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
-    let reject = |code: Code, actual, expected| {
+    let build_rejection = |code: Code, actual, expected| {
         Answer::Reject(v1::ForwardReject { code: code.into(), got: actual, expected })
     };
     let response = match response {
@@ -277,19 +287,19 @@ pub(crate) fn forward_result_to_wire(
             hlc: ack.hlc.0,
             duplicate: ack.is_duplicate,
         }),
-        Some(Err(PublishRejection::NotLeader)) => reject(Code::NotLeader, 0, 0),
+        Some(Err(PublishRejection::NotLeader)) => build_rejection(Code::NotLeader, 0, 0),
         Some(Err(PublishRejection::ProducerFenced { received: actual, current })) => {
-            reject(Code::ProducerFenced, i32::from(actual.0), i32::from(current.0))
+            build_rejection(Code::ProducerFenced, i32::from(actual.0), i32::from(current.0))
         }
-        Some(Err(PublishRejection::ProducerExpired)) => reject(Code::ProducerExpired, 0, 0),
+        Some(Err(PublishRejection::ProducerExpired)) => build_rejection(Code::ProducerExpired, 0, 0),
         Some(Err(PublishRejection::OutOfSequence { received: actual, expected })) => {
-            reject(Code::OutOfSequence, actual, expected)
+            build_rejection(Code::OutOfSequence, actual, expected)
         }
         Some(Err(PublishRejection::PartitionsChanged { partitions, is_next_in_sequence })) => {
-            reject(Code::PartitionsChanged, i32::from(is_next_in_sequence), partitions as i32)
+            build_rejection(Code::PartitionsChanged, i32::from(is_next_in_sequence), partitions as i32)
         }
-        Some(Err(PublishRejection::Damaged)) => reject(Code::Damaged, 0, 0),
-        None => reject(Code::Stopped, 0, 0),
+        Some(Err(PublishRejection::Damaged)) => build_rejection(Code::Damaged, 0, 0),
+        None => build_rejection(Code::Stopped, 0, 0),
     };
     v1::ForwardAnswer { id, answer: Some(response) }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use meridian_types::Timestamp;
 use tokio::time::Instant;
 
-/// The maximum advance between two readings. The agent reads the clock on every tick, so a longer interval is a stall.
+/// The most that the driver clock advances between two readings. The region agent reads the clock on every tick, so a
+/// longer interval means that the process was stalled.
 const MAX_CLOCK_STEP: Duration = Duration::from_millis(100);
 
 /// A monotonic clock that excludes the time during which this process was stalled.
@@ -20,7 +21,8 @@ impl DriverClock {
         Self { last_read_at: now, elapsed: Duration::ZERO }
     }
 
-    /// Milliseconds since the start, without stalls.
+    /// Returns the milliseconds since the clock was created. The clock advances by at most `MAX_CLOCK_STEP` between two
+    /// readings, so a stall of the process barely counts.
     pub fn read(&mut self, now: Instant) -> Timestamp {
         self.elapsed += now.saturating_duration_since(self.last_read_at).min(MAX_CLOCK_STEP);
         self.last_read_at = now;

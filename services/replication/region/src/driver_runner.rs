@@ -9,12 +9,12 @@ use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use v1::word::Word;
 
-use crate::convert::{elections_to_wire, to_election};
+use crate::convert::{elections_to_wire, to_replica_election};
 use crate::elections;
 use crate::inputs::AgentEvent;
 use crate::region::Region;
 
-/// Limits the size of one Raft command.
+/// Maximum number of placement changes in one Raft command, which bounds the command's size.
 const MAX_CHANGES_PER_COMMAND: usize = 128;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,7 +34,7 @@ impl DriverRunner {
         now: Timestamp,
     ) -> Self {
         let config = Config {
-            heartbeat_timeout: region.0.config.dead_after,
+            heartbeat_timeout: region.0.config.dead_node_timeout,
             dead_member_grace: region.0.config.replica_rebuild_delay,
             local_node: Some(region.0.identity.node),
             home_origin: region.0.shard_host.get().map(|host| host.local_origin()),
@@ -98,7 +98,7 @@ impl DriverRunner {
             Effect::Announce { node, elections } if node == inner.identity.node => {
                 tokio::spawn(async move {
                     for notice in elections {
-                        let election = to_election(notice.elected, notice.version, notice.members);
+                        let election = to_replica_election(notice.elected, notice.version, notice.members);
                         elections::notify_elected(&region, notice.shard, election).await;
                     }
                 });
@@ -115,7 +115,7 @@ async fn propose(region: Region, changes: Vec<PlacementChange>) {
     for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
         let command = Command { changes: changes.to_vec() }.to_bytes();
         match region.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await {
-            Ok(reply) => log_elected(changes, &reply),
+            Ok(reply) => log_elected_leaders(changes, &reply),
             Err(error) => {
                 tracing::warn!(%error, "failed to update shard placement; will retry");
                 succeeded = false;
@@ -127,7 +127,7 @@ async fn propose(region: Region, changes: Vec<PlacementChange>) {
 }
 
 /// Logs one line for each election that placement accepted.
-fn log_elected(changes: &[PlacementChange], reply: &[u8]) {
+fn log_elected_leaders(changes: &[PlacementChange], reply: &[u8]) {
     for (change, outcome) in changes.iter().zip(reply_from_bytes(reply).unwrap_or_default()) {
         if let (PlacementChange::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
             tracing::info!(%shard, leader = %node, epoch = epoch.0, "shard leader elected");

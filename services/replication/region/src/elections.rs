@@ -7,17 +7,18 @@ use meridian_metadata::driver::{FenceOutcome, FenceResponse};
 use meridian_shard::{Election, FenceResponse as ShardFenceResponse, OpenError, ShardHandle};
 use meridian_types::{LeaderEpoch, ShardId};
 
-use crate::convert::to_election;
+use crate::convert::to_replica_election;
 use crate::region::Region;
 
-/// How long a shard may take to promise an epoch, which needs one synced write. A slower shard is omitted from the
-/// response and fenced again later.
+/// How long a shard may take to respond to a fence request. The response needs one synced write of the promised epoch.
+/// A slower shard is omitted from the node's response and fenced again later.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a read barrier of the placement group.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a read barrier, which confirms that this node's copy of the placement is up to date.
+const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Asks each shard to promise its epoch, and returns the responses that arrive in time.
+/// Fences the local replica of each shard, so that it ignores leaders before the given epoch. Returns the responses
+/// that arrive within `FENCE_TIMEOUT`.
 pub(crate) async fn promise_epochs(
     region: &Region,
     epochs: Vec<(ShardId, LeaderEpoch)>,
@@ -30,7 +31,7 @@ pub(crate) async fn promise_epochs(
             tokio::spawn(sync_damaged_replica(region.clone(), handle.clone()));
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
-        let outcome = match response {
+        let fence_outcome = match response {
             ShardFenceResponse::Promised { end: log_end, doubt_from, .. } => {
                 FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from }
             }
@@ -38,7 +39,7 @@ pub(crate) async fn promise_epochs(
                 FenceOutcome::Rejected { promised_epoch }
             }
         };
-        Some(FenceResponse { shard, epoch, outcome })
+        Some(FenceResponse { shard, epoch, outcome: fence_outcome })
     });
     join_all(responses).await.into_iter().flatten().collect()
 }
@@ -55,21 +56,22 @@ pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: El
     }
 }
 
-/// Tells a damaged replica the shard's latest epoch according to placement, and then the elected leader. The damage may
-/// have erased the epoch promises that the replica made before this process started.
+/// Sends a damaged replica the shard's latest epoch, as recorded in the placement, and then the elected leader. The
+/// replica needs the epoch because the damage may have erased its promises, made before this process started, to ignore
+/// older leaders.
 async fn sync_damaged_replica(region: Region, handle: ShardHandle) {
-    // Let only one task per shard query placement, because epoch requests and election results are resent until the
-    // replica responds.
+    // Run only one placement query per shard at a time. This function is called repeatedly, because epoch requests and
+    // election results are resent until the replica responds.
     if !region.0.pending_epoch_reads.lock().insert(handle.id) {
         return;
     }
-    read_and_apply_epoch(&region, &handle).await;
+    fetch_latest_epoch(&region, &handle).await;
     region.0.pending_epoch_reads.lock().remove(&handle.id);
 }
 
-async fn read_and_apply_epoch(region: &Region, handle: &ShardHandle) {
+async fn fetch_latest_epoch(region: &Region, handle: &ShardHandle) {
     while handle.progress().awaits_latest_epoch && !region.0.shutdown_token.is_cancelled() {
-        if let Err(error) = region.0.placement.barrier(BARRIER_TIMEOUT).await {
+        if let Err(error) = region.0.placement.read_barrier(READ_BARRIER_TIMEOUT).await {
             tracing::debug!(shard = %handle.id, %error, "failed to read the current epoch from the placement group");
             tokio::time::sleep(BARRIER_RETRY_DELAY).await;
             continue;
@@ -78,7 +80,7 @@ async fn read_and_apply_epoch(region: &Region, handle: &ShardHandle) {
         let Some(row) = placement.shard(handle.id) else { return };
         handle.notify_latest_epoch(row.latest_epoch, row.last_elected.is_none()).await;
         if let Some(elected) = row.leader() {
-            handle.notify_elected(to_election(elected, row.version, row.members.clone())).await;
+            handle.notify_elected(to_replica_election(elected, row.version, row.members.clone())).await;
         }
         return;
     }
@@ -104,17 +106,19 @@ pub(crate) async fn sync_all_shards(region: &Region) {
             current_epoch == Some(elected.epoch) || progress.promised_epoch > elected.epoch
         });
         if !is_replica_current {
-            notify_elected(region, shard, to_election(elected, row.version, row.members.clone())).await;
+            notify_elected(region, shard, to_replica_election(elected, row.version, row.members.clone()))
+                .await;
         }
     }
 }
 
-/// Tells a replica that it was removed from its shard. Its unapplied frames would otherwise be retained forever.
+/// Tells the local replica that it was removed from the shard's replica set. Otherwise the replica would keep its
+/// unapplied frames forever.
 async fn notify_removed(region: &Region, shard: ShardId, latest_epoch: LeaderEpoch) {
     let handle = region.0.shard_host.get().and_then(|host| host.get(shard));
     let has_unapplied_frames = |handle: &ShardHandle| {
         let progress = handle.progress();
-        progress.applied < progress.appended
+        progress.applied < progress.appended_seq
     };
     if let Some(handle) = handle.filter(has_unapplied_frames) {
         handle.notify_removed(latest_epoch).await;

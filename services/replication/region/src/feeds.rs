@@ -71,8 +71,8 @@ impl FollowerFeed {
             {
                 return;
             }
-            let (epoch, committed) = (self.epoch, progress.committed);
-            let message = if progress.appended > self.last_sent_seq {
+            let (epoch, committed) = (self.epoch, progress.committed_seq);
+            let message = if progress.appended_seq > self.last_sent_seq {
                 let frames = match self.read().await {
                     Ok(frames) => frames,
                     Err(error) => {
@@ -119,7 +119,7 @@ impl FollowerFeed {
             return Ok(frames);
         }
         let reader = self.reader.clone();
-        tokio::task::spawn_blocking(move || reader.log_frames(shard, from_seq, MAX_CHUNK_BYTES))
+        tokio::task::spawn_blocking(move || reader.read_log_frames(shard, from_seq, MAX_CHUNK_BYTES))
             .await
             .unwrap_or(Ok(Vec::new()))
     }

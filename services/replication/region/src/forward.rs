@@ -20,7 +20,7 @@ const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
 struct PendingForward {
     shard: ShardId,
     reply: oneshot::Sender<Result<Ack, PublishRejection>>,
-    /// Since when another node has been known to lead the shard.
+    /// When this node learnt that the target node no longer leads the shard, because another node does.
     deposed_at: Option<Instant>,
 }
 
@@ -37,8 +37,10 @@ impl PendingForwards {
         Self { next_id: AtomicU64::new(boot.0 << ID_BITS_PER_BOOT), forwards_by_node: Mutex::default() }
     }
 
-    /// Allocates an ID and a receiver for a publish. If the receiver closes without a result, it is unknown whether the
-    /// batch was stored, and a retry finds out.
+    /// Registers a publish that is forwarded to `node`, and returns its ID and a receiver for the result.
+    ///
+    /// If the receiver closes without a result, the batch may or may not have been stored, and the caller must retry to
+    /// find out.
     pub fn register(
         &self,
         node: NodeId,
@@ -56,22 +58,26 @@ impl PendingForwards {
 
     /// Delivers a node's response. `None` means that the node is stopping.
     pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, PublishRejection>>) {
-        let pending = self.forwards_by_node.lock().get_mut(&node).and_then(|pending| pending.remove(&id));
-        if let (Some(pending), Some(result)) = (pending, result) {
-            let _ = pending.reply.send(result);
+        let pending_forward = self
+            .forwards_by_node
+            .lock()
+            .get_mut(&node)
+            .and_then(|pending_forward| pending_forward.remove(&id));
+        if let (Some(pending_forward), Some(result)) = (pending_forward, result) {
+            let _ = pending_forward.reply.send(result);
         }
     }
 
     /// Fails all publishes forwarded to `node` after a connection to or from it broke, since responses may be lost.
-    pub fn fail_node(&self, node: NodeId) {
+    pub fn fail_forwards_to(&self, node: NodeId) {
         let failed_forwards = self.forwards_by_node.lock().remove(&node);
         drop(failed_forwards);
     }
 
-    /// Fails publishes forwarded to a deposed leader: after a grace period, or immediately if the node is not alive. A
-    /// stalled node keeps its connections open, so nothing else would end the wait. Also removes cancelled publishes,
-    /// whose response may never come.
-    pub fn expire_deposed(
+    /// Fails the publishes that were forwarded to a deposed leader, because a stalled node keeps its connections open
+    /// and nothing else would end the wait. They fail after a grace period, or immediately if that node is not alive.
+    /// Also removes cancelled publishes, whose response may never come.
+    pub fn expire_for_deposed_leaders(
         &self,
         now: Instant,
         current_leader: impl Fn(ShardId) -> Option<NodeId>,
@@ -117,19 +123,23 @@ mod tests {
             |first_leader| move |shard_id| if shard_id == shard(1) { first_leader } else { Some(OLD_LEADER) };
         for first_leader in [Some(OLD_LEADER), None, Some(NEW_LEADER), Some(OLD_LEADER), Some(NEW_LEADER)] {
             now += DEPOSED_LEADER_GRACE;
-            forwards.expire_deposed(now, leader_lookup(first_leader), |_| true);
+            forwards.expire_for_deposed_leaders(now, leader_lookup(first_leader), |_| true);
             assert_eq!(moved_shard_reply.try_recv(), Err(TryRecvError::Empty), "{first_leader:?}");
         }
-        forwards.expire_deposed(now + DEPOSED_LEADER_GRACE, leader_lookup(Some(NEW_LEADER)), |_| true);
+        forwards.expire_for_deposed_leaders(
+            now + DEPOSED_LEADER_GRACE,
+            leader_lookup(Some(NEW_LEADER)),
+            |_| true,
+        );
         assert_eq!(moved_shard_reply.try_recv(), Err(TryRecvError::Closed));
         assert_eq!(unmoved_shard_reply.try_recv(), Err(TryRecvError::Empty));
         forwards.complete(OLD_LEADER, id, Some(Err(PublishRejection::NotLeader)));
         assert_eq!(unmoved_shard_reply.try_recv(), Ok(Err(PublishRejection::NotLeader)));
         // A node that is not alive has no response in flight, so there is no grace period.
         let (_, mut dead_node_reply) = forwards.register(OLD_LEADER, shard(1));
-        forwards.expire_deposed(now, leader_lookup(Some(OLD_LEADER)), |_| false);
+        forwards.expire_for_deposed_leaders(now, leader_lookup(Some(OLD_LEADER)), |_| false);
         assert_eq!(dead_node_reply.try_recv(), Err(TryRecvError::Empty), "nobody else leads");
-        forwards.expire_deposed(now, leader_lookup(Some(NEW_LEADER)), |_| false);
+        forwards.expire_for_deposed_leaders(now, leader_lookup(Some(NEW_LEADER)), |_| false);
         assert_eq!(dead_node_reply.try_recv(), Err(TryRecvError::Closed));
     }
 
@@ -151,7 +161,7 @@ mod tests {
         let (_, cancelled_reply) = forwards.register(OLD_LEADER, shard(1));
         let (_, receiver) = forwards.register(OLD_LEADER, shard(1));
         drop(cancelled_reply);
-        forwards.expire_deposed(Instant::now(), |_| Some(OLD_LEADER), |_| true);
+        forwards.expire_for_deposed_leaders(Instant::now(), |_| Some(OLD_LEADER), |_| true);
         assert_eq!(forwards.forwards_by_node.lock()[&OLD_LEADER].len(), 1);
         drop(receiver);
     }

@@ -10,8 +10,9 @@ use meridian_types::{NodeId, RegionName, ShardId};
 use crate::region::Region;
 
 impl Region {
-    /// Whether this node has every acknowledged frame of `shard` that is not in flight. False if unknown.
-    pub(crate) fn has_all_acked(&self, shard: ShardId) -> bool {
+    /// Whether this node has every acknowledged frame of `shard`, apart from frames still in flight to this node. False
+    /// if unknown.
+    pub(crate) fn has_all_acked_frames(&self, shard: ShardId) -> bool {
         let Some(host) = self.0.shard_host.get() else { return false };
         let (Some(replica), state) = (host.get(shard), self.placement()) else { return false };
         let Some(row) = state.shard(shard) else { return false };

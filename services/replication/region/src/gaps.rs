@@ -12,17 +12,18 @@ use meridian_wire::{Message as _, v1};
 use parking_lot::Mutex;
 
 /// A blocking callback that persists the encoded list of gaps, to be passed to [`GapRegistry::open`] at the next start.
-pub type SaveGaps = Box<dyn Fn(&[u8]) + Send + Sync>;
+pub type SaveGapsCallback = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The reason why the region lacks events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapCause {
     /// The region never received the events.
     NeverReceived,
-    /// The events were dropped before their retention ended, because a disk was full. A disk may stay full for years,
-    /// so drops are grouped into time periods, each with a gap that expires independently.
+    /// The events were dropped before their retention ended, because a disk was full. Such drops are recorded as one
+    /// gap per time period, so that old gaps can expire even if the disk stays full for years.
     DroppedEarly {
-        /// The start of the time period. None of the dropped events was received earlier.
+        /// The start of the period in which the dropped events were received. No dropped event was received before this
+        /// time.
         period_start: Timestamp,
     },
 }
@@ -33,7 +34,7 @@ pub struct Gap {
     pub lane: Lane,
     /// The first missing offset.
     pub start_offset: Offset,
-    /// The offset after the last missing one.
+    /// The offset after the last missing event.
     pub end_offset: Offset,
     /// When the region skipped the events.
     pub skipped_at: Timestamp,
@@ -97,8 +98,8 @@ impl Gap {
     fn merge(&mut self, other: Self) {
         self.start_offset = self.start_offset.min(other.start_offset);
         self.end_offset = self.end_offset.max(other.end_offset);
-        // Keep the earliest skip time for events that were never received. Keep the latest for a full disk, which
-        // continues to drop events.
+        // If the events were never received, keep the earlier `skipped_at`. If a full disk caused the gap, keep the
+        // later one, because the disk continues to drop events.
         let never_received = self.cause == GapCause::NeverReceived;
         self.skipped_at = if never_received {
             self.skipped_at.min(other.skipped_at)
@@ -116,50 +117,51 @@ impl Gap {
 #[derive(Default)]
 pub struct GapRegistry {
     gaps: Mutex<BTreeMap<(Lane, Offset), Gap>>,
-    save: OnceLock<SaveGaps>,
+    save_callback: OnceLock<SaveGapsCallback>,
 }
 
 impl GapRegistry {
-    /// Loads the saved list and persists later changes with `save`. Only the first `save` callback is used.
-    pub fn open(&self, saved_list: &[u8], save: SaveGaps) {
+    /// Loads the gaps encoded in `saved_list`, and registers `save` to persist later changes. If `open` is called
+    /// again, the first `save` callback stays in use.
+    pub fn open(&self, saved_list: &[u8], save: SaveGapsCallback) {
         let saved_list = v1::RegionGaps::decode(saved_list).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the region's list of gaps; starting with an empty list");
             v1::RegionGaps::default()
         });
-        let _ = self.save.set(save);
+        let _ = self.save_callback.set(save);
         self.add(from_wire(&saved_list));
         let stored_gaps = self.gaps.lock();
         if stored_gaps.len() > saved_list.gaps.len() {
             // Save the list now, because it includes gaps that peers reported before it was loaded.
-            self.save(&stored_gaps);
+            self.save_callback(&stored_gaps);
         }
     }
 
-    /// Adds gaps and returns whether the list changed. Blocks until it is saved.
+    /// Adds `gaps` to the registry, and returns whether the registry changed. Blocks until the change is saved.
     pub fn add(&self, gaps: Vec<Gap>) -> bool {
         let mut stored_gaps = self.gaps.lock();
         let previous_gaps = stored_gaps.clone();
         for mut gap in gaps {
             let lane = gap.lane;
-            let adjacent_gaps = stored_gaps.range((lane, Offset::ZERO)..=(lane, gap.end_offset));
+            let adjacent_gap_starts = stored_gaps.range((lane, Offset::ZERO)..=(lane, gap.end_offset));
             let is_mergeable =
                 |other: &Gap| other.cause == gap.cause || other.start_offset == gap.start_offset;
-            let adjacent_gaps = adjacent_gaps
+            let adjacent_gap_starts = adjacent_gap_starts
                 .filter(|(_, other)| other.end_offset >= gap.start_offset && is_mergeable(other));
-            let adjacent_gaps: Vec<Offset> =
-                adjacent_gaps.map(|((_, start_offset), _)| *start_offset).collect();
-            for start_offset in adjacent_gaps {
+            let adjacent_gap_starts: Vec<Offset> =
+                adjacent_gap_starts.map(|((_, start_offset), _)| *start_offset).collect();
+            for start_offset in adjacent_gap_starts {
                 if let Some(other) = stored_gaps.remove(&(lane, start_offset)) {
                     gap.merge(other);
                 }
             }
             stored_gaps.insert((lane, gap.start_offset), gap);
         }
-        let changed = *stored_gaps != previous_gaps;
-        if changed {
-            self.save(&stored_gaps);
+        let gaps_changed = *stored_gaps != previous_gaps;
+        if gaps_changed {
+            self.save_callback(&stored_gaps);
         }
-        changed
+        gaps_changed
     }
 
     /// Removes the gaps for which `is_expired` is true. Blocks until the list is saved.
@@ -168,7 +170,7 @@ impl GapRegistry {
         let previous_count = stored_gaps.len();
         stored_gaps.retain(|_, gap| !is_expired(gap));
         if stored_gaps.len() < previous_count {
-            self.save(&stored_gaps);
+            self.save_callback(&stored_gaps);
         }
     }
 
@@ -177,14 +179,14 @@ impl GapRegistry {
         self.gaps.lock().values().cloned().collect()
     }
 
-    fn save(&self, gaps: &BTreeMap<(Lane, Offset), Gap>) {
-        if let Some(save) = self.save.get() {
+    fn save_callback(&self, gaps: &BTreeMap<(Lane, Offset), Gap>) {
+        if let Some(save) = self.save_callback.get() {
             save(&to_wire(gaps.values()).encode_to_vec());
         }
     }
 }
 
-/// Encodes gaps for peers and for the file.
+/// Encodes a list of gaps, to be sent to peers or saved to disk.
 pub(crate) fn to_wire<'a>(gaps: impl IntoIterator<Item = &'a Gap>) -> v1::RegionGaps {
     v1::RegionGaps { gaps: gaps.into_iter().map(Gap::to_wire).collect() }
 }
@@ -202,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    fn gap(stream: u64, start_offset: u64, end_offset: u64, skipped_at_ms: u64) -> Gap {
+    fn make_gap(stream: u64, start_offset: u64, end_offset: u64, skipped_at_ms: u64) -> Gap {
         let lane =
             Lane { stream: StreamId(stream), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         Gap {
@@ -224,31 +226,35 @@ mod tests {
     #[test]
     fn merges_adjacent_gaps_and_ignores_duplicates() {
         let registry = GapRegistry::default();
-        assert!(registry.add(vec![gap(1, 10, 20, 100), gap(1, 30, 40, 200), gap(2, 20, 30, 300)]));
-        assert!(!registry.add(vec![gap(1, 10, 20, 100)]));
+        assert!(registry.add(vec![
+            make_gap(1, 10, 20, 100),
+            make_gap(1, 30, 40, 200),
+            make_gap(2, 20, 30, 300)
+        ]));
+        assert!(!registry.add(vec![make_gap(1, 10, 20, 100)]));
         assert_eq!(summarise_gaps(&registry), [(1, 10, 20, 100), (1, 30, 40, 200), (2, 20, 30, 300)]);
-        assert!(registry.add(vec![gap(1, 20, 31, 150)]), "a later node tells of what is between");
+        assert!(registry.add(vec![make_gap(1, 20, 31, 150)]), "a later node tells of what is between");
         assert_eq!(summarise_gaps(&registry), [(1, 10, 40, 100), (2, 20, 30, 300)]);
         let merged_gap = &registry.all_gaps()[0];
         assert_eq!(
             (merged_gap.event_count(), merged_gap.newest_received_at, merged_gap.unreachable_regions.len()),
             (30, Timestamp(100), 3)
         );
-        assert!(!registry.add(vec![gap(1, 12, 13, 150)]), "it is part of one");
+        assert!(!registry.add(vec![make_gap(1, 12, 13, 150)]), "it is part of one");
     }
 
     #[test]
-    fn keeps_one_early_drop_gap_per_period() {
-        let early_drop = |start_offset, end_offset, skipped_at_ms, period| Gap {
+    fn keeps_one_gap_per_period_of_dropping_events_early() {
+        let make_early_drop_gap = |start_offset, end_offset, skipped_at_ms, period| Gap {
             cause: GapCause::DroppedEarly { period_start: Timestamp(period) },
-            ..gap(1, start_offset, end_offset, skipped_at_ms)
+            ..make_gap(1, start_offset, end_offset, skipped_at_ms)
         };
         let registry = GapRegistry::default();
         registry.add(vec![
-            gap(1, 0, 10, 50),
-            early_drop(10, 20, 100, 5),
-            early_drop(20, 30, 200, 5),
-            early_drop(30, 40, 300, 6),
+            make_gap(1, 0, 10, 50),
+            make_early_drop_gap(10, 20, 100, 5),
+            make_early_drop_gap(20, 30, 200, 5),
+            make_early_drop_gap(30, 40, 300, 6),
         ]);
         assert_eq!(summarise_gaps(&registry), [(1, 0, 10, 50), (1, 10, 30, 200), (1, 30, 40, 300)]);
         assert_eq!(from_wire(&to_wire(&registry.all_gaps())), registry.all_gaps());
@@ -259,16 +265,16 @@ mod tests {
         let saved_list = Arc::new(Mutex::new(Vec::new()));
         let save_target = saved_list.clone();
         let registry = GapRegistry::default();
-        registry.add(vec![gap(1, 0, 9, 4)]);
+        registry.add(vec![make_gap(1, 0, 9, 4)]);
         registry.open(&[], Box::new(move |bytes| bytes.clone_into(&mut save_target.lock())));
-        registry.add(vec![gap(2, 5, 7, 8)]);
+        registry.add(vec![make_gap(2, 5, 7, 8)]);
         let reopened_registry = GapRegistry::default();
         reopened_registry.open(&saved_list.lock(), Box::new(|_| {}));
-        assert_eq!(reopened_registry.all_gaps(), [gap(1, 0, 9, 4), gap(2, 5, 7, 8)]);
+        assert_eq!(reopened_registry.all_gaps(), [make_gap(1, 0, 9, 4), make_gap(2, 5, 7, 8)]);
         registry.remove_expired(|gap| gap.skipped_at.0 < 5);
         let reopened_registry = GapRegistry::default();
         reopened_registry.open(&saved_list.lock(), Box::new(|_| {}));
-        assert_eq!(reopened_registry.all_gaps(), [gap(2, 5, 7, 8)]);
+        assert_eq!(reopened_registry.all_gaps(), [make_gap(2, 5, 7, 8)]);
         let damaged_registry = GapRegistry::default();
         damaged_registry.open(&[0xff; 7], Box::new(|_| {}));
         assert!(damaged_registry.all_gaps().is_empty());

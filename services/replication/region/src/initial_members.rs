@@ -1,9 +1,10 @@
-//! Records the region's members when this node starts listening, to tell them from nodes that join later.
+//! Records which nodes are members of the region when this node starts listening, to distinguish them from nodes that
+//! join later.
 
 use meridian_types::NodeId;
 use tokio::time::Instant;
 
-/// The members of placement at the time when this node started listening.
+/// The members of the placement group when this node started listening for heartbeats.
 #[derive(Debug, Default)]
 pub(crate) struct InitialMembers {
     pub recorded_at: Option<Instant>,

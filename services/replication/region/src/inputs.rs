@@ -19,7 +19,7 @@ pub(crate) enum AgentEvent {
     ProposalFinished(bool),
 }
 
-/// The catalog's current information on a region's shards.
+/// Provides the catalog's current information about a region's shards.
 pub trait ShardCatalog: Send + Sync + 'static {
     /// Returns the shards that the region should have.
     fn desired_shards(&self) -> Vec<ShardId>;
@@ -31,7 +31,7 @@ pub trait ShardCatalog: Send + Sync + 'static {
     /// Returns the number of catalog changes that this node has applied.
     fn revision(&self) -> u64;
 
-    /// For each shard of a past incarnation, returns the nodes of this region that had frames of it at the restore, and
-    /// their last seqs.
+    /// For each shard of a past incarnation, returns the nodes of this region that held frames of that shard when the
+    /// region was restored, each with its last seq.
     fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 }

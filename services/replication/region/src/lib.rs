@@ -43,7 +43,7 @@ pub use bootstrap::{
 };
 pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogShards;
-pub use gaps::{Gap, GapCause, GapRegistry, SaveGaps};
+pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_restored;
 pub use inputs::ShardCatalog;
@@ -54,5 +54,5 @@ pub use operator_changes::PlacementChangeError;
 pub use presence::Presence;
 pub use region::{Region, RegionConfig, Route};
 pub use server::RegionServer;
-pub use sources::{remote_nodes, repair_sources};
+pub use sources::{remote_nodes_lookup, repair_sources};
 pub use split_brain::announce_cluster;

@@ -12,7 +12,7 @@ use meridian_metadata::reconcile::required_node_changes;
 use meridian_metadata::{CatalogHandle, DesiredMembersFn, PlacementHandle};
 use meridian_types::{Clock, NodeId, RegionName};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_TOO_OLD_MESSAGE: &str = "this node cannot join the region: a transaction was skipped in the region, and only release 0.3.0 or \
  later supports skipped transactions; upgrade the node";
@@ -27,11 +27,12 @@ pub async fn reconcile_nodes(
     let members = desired_members(region, placement.clone(), catalog.clone());
     tokio::join!(
         placement.clone().reconcile_members(VoterPolicy::Placement, members),
-        apply_due_changes(placement, catalog, clock)
+        apply_due_membership_changes(placement, catalog, clock)
     );
 }
 
-/// Returns the nodes that the group should have. A node known to placement is retained even if the local catalog lags.
+/// Returns a function that computes the desired members of the placement Raft group. A node that placement already
+/// records stays a member even if the local catalog does not list it yet.
 fn desired_members(
     region: RegionName,
     placement: PlacementHandle,
@@ -58,15 +59,19 @@ fn compute_members(
 }
 
 /// Whether a new node must be kept out of the region, because its feature level is too low to apply the placement log.
-/// Until the node reports its own level, the catalog lists it at the cluster's.
+/// Until the node reports its own feature level, the catalog lists the node with the cluster's feature level.
 fn is_release_too_old(placement: &Placement, node: &NodeRow) -> bool {
     placement.region_info().is_some_and(|region_info| region_info.region == node.region)
         && placement.node(node.id).is_none()
-        && !placement.is_readable_at(node.max_feature_level)
+        && !placement.is_supported_by_level(node.max_feature_level)
 }
 
-async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+async fn apply_due_membership_changes(
+    placement: PlacementHandle,
+    catalog: CatalogHandle,
+    clock: Arc<dyn Clock>,
+) {
+    let mut ticks = tokio::time::interval(MEMBERSHIP_POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut logged_warnings = BTreeSet::new();
     loop {

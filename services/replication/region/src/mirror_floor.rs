@@ -6,7 +6,7 @@ use std::sync::Arc;
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::Catalog;
 use meridian_mirror::{DurableMark, DurableMarks};
-use meridian_shard::MirroredThrough;
+use meridian_shard::MirroredSeqLookup;
 use meridian_types::{Origin, RegionId, RegionName, Seq};
 
 /// Builds a function that returns the last seq of a shard that all other regions have mirrored. It covers only shards
@@ -15,15 +15,15 @@ pub fn mirrored_seq_lookup(
     local_origin: Origin,
     catalog: CatalogHandle,
     durable_marks: Arc<DurableMarks>,
-) -> MirroredThrough {
+) -> MirroredSeqLookup {
     Arc::new(move |shard| {
         (shard.origin == local_origin)
             .then(|| min_mirrored_seq(&catalog.state(), local_origin.region, &durable_marks.for_shard(shard)))
     })
 }
 
-/// Returns the lowest durable seq of the other regions. A region that has not reported since this node started counts
-/// as having nothing.
+/// Returns the seq up to which every other region has durably mirrored a shard. A region that has not reported since
+/// this node started counts as having no frames.
 fn min_mirrored_seq(state: &Catalog, local_region: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
     let other_regions = state.regions().filter(|region| region.id != local_region);
     let regions_with_nodes = other_regions.filter(|region| !state.remaining_nodes(&region.name).is_empty());
@@ -56,21 +56,25 @@ mod tests {
                 DurableMark { seq: Seq(seq), incarnation_and_epoch, ..DurableMark::default() },
             )
         };
-        let min_seq = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
+        let mirrored_seq_for = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
         let mut state = build_catalog(&["us", "eu", "ap"]);
-        assert_eq!(min_seq(&state, &[durable_mark("eu", 1, 9), durable_mark("ap", 1, 5)]), Seq(5));
-        assert_eq!(min_seq(&state, &[durable_mark("eu", 1, 9)]), Seq::ZERO, "what it has is not known");
+        assert_eq!(mirrored_seq_for(&state, &[durable_mark("eu", 1, 9), durable_mark("ap", 1, 5)]), Seq(5));
         assert_eq!(
-            min_seq(&state, &[durable_mark("eu", 0, 9), durable_mark("ap", 1, 5)]),
+            mirrored_seq_for(&state, &[durable_mark("eu", 1, 9)]),
+            Seq::ZERO,
+            "what it has is not known"
+        );
+        assert_eq!(
+            mirrored_seq_for(&state, &[durable_mark("eu", 0, 9), durable_mark("ap", 1, 5)]),
             Seq::ZERO,
             "of disks that are lost"
         );
         state.apply(Command::new(Timestamp(2), Change::RemoveNode(NodeId(3)))).unwrap();
         assert_eq!(
-            min_seq(&state, &[durable_mark("eu", 1, 9)]),
+            mirrored_seq_for(&state, &[durable_mark("eu", 1, 9)]),
             Seq(9),
             "a region without nodes reads nothing"
         );
-        assert_eq!(min_seq(&build_catalog(&["us"]), &[]), Seq(u64::MAX), "there is no other");
+        assert_eq!(mirrored_seq_for(&build_catalog(&["us"]), &[]), Seq(u64::MAX), "there is no other");
     }
 }

@@ -1,7 +1,8 @@
-//! Turns frames that were dropped before being mirrored here, or dropped early by a full disk, into gaps, and decides
-//! whether this region would have retained them.
+//! Records gaps, so that a mirror never skips events silently.
 //!
-//! Gaps are shared with all nodes of the region. A mirror never skips events silently.
+//! A gap arises when frames are dropped before this region has mirrored them, or are dropped early because a disk is
+//! full. This module also decides whether the region's retention would have kept the missing events. Gaps are shared
+//! with all nodes of the region.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use futures::future::BoxFuture;
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
-use meridian_shard::{EarlyDrop, ReadError, Reader};
+use meridian_shard::{EarlyDeletion, ReadError, Reader};
 use meridian_storage::DroppedRun;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
@@ -21,25 +22,26 @@ use parking_lot::Mutex;
 use crate::gaps::{self, Gap, GapCause};
 use crate::region::Region;
 
-/// How long an expired gap stays listed, so that an operator can find out why readers were told of it.
+/// How long an expired gap stays listed, so that an operator can find out why the gap was reported to readers.
 const GAP_LIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Events dropped by a full disk are grouped into this many periods per retention time.
-const PERIODS_PER_RETENTION: u64 = 16;
+/// Events that were dropped because a disk was full are grouped into periods by arrival time. A period's length is the
+/// stream's retention time divided by this number.
+const GAP_PERIODS_PER_RETENTION: u64 = 16;
 
 /// Whether the events in a gap would still be retained by this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapStatus {
-    /// The region would still retain the events if it had them.
+    /// The events are missing, and are still within the local region's retention.
     Missed,
     /// The region's own retention would have deleted the events by now.
     Expired,
-    /// The stream was deleted or trimmed past the events, or they expired long ago.
+    /// The gap no longer matters: the stream was deleted, or the gap's events were trimmed or expired long ago.
     Obsolete,
 }
 
 impl GapStatus {
-    /// Evaluates a gap against the retention of `local_region`.
+    /// Determines whether the retention policy of `local_region` would still keep the gap's events.
     pub fn evaluate(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> Self {
         let (retention, lane) = (state.retention_policy(gap.lane.stream, local_region), gap.lane);
         let trim_offset = retention
@@ -52,22 +54,23 @@ impl GapStatus {
         let is_expired = retention
             .max_age
             .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(saturating_millis(age)));
-        let is_listed = now.0 < gap.skipped_at.0.saturating_add(saturating_millis(GAP_LIST_RETENTION));
+        let is_within_list_retention =
+            now.0 < gap.skipped_at.0.saturating_add(saturating_millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
-            // For events dropped by a full disk, consider only the age limit, because it is unknown when a size limit
-            // would have deleted them.
-            return if is_expired || retention.max_age.is_none() && !is_listed {
+            // The events were dropped because a disk was full. To decide whether retention would have deleted them
+            // anyway, use only the age limit: it is unknown when a size limit would have applied.
+            return if is_expired || retention.max_age.is_none() && !is_within_list_retention {
                 Self::Obsolete
             } else {
                 Self::Missed
             };
         }
-        // The origin's retention has deleted the events, so an equal or stricter retention here would have deleted
-        // them too.
+        // The events do not count as missed if this region would have deleted them anyway: either they have expired
+        // here, or this region's retention is at least as strict as the origin's.
         if is_expired
             || retains_no_more_than(&retention, &state.retention_policy(lane.stream, lane.origin.region))
         {
-            if is_listed { Self::Expired } else { Self::Obsolete }
+            if is_within_list_retention { Self::Expired } else { Self::Obsolete }
         } else {
             Self::Missed
         }
@@ -82,10 +85,11 @@ fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) ->
         && retention.max_bytes_per_lane.unwrap_or(u64::MAX) <= other.max_bytes_per_lane.unwrap_or(u64::MAX)
 }
 
-/// Returns the start of the period that contains `received_at`, for a stream retained for `age`.
+/// Divides time into periods, `GAP_PERIODS_PER_RETENTION` of which make up the stream's retention `age`, and returns the
+/// start of the period that contains `received_at`. Returns 0 if the stream has no age limit.
 fn period_start(received_at: Timestamp, age: Option<Duration>) -> Timestamp {
     Timestamp(age.map_or(0, |age| {
-        received_at.0 - received_at.0 % (saturating_millis(age) / PERIODS_PER_RETENTION).max(1)
+        received_at.0 - received_at.0 % (saturating_millis(age) / GAP_PERIODS_PER_RETENTION).max(1)
     }))
 }
 
@@ -93,7 +97,8 @@ fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Decides for this region's links whether dropped frames are needed, and records the resulting gaps.
+/// Handles frames that a link's source has already deleted: decides whether this region needed those frames, and
+/// records the resulting gaps.
 pub struct GapRecorder {
     region: Region,
     /// Provides each stream's retention.
@@ -107,7 +112,8 @@ impl GapRecorder {
         Self { region, catalog, clock, mirror_start_times: Mutex::default() }
     }
 
-    /// Returns a gap for each lane of `dropped_run` whose events this region lacks.
+    /// Returns a gap for each lane in which this region never received some of the events of `dropped_run`, a run of
+    /// deleted frames.
     fn find_gaps(
         reader: &Reader,
         shard: ShardId,
@@ -134,8 +140,9 @@ impl GapRecorder {
         Ok(gaps)
     }
 
-    /// Returns the gaps that skipping the deleted frames in `dropped_run` would cause, each with its status. Also
-    /// returns when mirroring of the shard began, if that was in this process.
+    /// Returns the gaps, each with its status, that the mirror would have after skipping the deleted frames in
+    /// `dropped_run`. Also returns the time when mirroring of the shard began, or `None` if it began before this
+    /// process started.
     async fn evaluate_gaps(
         &self,
         shard: ShardId,
@@ -145,7 +152,7 @@ impl GapRecorder {
         let (reader, now, local_region) = (host.reader(), self.clock.now(), host.local_origin().region);
         let started_at = {
             let mut started_at = self.mirror_start_times.lock();
-            if host.get(shard).is_none_or(|mirror| mirror.progress().appended == Seq::ZERO) {
+            if host.get(shard).is_none_or(|mirror| mirror.progress().appended_seq == Seq::ZERO) {
                 started_at.entry(shard).or_insert(now);
             }
             started_at.get(&shard).copied()
@@ -192,27 +199,33 @@ impl GapRecorder {
     }
 
     /// Records gaps for events that were dropped because a disk was full.
-    pub async fn record_early_drops(&self, early_drops: Vec<EarlyDrop>) {
+    pub async fn record_early_drops(&self, early_drops: Vec<EarlyDeletion>) {
         let Some(local_origin) = self.region.0.local_origin() else { return };
         let (state, now) = (self.catalog.state(), self.clock.now());
-        let to_gap =
-            |EarlyDrop { lane, start_offset, end_offset, first_received_at, last_received_at, .. }| {
-                let cause = GapCause::DroppedEarly {
-                    period_start: period_start(
-                        first_received_at,
-                        state.retention_policy(lane.stream, local_origin.region).max_age,
-                    ),
-                };
-                Gap {
-                    lane,
-                    start_offset,
-                    end_offset,
-                    skipped_at: now,
-                    newest_received_at: last_received_at,
-                    unreachable_regions: Vec::new(),
-                    cause,
-                }
+        let to_gap = |EarlyDeletion {
+                          lane,
+                          start_offset,
+                          end_offset,
+                          first_event_received_at,
+                          last_received_at,
+                          ..
+                      }| {
+            let cause = GapCause::DroppedEarly {
+                period_start: period_start(
+                    first_event_received_at,
+                    state.retention_policy(lane.stream, local_origin.region).max_age,
+                ),
             };
+            Gap {
+                lane,
+                start_offset,
+                end_offset,
+                skipped_at: now,
+                newest_received_at: last_received_at,
+                unreachable_regions: Vec::new(),
+                cause,
+            }
+        };
         self.store_and_broadcast_gaps(early_drops.into_iter().map(to_gap).collect()).await;
     }
 
@@ -270,11 +283,11 @@ mod tests {
     #[test]
     fn events_beyond_local_retention_are_not_missed() {
         let mut state = build_catalog(&["us", "eu", "ap"]);
-        let retention = |retention_ms| RegionRetention { retention_ms, retention_bytes: None };
+        let region_retention_of = |retention_ms| RegionRetention { retention_ms, retention_bytes: None };
         let settings = StreamSettings {
             partitions: 1,
             retention_ms: Some(DAY_MS),
-            region_retention: [(region_name("eu"), retention(Some(7 * DAY_MS)))].into(),
+            region_retention: [(region_name("eu"), region_retention_of(Some(7 * DAY_MS)))].into(),
             ..StreamSettings::default()
         };
         let stream = StreamName::new("orders").unwrap();

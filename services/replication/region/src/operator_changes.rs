@@ -10,7 +10,7 @@ use meridian_types::{NodeId, Origin, ShardId};
 
 use crate::Region;
 
-/// How long an operator waits for the placement group.
+/// How long an operator's placement change waits for a response from the placement Raft group.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a requested placement change was not made.
@@ -26,7 +26,7 @@ pub enum PlacementChangeError {
 
 /// The locally known status of the node that a replica is to be moved to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TargetStatus {
+enum MoveTargetStatus {
     /// The node is unknown to placement. The placement state machine rejects such a move itself.
     Unknown,
     Unreachable,
@@ -38,7 +38,7 @@ impl Region {
     /// Validates and applies one placement change.
     ///
     /// # Errors
-    /// [`PlacementChangeError`] gives the reason.
+    /// Returns a [`PlacementChangeError`] if the change is rejected or cannot be applied.
     pub async fn request_change(&self, change: PlacementChange) -> Result<(), PlacementChangeError> {
         if let PlacementChange::Move { to: target_node, shard, .. } = change {
             check_move(shard, self.0.local_origin(), target_node, self.target_status(target_node))
@@ -73,15 +73,15 @@ impl Region {
         !self.is_live(node) && down_for >= self.0.config.replica_rebuild_delay
     }
 
-    fn target_status(&self, node: NodeId) -> TargetStatus {
+    fn target_status(&self, node: NodeId) -> MoveTargetStatus {
         if self.placement().node(node).is_none() {
-            TargetStatus::Unknown
+            MoveTargetStatus::Unknown
         } else if !self.is_live(node) {
-            TargetStatus::Unreachable
+            MoveTargetStatus::Unreachable
         } else if self.is_disk_full(node) {
-            TargetStatus::Full
+            MoveTargetStatus::Full
         } else {
-            TargetStatus::Ready
+            MoveTargetStatus::Ready
         }
     }
 }
@@ -92,7 +92,7 @@ fn check_move(
     shard: ShardId,
     local_origin: Option<Origin>,
     target_node: NodeId,
-    target_status: TargetStatus,
+    target_status: MoveTargetStatus,
 ) -> Result<(), String> {
     if let Some(local_origin) = local_origin.filter(|local_origin| shard.origin.is_past(*local_origin)) {
         let current_shard = ShardId { origin: local_origin, ..shard };
@@ -102,14 +102,14 @@ fn check_move(
         ));
     }
     match target_status {
-        TargetStatus::Unreachable => Err(format!(
+        MoveTargetStatus::Unreachable => Err(format!(
             "node {target_node} is unreachable; start it, or choose another node for shard {shard}"
         )),
-        TargetStatus::Full => Err(format!(
+        MoveTargetStatus::Full => Err(format!(
             "the disk of node {target_node} is full (free space is at its reserve); free some space, or choose \
              another node for shard {shard}"
         )),
-        TargetStatus::Unknown | TargetStatus::Ready => Ok(()),
+        MoveTargetStatus::Unknown | MoveTargetStatus::Ready => Ok(()),
     }
 }
 
@@ -129,25 +129,28 @@ mod tests {
         let move_error = |origin, target| {
             check_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err()
         };
-        assert_eq!(move_error(origin(1, 2), TargetStatus::Ready), None);
+        assert_eq!(move_error(origin(1, 2), MoveTargetStatus::Ready), None);
         assert_eq!(
-            move_error(origin(1, 2), TargetStatus::Unknown),
+            move_error(origin(1, 2), MoveTargetStatus::Unknown),
             None,
             "placement says what it knows of it"
         );
         assert!(
-            move_error(origin(1, 2), TargetStatus::Unreachable)
+            move_error(origin(1, 2), MoveTargetStatus::Unreachable)
                 .expect("refused")
                 .contains("node 4 is unreachable")
         );
-        assert!(move_error(origin(1, 2), TargetStatus::Full).expect("refused").contains("at its reserve"));
-        let past_shard_error = move_error(origin(1, 1), TargetStatus::Ready).expect("refused");
+        assert!(
+            move_error(origin(1, 2), MoveTargetStatus::Full).expect("refused").contains("at its reserve")
+        );
+        let past_shard_error = move_error(origin(1, 1), MoveTargetStatus::Ready).expect("refused");
         let current_shard = ShardId { origin: origin(1, 2), no: ShardNo(3) };
         assert!(
             past_shard_error.contains(&current_shard.to_string()),
             "it says which to move: {past_shard_error}"
         );
-        // Another region's past shard is an ordinary mirror here.
-        assert_eq!(move_error(origin(2, 1), TargetStatus::Ready), None);
+        // A shard from an earlier incarnation of another region is an ordinary mirror in this region, so its replicas
+        // can be moved.
+        assert_eq!(move_error(origin(2, 1), MoveTargetStatus::Ready), None);
     }
 }

@@ -16,7 +16,8 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-/// Queue lengths in messages. A bulk message can be as large as a batch.
+/// Capacity of the control queue, in messages. The bulk queue is much shorter, because a bulk message can be as large
+/// as a batch.
 const CONTROL_QUEUE_LEN: usize = 16 * 1024;
 const BULK_QUEUE_LEN: usize = 4;
 /// Maximum size of a peer message. It must fit a chunk of frames, or a single frame as large as a batch.
@@ -24,8 +25,8 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// One control stream and one bulk stream.
 pub(crate) const STREAMS_PER_PEER: usize = 2;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A change in the state of a peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,9 +44,9 @@ struct SendQueue {
     sender: mpsc::Sender<v1::Word>,
 }
 
-/// A control or bulk stream that reconnects automatically.
+/// A stream of control messages or bulk data to another node of the region. It reconnects automatically.
 pub(crate) struct MessageStream {
-    session: watch::Receiver<Option<SendQueue>>,
+    send_queue_rx: watch::Receiver<Option<SendQueue>>,
     task: JoinHandle<()>,
 }
 
@@ -66,35 +67,35 @@ pub(crate) struct Connector {
 
 /// The control and bulk streams to one node.
 pub(crate) struct PeerConnection {
-    control: MessageStream,
-    bulk: MessageStream,
+    control_stream: MessageStream,
+    bulk_stream: MessageStream,
 }
 
 impl PeerConnection {
     pub fn new(connector: &Connector, node: NodeId) -> Self {
         Self {
-            control: MessageStream::new(connector, node, CONTROL_QUEUE_LEN),
-            bulk: MessageStream::new(connector, node, BULK_QUEUE_LEN),
+            control_stream: MessageStream::new(connector, node, CONTROL_QUEUE_LEN),
+            bulk_stream: MessageStream::new(connector, node, BULK_QUEUE_LEN),
         }
     }
 
-    /// Sends a control message on a best-effort basis. Senders that need a reply retry.
+    /// Sends a control message, with no guarantee of delivery. A caller that needs a reply must retry.
     pub fn send(&self, message: v1::word::Word) {
-        let session = self.control.session.borrow().clone();
+        let session = self.control_stream.send_queue_rx.borrow().clone();
         if let Some(session) = session {
             // Drop the message if the queue is full: the node is not reading, so keep-alive will close its connection.
             let _ = session.sender.try_send(v1::Word { word: Some(message) });
         }
     }
 
-    /// Sends a bulk message once there is queue space, and returns the generation of the connection used. The
-    /// generation changes whenever the connection breaks.
+    /// Sends a bulk message once there is queue space. Returns the generation of the connection used, a number that
+    /// changes whenever the connection breaks. Returns `None` if the connection is gone, in which case its messages may
+    /// be lost.
     ///
-    /// If `required_generation` is set, the message is sent only on that generation, so that no earlier message can be
-    /// missing. Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages
-    /// may be lost.
+    /// If `required_generation` is set, the message is sent only on the connection with that generation, which
+    /// guarantees that no earlier message was lost. Otherwise the call waits for a connection.
     pub async fn send_bulk(&self, message: v1::Word, required_generation: Option<u64>) -> Option<u64> {
-        let mut session_rx = self.bulk.session.clone();
+        let mut session_rx = self.bulk_stream.send_queue_rx.clone();
         let current_session = match required_generation {
             None => session_rx.wait_for(Option::is_some).await.ok()?.clone()?,
             Some(generation) => session_rx
@@ -108,27 +109,27 @@ impl PeerConnection {
 
     /// Whether the bulk stream is connected.
     pub fn is_connected(&self) -> bool {
-        self.bulk.session.borrow().is_some()
+        self.bulk_stream.send_queue_rx.borrow().is_some()
     }
 }
 
 impl MessageStream {
     fn new(connector: &Connector, node: NodeId, queue_len: usize) -> Self {
-        let (session_tx, session) = watch::channel(None);
+        let (session_tx, send_queue_rx) = watch::channel(None);
         let task = tokio::spawn(run(connector.clone(), node, queue_len, session_tx));
-        Self { session, task }
+        Self { send_queue_rx, task }
     }
 }
 
 async fn run(
     connector: Connector,
     node: NodeId,
-    queue_len: usize,
+    send_queue_capacity: usize,
     session_tx: watch::Sender<Option<SendQueue>>,
 ) {
     let mut consecutive_failures = 0u32;
     for connection_generation in 1.. {
-        let (sender, receiver) = mpsc::channel(queue_len);
+        let (sender, receiver) = mpsc::channel(send_queue_capacity);
         match open(&connector, node, receiver, None).await {
             Ok(responses) => {
                 consecutive_failures = 0;
@@ -137,7 +138,7 @@ async fn run(
                 let reason = run_until_broken(
                     &connector,
                     node,
-                    queue_len,
+                    send_queue_capacity,
                     connection_generation,
                     &session_tx,
                     responses,
@@ -154,8 +155,9 @@ async fn run(
             }
         }
         (connector.on_event)(node, PeerEvent::Broken);
-        let max_backoff = MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(consecutive_failures.min(6)));
-        let backoff = rand::rng().random_range(MIN_BACKOFF / 2..=max_backoff);
+        let backoff_ceiling = MAX_RECONNECT_BACKOFF
+            .min(MIN_RECONNECT_BACKOFF * 2u32.saturating_pow(consecutive_failures.min(6)));
+        let backoff = rand::rng().random_range(MIN_RECONNECT_BACKOFF / 2..=backoff_ceiling);
         tokio::time::sleep(backoff).await;
     }
 }
@@ -179,7 +181,7 @@ async fn run_until_broken(
             }
         };
         tokio::select! {
-            end_result = responses.message() => return describe_end(end_result),
+            end_result = responses.message() => return describe_disconnect(end_result),
             () = max_age_reached => {}
         }
         let (sender, receiver) = mpsc::channel(queue_len);
@@ -188,7 +190,7 @@ async fn run_until_broken(
         session_tx.send_replace(Some(SendQueue { connection_generation, sender }));
         match tokio::time::timeout(CONNECT_TIMEOUT, responses.message()).await {
             Ok(Ok(None)) => {}
-            Ok(end_result) => return describe_end(end_result),
+            Ok(end_result) => return describe_disconnect(end_result),
             Err(_) => return "the node stopped accepting messages".to_owned(),
         }
         let _ = drained_tx.send(());
@@ -196,11 +198,12 @@ async fn run_until_broken(
     }
 }
 
-fn describe_end(end_result: Result<Option<v1::Hello>, Status>) -> String {
+fn describe_disconnect(end_result: Result<Option<v1::Hello>, Status>) -> String {
     end_result.map_or_else(|status| status.message().to_owned(), |_| "the connection was closed".to_owned())
 }
 
-/// Connects and exchanges `Hello` messages. If `drained_rx` is set, queued messages are held back until it fires.
+/// Connects to `node` and exchanges `Hello` messages. If `drained_rx` is set, the messages queued in `receiver` are not
+/// sent until `drained_rx` fires.
 async fn open(
     connector: &Connector,
     node: NodeId,
@@ -223,28 +226,29 @@ async fn handshake(
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let hello = v1::Word { word: Some(v1::word::Word::Hello(connector.identity.to_hello())) };
-    let wait_for_drain = async move {
+    let drain_future = async move {
         if let Some(drained_rx) = drained_rx
             && drained_rx.await.is_err()
         {
-            // The old connection did not close cleanly, so never send on its replacement.
+            // The old connection did not close cleanly. Wait forever, so that nothing after `Hello` is sent on this
+            // new connection.
             std::future::pending::<()>().await;
         }
         None
     };
     let opening_messages =
-        stream::iter([hello]).chain(stream::once(wait_for_drain).filter_map(std::future::ready));
-    let outbound = opening_messages.chain(ReceiverStream::new(receiver));
-    let response = client.speak(outbound).await.map_err(|status| status.message().to_owned())?;
+        stream::iter([hello]).chain(stream::once(drain_future).filter_map(std::future::ready));
+    let outbound_messages = opening_messages.chain(ReceiverStream::new(receiver));
+    let response = client.speak(outbound_messages).await.map_err(|status| status.message().to_owned())?;
     let mut responses = response.into_inner();
     let hello = responses.message().await.map_err(|status| status.message().to_owned())?;
-    let peer =
+    let peer_hello =
         PeerHello::parse(&hello.ok_or("the node did not send Hello")?).map_err(|error| error.to_string())?;
-    peer.check_compatible(&connector.identity).map_err(|error| error.to_string())?;
-    (connector.peer_validator)(&peer).map_err(|error| error.to_string())?;
-    peer.check_neighbour(&connector.identity).map_err(|error| error.to_string())?;
-    if peer.identity.node != node {
-        return Err(format!("its address leads to node {}", peer.identity.node));
+    peer_hello.check_compatible(&connector.identity).map_err(|error| error.to_string())?;
+    (connector.peer_validator)(&peer_hello).map_err(|error| error.to_string())?;
+    peer_hello.check_same_region_incarnation(&connector.identity).map_err(|error| error.to_string())?;
+    if peer_hello.identity.node != node {
+        return Err(format!("its address leads to node {}", peer_hello.identity.node));
     }
     Ok(responses)
 }

@@ -7,7 +7,7 @@ use meridian_types::NodeId;
 
 use crate::region::Region;
 
-/// Nodes connect to each other within this time after one of them starts.
+/// Maximum time that two nodes are expected to need to connect to each other after one of them starts.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The liveness of a node of the region.
@@ -21,31 +21,31 @@ pub enum Presence {
     Joining,
     /// The node was admitted but has not connected.
     Absent,
-    /// This node has not listened for heartbeats for long enough to tell.
+    /// The peer's state is unknown, because this node only recently started listening for heartbeats.
     Unknown,
 }
 
 /// The local observations from which a peer's [`Presence`] is derived.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerObservation {
-    /// Whether the peer is a member in placement.
+    /// Whether the region's placement lists the peer as a member.
     pub is_placement_member: bool,
-    /// Whether the peer became a member after this node started listening.
-    pub joined_later: bool,
+    /// Whether the peer joined the placement group after this node started listening for heartbeats.
+    pub joined_since_listening_began: bool,
     /// Time since the peer's last heartbeat, or `None` if there has been none.
     pub heartbeat_age: Option<Duration>,
     /// How long this node has been listening for heartbeats.
-    pub listening_for: Duration,
+    pub listening_duration: Duration,
 }
 
 impl PeerObservation {
-    pub fn presence(self, dead_after: Duration) -> Presence {
+    pub fn compute_presence(self, dead_after: Duration) -> Presence {
         let is_recent = self.heartbeat_age.is_some_and(|heartbeat_age| heartbeat_age < dead_after);
         match (self.is_placement_member, self.heartbeat_age) {
             (true, _) if is_recent => Presence::Live,
             (true, Some(_)) => Presence::Dead,
-            (true, None) if self.joined_later => Presence::Joining,
-            (true, None) if self.listening_for < DISCOVERY_TIMEOUT.max(dead_after) => Presence::Unknown,
+            (true, None) if self.joined_since_listening_began => Presence::Joining,
+            (true, None) if self.listening_duration < DISCOVERY_TIMEOUT.max(dead_after) => Presence::Unknown,
             (true, None) => Presence::Dead,
             (false, _) if is_recent => Presence::Joining,
             (false, _) => Presence::Absent,
@@ -55,20 +55,21 @@ impl PeerObservation {
 
 impl Region {
     /// Returns the liveness of a node of this region.
-    pub fn presence(&self, node: NodeId) -> Presence {
+    pub fn compute_presence(&self, node: NodeId) -> Presence {
         if node == self.0.identity.node {
             return Presence::Live;
         }
         let initial_members = self.0.initial_members.lock();
         let observation = PeerObservation {
             is_placement_member: self.placement().node(node).is_some(),
-            joined_later: initial_members.recorded_at.is_some() && !initial_members.nodes.contains(&node),
+            joined_since_listening_began: initial_members.recorded_at.is_some()
+                && !initial_members.nodes.contains(&node),
             heartbeat_age: self.heartbeat_age(node),
-            listening_for: initial_members
+            listening_duration: initial_members
                 .recorded_at
                 .map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
         };
-        observation.presence(self.0.config.dead_after)
+        observation.compute_presence(self.0.config.dead_node_timeout)
     }
 }
 
@@ -78,36 +79,36 @@ mod tests {
 
     const DEAD_AFTER: Duration = Duration::from_secs(1);
 
-    fn presence(
+    fn compute_presence(
         is_placement_member: bool,
-        joined_later: bool,
+        joined_since_listening_began: bool,
         heartbeat_age_ms: Option<u64>,
         listening_for: u64,
     ) -> Presence {
         let heartbeat_age = heartbeat_age_ms.map(Duration::from_millis);
         PeerObservation {
             is_placement_member,
-            joined_later,
+            joined_since_listening_began,
             heartbeat_age,
-            listening_for: Duration::from_secs(listening_for),
+            listening_duration: Duration::from_secs(listening_for),
         }
-        .presence(DEAD_AFTER)
+        .compute_presence(DEAD_AFTER)
     }
 
     #[test]
     fn joining_node_is_not_dead() {
         let observations = [(false, None), (false, Some(50)), (true, Some(50))];
-        let presences =
-            observations.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
+        let presences = observations
+            .map(|(is_placed, heartbeat_age)| compute_presence(is_placed, is_placed, heartbeat_age, 900));
         assert_eq!(presences, [Presence::Absent, Presence::Joining, Presence::Live]);
-        assert_eq!(presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
-        assert_eq!(presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");
+        assert_eq!(compute_presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
+        assert_eq!(compute_presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");
     }
 
     #[test]
     fn reports_unknown_instead_of_dead_just_after_start() {
-        assert_eq!(presence(true, false, None, 3), Presence::Unknown);
-        assert_eq!(presence(true, false, None, 4), Presence::Dead);
-        assert_eq!(presence(true, false, Some(10), 0), Presence::Live);
+        assert_eq!(compute_presence(true, false, None, 3), Presence::Unknown);
+        assert_eq!(compute_presence(true, false, None, 4), Presence::Dead);
+        assert_eq!(compute_presence(true, false, Some(10), 0), Presence::Live);
     }
 }

@@ -10,18 +10,20 @@ use crate::region::Region;
 const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Region {
-    /// Waits until every shard that this region writes is ready here: it is placed on other nodes, or its local replica
-    /// leads, follows or is known to be damaged. A follower in the replica set must first catch up, or readers would
-    /// wrongly be told that they have reached the end.
+    /// Waits until every shard that this region writes is ready on this node. A shard is ready if it is placed only on
+    /// other nodes, or if its local replica leads, follows or is known to be damaged.
+    ///
+    /// A follower in the replica set must also have caught up. Otherwise readers would wrongly be told that they have
+    /// reached the end of a lane.
     pub async fn wait_until_ready(&self, host: &ShardHost) {
         let local_origin_shards =
             host.all_shards().into_iter().filter(|shard| shard.id.origin == host.local_origin());
         for shard in local_origin_shards {
             let mut progress_rx = shard.watch_progress();
             while !self.is_placed_elsewhere(shard.id) {
-                let state = self.placement();
+                let placement = self.placement();
                 let is_member =
-                    state.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));
+                    placement.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));
                 let wait_for_ready = progress_rx.wait_for(|progress| {
                     let is_following =
                         progress.followed_leader.is_some() && (progress.is_caught_up || !is_member);

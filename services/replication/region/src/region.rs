@@ -36,11 +36,11 @@ const MAX_GAPS_PER_MESSAGE: usize = 1000;
 pub struct RegionConfig {
     pub heartbeat_interval: Duration,
     /// A node without a heartbeat for this long counts as dead.
-    pub dead_after: Duration,
+    pub dead_node_timeout: Duration,
     /// The replicas of a node that is dead for longer than this are recreated elsewhere.
     pub replica_rebuild_delay: Duration,
-    /// Maximum bytes of replicated frames that may wait to be written to this node's disk before it stops reading from
-    /// peers.
+    /// Maximum bytes of replicated frames that may wait to be written to this node's disk. At this limit, the node
+    /// stops reading from its peers.
     pub max_queued_replication_bytes: u64,
     /// The `host:port` at which Kafka clients reach this node, or `None` if it does not serve them.
     pub kafka_address: Option<String>,
@@ -59,9 +59,9 @@ pub enum Route {
 
 /// A handle to this node's view of its region. Cheap to clone.
 #[derive(Clone)]
-pub struct Region(pub(crate) Arc<Inner>);
+pub struct Region(pub(crate) Arc<RegionInner>);
 
-pub(crate) struct Inner {
+pub(crate) struct RegionInner {
     pub identity: NodeIdentity,
     pub config: RegionConfig,
     /// When this process began to listen for heartbeats.
@@ -80,23 +80,24 @@ pub(crate) struct Inner {
     connector: OnceLock<Connector>,
     connections: RwLock<BTreeMap<NodeId, Arc<PeerConnection>>>,
     feeds: FollowerFeeds,
-    peer_status: RwLock<BTreeMap<NodeId, PeerStatus>>,
-    pub inbound_streams: OpenStreams,
+    peer_status_by_node: RwLock<BTreeMap<NodeId, PeerStatus>>,
+    pub inbound_streams: OpenStreamCounts,
     pub initial_members: Mutex<InitialMembers>,
-    /// Damaged shards for which a task is already querying placement.
+    /// Shards with a damaged local replica for which a task is already reading the latest epoch from the placement
+    /// group.
     pub pending_epoch_reads: Mutex<BTreeSet<ShardId>>,
 }
 
 /// Counts the open inbound streams of each peer.
 #[derive(Default)]
-pub(crate) struct OpenStreams(Mutex<BTreeMap<NodeId, usize>>);
+pub(crate) struct OpenStreamCounts(Mutex<BTreeMap<NodeId, usize>>);
 
-impl OpenStreams {
+impl OpenStreamCounts {
     pub fn increment(&self, node: NodeId) {
         *self.0.lock().entry(node).or_default() += 1;
     }
 
-    /// Records a closed stream and returns how many remain.
+    /// Records that one of `node`'s RPC streams has closed, and returns how many are still open.
     pub fn decrement(&self, node: NodeId) -> usize {
         let mut open_counts = self.0.lock();
         let open_stream_count = open_counts.entry(node).or_default();
@@ -130,7 +131,7 @@ impl Region {
         shard_catalog: Arc<dyn ShardCatalog>,
     ) -> (Self, mpsc::UnboundedReceiver<AgentEvent>) {
         let (on_event, receiver) = mpsc::unbounded_channel();
-        let region = Self(Arc::new(Inner {
+        let region = Self(Arc::new(RegionInner {
             identity: identity.clone(),
             config,
             started_at: Instant::now(),
@@ -147,8 +148,8 @@ impl Region {
             connector: OnceLock::new(),
             connections: RwLock::default(),
             feeds: FollowerFeeds::default(),
-            peer_status: RwLock::default(),
-            inbound_streams: OpenStreams::default(),
+            peer_status_by_node: RwLock::default(),
+            inbound_streams: OpenStreamCounts::default(),
             initial_members: Mutex::default(),
             pending_epoch_reads: Mutex::default(),
         }));
@@ -184,7 +185,8 @@ impl Region {
         &self.0.gaps
     }
 
-    /// Registers the inbound links, so that this node can report as a relay whether it is up to date.
+    /// Registers this node's inbound links. When the node relays another region's events, it uses the links to report
+    /// whether its own mirror is up to date.
     pub fn set_links(&self, links: &Arc<Links>) {
         let _ = self.0.links.set(Arc::downgrade(links));
     }
@@ -192,11 +194,11 @@ impl Region {
     /// Opens a connection to each node in placement and closes all others.
     pub(crate) fn sync_connections(&self) {
         let Some(connector) = self.0.connector.get() else { return };
-        let state = self.placement();
-        self.0.initial_members.lock().record(state.nodes().map(|(node, _)| node));
+        let placement = self.placement();
+        self.0.initial_members.lock().record(placement.nodes().map(|(node, _)| node));
         let mut connections = self.0.connections.write();
         let mut previous_connections = std::mem::take(&mut *connections);
-        for (node, _) in state.nodes().filter(|(node, _)| *node != self.0.identity.node) {
+        for (node, _) in placement.nodes().filter(|(node, _)| *node != self.0.identity.node) {
             let connection = previous_connections
                 .remove(&node)
                 .unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
@@ -232,7 +234,8 @@ impl Region {
         }
     }
 
-    /// Whether this node has applied all known surviving frames of the shard's earlier incarnations.
+    /// Whether this node has applied all of the shard's frames from earlier region incarnations that are known to have
+    /// survived the restore.
     pub(crate) fn has_recovered(&self, shard: ShardId) -> bool {
         let applied_seq = |past_shard| Some(self.0.shard_host.get()?.get(past_shard)?.progress().applied);
         has_recovered(&self.0.shard_catalog.recovery_targets(shard), applied_seq)
@@ -245,9 +248,9 @@ impl Region {
 
     /// Returns the number of shards without a known, responsive leader.
     pub fn leaderless_shard_count(&self) -> usize {
-        let progress = |shard| Some(self.0.shard_host.get()?.get(shard)?.progress());
+        let shard_progress = |shard| Some(self.0.shard_host.get()?.get(shard)?.progress());
         let has_leader = |shard, row: &ShardRow| {
-            let local_progress = progress(shard);
+            let local_progress = shard_progress(shard);
             let elected_leader = row.leader().map(|elected| elected.node);
             let followed_leader = local_progress
                 .as_ref()
@@ -267,9 +270,12 @@ impl Region {
 
     /// Fails the publishes that were forwarded to nodes that no longer lead.
     pub(crate) fn expire_forwards(&self) {
-        let state = self.placement();
-        let leader_of = |shard| state.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
-        self.0.pending_forwards.expire_deposed(Instant::now(), leader_of, |node| self.is_responsive(node));
+        let placement = self.placement();
+        let leader_of =
+            |shard| placement.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
+        self.0
+            .pending_forwards
+            .expire_for_deposed_leaders(Instant::now(), leader_of, |node| self.is_responsive(node));
     }
 
     /// Forwards a batch to a shard's leader on another node, preserving the order of one caller's batches per node. The
@@ -315,13 +321,13 @@ impl Region {
         if node == self.0.identity.node {
             return self.0.shard_host.get().is_some_and(|host| host.is_full());
         }
-        self.0.peer_status.read().get(&node).is_some_and(|status| status.is_disk_full)
+        self.0.peer_status_by_node.read().get(&node).is_some_and(|status| status.is_disk_full)
     }
 
     /// Whether a shard's leader has a full disk, or too few members have space to form a majority.
     pub fn is_out_of_space(&self, shard: ShardId) -> bool {
-        let state = self.placement();
-        let Some(row) = state.shard(shard) else { return false };
+        let placement = self.placement();
+        let Some(row) = placement.shard(shard) else { return false };
         let has_space = |node: &&NodeId| !self.is_disk_full(**node);
         row.leader().is_some_and(|elected| self.is_disk_full(elected.node))
             || row.members.iter().filter(has_space).count() < majority_size(&row.members)
@@ -338,14 +344,15 @@ impl Region {
         extensions: &Extensions,
     ) -> Result<NodeId, ApiError> {
         let peer = self.validate_hello(hello, extensions)?;
-        peer.check_neighbour(&self.0.identity)?;
+        peer.check_same_region_incarnation(&self.0.identity)?;
         Ok(peer.identity.node)
     }
 
     /// Validates the `Hello` of a node of any region.
     ///
     /// # Errors
-    /// As for [`Region::validate_region_peer`], without the region checks.
+    /// Fails if the `Hello` is invalid, the sender is incompatible with this node, or the peer validator rejects the
+    /// sender.
     pub fn validate_cluster_peer(
         &self,
         hello: &v1::Hello,
@@ -364,19 +371,20 @@ impl Region {
     /// Whether a node is this one or has sent a heartbeat within `dead_after`.
     pub fn is_live(&self, node: NodeId) -> bool {
         node == self.0.identity.node
-            || self.heartbeat_age(node).is_some_and(|age| age < self.0.config.dead_after)
+            || self.heartbeat_age(node).is_some_and(|age| age < self.0.config.dead_node_timeout)
     }
 
     /// Returns the time since a node's last heartbeat, or `None` if there has been none.
     pub(crate) fn heartbeat_age(&self, node: NodeId) -> Option<Duration> {
-        self.0.peer_status.read().get(&node).map(|status| status.received_at.elapsed())
+        self.0.peer_status_by_node.read().get(&node).map(|status| status.received_at.elapsed())
     }
 
     /// Returns the `host:port` of each live node of the region that serves Kafka clients.
     pub fn kafka_addresses(&self) -> BTreeMap<NodeId, String> {
-        let status = self.0.peer_status.read();
-        let live_peers =
-            status.iter().filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_after);
+        let status = self.0.peer_status_by_node.read();
+        let live_peers = status
+            .iter()
+            .filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_node_timeout);
         let peer_addresses =
             live_peers.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
         peer_addresses
@@ -387,25 +395,26 @@ impl Region {
     /// Returns the regions that a peer last reported to mirror without a backlog.
     pub(crate) fn up_to_date_regions_of(&self, node: NodeId) -> BTreeSet<RegionName> {
         self.0
-            .peer_status
+            .peer_status_by_node
             .read()
             .get(&node)
             .map(|status| status.up_to_date_regions.clone())
             .unwrap_or_default()
     }
 
-    /// Whether all live peers that report a catalog revision have reached `revision`.
+    /// Whether all live peers have applied catalog revision `revision`. Peers that report no revision are ignored.
     pub fn peers_have_applied(&self, revision: u64) -> bool {
-        let dead_after = self.0.config.dead_after;
-        let status = self.0.peer_status.read();
-        let mut live_peers = status.values().filter(|status| status.received_at.elapsed() < dead_after);
+        let peer_dead_timeout = self.0.config.dead_node_timeout;
+        let status = self.0.peer_status_by_node.read();
+        let mut live_peers =
+            status.values().filter(|status| status.received_at.elapsed() < peer_dead_timeout);
         live_peers
             .all(|status| status.catalog_revision.is_none_or(|applied_revision| applied_revision >= revision))
     }
 
-    /// Whether a shard's leader can look up a batch without storing it.
+    /// Whether a shard's leader can be asked if it already has a batch, without storing the batch if it does not.
     pub fn supports_batch_lookup(&self, shard: ShardId) -> bool {
-        supports_batch_lookup(&self.route(shard), &self.0.peer_status.read())
+        supports_batch_lookup(&self.route(shard), &self.0.peer_status_by_node.read())
     }
 
     /// Whether a node is neither a voter nor a learner in the placement group, as known locally.
@@ -421,12 +430,12 @@ impl Region {
 
     /// Returns the placement group's voters and leader from the local Raft state, committed or not. `None` if the group
     /// has stopped.
-    pub async fn group_config(&self) -> Option<QuorumStatus> {
+    pub async fn placement_quorum_status(&self) -> Option<QuorumStatus> {
         self.0.placement.quorum_status_of(self.0.identity.node, Duration::ZERO).await
     }
 
     /// Returns the placement group's local status and its recently observed leader, without waiting.
-    pub fn group_status(&self) -> (Status, Option<NodeId>) {
+    pub fn placement_group_status(&self) -> (Status, Option<NodeId>) {
         (self.0.placement.status(), self.0.placement.leader())
     }
 
@@ -436,7 +445,7 @@ impl Region {
     }
 }
 
-impl Inner {
+impl RegionInner {
     pub fn connection(&self, node: NodeId) -> Option<Arc<PeerConnection>> {
         self.connections.read().get(&node).cloned()
     }
@@ -455,14 +464,14 @@ impl Inner {
         }
     }
 
-    /// Returns the origin that this region writes as, or `None` before its shards are open.
+    /// Returns this region's current origin (its id and incarnation), or `None` before the node's shards are open.
     pub fn local_origin(&self) -> Option<Origin> {
         Some(self.shard_host.get()?.local_origin())
     }
 
     /// Stores the status from a peer's heartbeat.
     pub fn record_heartbeat(&self, node: NodeId, status: PeerStatus) {
-        self.peer_status.write().insert(node, status);
+        self.peer_status_by_node.write().insert(node, status);
     }
 
     fn on_peer_event(&self, node: NodeId, event: PeerEvent) {
@@ -473,14 +482,15 @@ impl Inner {
                 self.send_durability_and_gaps(node);
             }
             PeerEvent::Broken => {
-                self.pending_forwards.fail_node(node);
+                self.pending_forwards.fail_forwards_to(node);
                 let _ = self.agent_events.send(AgentEvent::Suspect(node));
             }
         }
     }
 
-    /// Tells a newly connected node which shards this node leads, so that its followers repeat their requests. Replies
-    /// to their earlier requests may have been lost, because the peer sees the connection open first.
+    /// Tells a newly connected node which shards this node leads, so that the follower replicas on that node repeat
+    /// their requests. Replies to their earlier requests may have been lost, because that node sees the connection as
+    /// open before this node does.
     fn reannounce_leadership(&self, node: NodeId) {
         let Some(host) = self.shard_host.get() else { return };
         for shard in host.all_shards() {
@@ -496,7 +506,7 @@ impl Inner {
     /// just started knows neither, and each link reports to only one node.
     fn send_durability_and_gaps(&self, node: NodeId) {
         for (shard, region, mark) in self.durable_marks.all_marks() {
-            self.send(node, durable_to_wire(shard, &region, mark));
+            self.send(node, durable_mark_to_wire(shard, &region, mark));
         }
         for gaps in self.gaps.all_gaps().chunks(MAX_GAPS_PER_MESSAGE) {
             self.send(node, v1::word::Word::Gaps(gaps::to_wire(gaps)));
@@ -511,28 +521,28 @@ impl Inner {
         tokio::spawn(async move {
             for shard in shards {
                 if shard.progress().followed_leader.is_some_and(|(leader, _)| leader == node) {
-                    shard.notify_connected(node).await;
+                    shard.notify_peer_connected(node).await;
                 }
             }
         });
     }
 }
 
-fn durable_to_wire(shard: ShardId, region: &RegionName, mark: DurableMark) -> v1::word::Word {
-    let mark = v1::DurableMark {
+fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableMark) -> v1::word::Word {
+    let wire_mark = v1::DurableMark {
         shard: Some(shard.into()),
-        seq: mark.seq.0,
-        events: mark.totals.events,
-        bytes: mark.totals.bytes,
-        hosting_incarnation: mark.incarnation_and_epoch.0,
-        leader_epoch: mark.incarnation_and_epoch.1.0,
+        seq: wire_mark.seq.0,
+        events: wire_mark.totals.events,
+        bytes: wire_mark.totals.payload_bytes,
+        hosting_incarnation: wire_mark.incarnation_and_epoch.0,
+        leader_epoch: wire_mark.incarnation_and_epoch.1.0,
     };
-    v1::word::Word::Durable(v1::RegionDurable { region: region.to_string(), mark: Some(mark) })
+    v1::word::Word::Durable(v1::RegionDurable { region: region.to_string(), mark: Some(wire_mark) })
 }
 
 impl RegionPeers for Region {
     fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
-        self.0.broadcast(&durable_to_wire(shard, region, mark));
+        self.0.broadcast(&durable_mark_to_wire(shard, region, mark));
     }
 
     fn is_placed_elsewhere(&self, shard: ShardId) -> bool {
@@ -542,23 +552,23 @@ impl RegionPeers for Region {
 
     fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
-        let mut holders = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
-        holders.retain(|node| *node != local_node);
+        let mut other_voters = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
+        other_voters.retain(|node| *node != local_node);
         // Do not refer remote regions to an unresponsive node unless there is no other.
-        if holders.iter().any(|node| self.is_responsive(*node)) {
-            holders.retain(|node| self.is_responsive(*node));
+        if other_voters.iter().any(|node| self.is_responsive(*node)) {
+            other_voters.retain(|node| self.is_responsive(*node));
         }
-        holders
+        other_voters
     }
 
     fn is_up_to_date(&self, shard: ShardId) -> bool {
-        self.has_all_acked(shard)
+        self.has_all_acked_frames(shard)
     }
 }
 
 /// The transport for replica messages. The reference is weak, because the region owns the shards, which own this
 /// sender.
-struct ReplicaSender(Weak<Inner>);
+struct ReplicaSender(Weak<RegionInner>);
 
 impl Peers for ReplicaSender {
     fn send(&self, shard: ShardId, target_node: NodeId, message: Message) {
@@ -587,15 +597,15 @@ impl Peers for ReplicaSender {
     }
 }
 
-/// Whether the shard's leader can look up a batch without storing it. Nodes of release 0.1.0, which report no catalog
-/// revision, cannot.
+/// Whether the shard's leader can look up a batch without storing the batch. Nodes of release 0.1.0 lack this lookup,
+/// and are recognised because they report no catalog revision.
 fn supports_batch_lookup(route: &Route, status: &BTreeMap<NodeId, PeerStatus>) -> bool {
-    let is_newer_release = |status: &PeerStatus| status.catalog_revision.is_some();
+    let has_batch_lookup = |status: &PeerStatus| status.catalog_revision.is_some();
     match route {
         Route::Local(_) => true,
-        Route::Remote(leader) => status.get(leader).is_none_or(is_newer_release),
-        // Without a leader, every peer must support it, because any of them may be elected.
-        Route::NoLeader => status.values().all(is_newer_release),
+        Route::Remote(leader) => status.get(leader).is_none_or(has_batch_lookup),
+        // Without a leader, every peer must support batch lookups, because any peer may be elected.
+        Route::NoLeader => status.values().all(has_batch_lookup),
     }
 }
 

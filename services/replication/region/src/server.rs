@@ -25,7 +25,7 @@ use crate::region::{PeerStatus, Region};
 /// How often to recheck the volume's write queue while it exceeds `max_queued_replication_bytes`.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The gRPC service for the region's other nodes.
+/// The gRPC service that this node provides to the other nodes of its region.
 #[derive(Clone)]
 pub struct RegionServer(Region);
 
@@ -80,7 +80,7 @@ impl v1::region_service_server::RegionService for RegionServer {
             }
             let reason = result.err().unwrap_or_else(|| "the connection was closed".to_owned());
             tracing::info!(%node, reason, "a node in this region closed its connection");
-            region.0.pending_forwards.fail_node(node);
+            region.0.pending_forwards.fail_forwards_to(node);
             let _ = region.0.agent_events.send(AgentEvent::Suspect(node));
             drop(responses);
         });
@@ -130,7 +130,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let kafka_address = Some(heartbeat.kafka.clone()).filter(|address| !address.is_empty());
             let heartbeat = convert::heartbeat_from_wire(&heartbeat)?;
             if heartbeat.node == node {
-                let (received_at, is_disk_full) = (Instant::now(), heartbeat.disk_full);
+                let (received_at, is_disk_full) = (Instant::now(), heartbeat.is_disk_full);
                 inner.record_heartbeat(
                     node,
                     PeerStatus {
@@ -244,7 +244,7 @@ fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<()
     })?;
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
     let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
-    let totals = ShardTotals { events: mark.events, bytes: mark.bytes };
+    let totals = ShardTotals { events: mark.events, payload_bytes: mark.bytes };
     region.0.durable_marks.report(
         shard,
         &name,

@@ -9,8 +9,8 @@ use meridian_types::RegionName;
 
 use crate::region::Region;
 
-/// Builds a lookup of the nodes of all regions except `local_region`.
-pub fn remote_nodes(local_region: RegionName, catalog: CatalogHandle) -> KnownNodes {
+/// Returns a function that lists the catalog's current nodes in all regions except `local_region`.
+pub fn remote_nodes_lookup(local_region: RegionName, catalog: CatalogHandle) -> KnownNodes {
     Arc::new(move || {
         let state = catalog.state();
         let to_remote_source = |node: &Arc<NodeRow>| {
@@ -29,15 +29,15 @@ pub fn repair_sources(local_region: RegionName, region: Region, catalog: Catalog
         let members = placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
         // Include the region's other nodes, because a former replica still has the frames it applied and may be the
         // only node that does.
-        let others = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
-        let nodes = members.iter().copied().chain(others);
+        let non_member_nodes = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
+        let nodes = members.iter().copied().chain(non_member_nodes);
         let mut sources: Vec<Source> =
             nodes.map(|node| Source { region: local_region.clone(), node }).collect();
         let state = catalog.state();
-        let mut others: Vec<_> =
+        let mut non_member_nodes: Vec<_> =
             state.regions().filter(|remote_region| remote_region.name != local_region).collect();
-        others.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
-        for remote_region in others {
+        non_member_nodes.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
+        for remote_region in non_member_nodes {
             let nodes = state.nodes().filter(|node| node.region == remote_region.id).map(|node| node.id);
             sources.extend(nodes.map(|node| Source { region: remote_region.name.clone(), node }));
         }

@@ -1,9 +1,10 @@
 //! Prevents two clusters bootstrapped with the same UUID from serving side by side.
 //!
-//! A founder's configuration names only the other founders, so after losing its disk it cannot ask the nodes that were
-//! added later. Those nodes contact the founder instead. Their Raft messages name the founder's old disk, which stops
-//! it from bootstrapping again ([`existing_member`]). If they were unreachable at that time, the newer cluster stops at
-//! the first contact ([`wait_until_superseded`]).
+//! A founder's configuration names only the other founders, so a founder that has lost its disk cannot ask the nodes
+//! that were added later whether the cluster exists. Those nodes contact the founder instead. Their Raft messages
+//! identify the founder's old disk, so the founder does not bootstrap again ([`existing_member`]). If those nodes were
+//! unreachable and the founder did bootstrap a second cluster, the second cluster stops as soon as one of those nodes
+//! contacts it ([`wait_until_superseded`]).
 
 use std::time::Duration;
 
@@ -12,13 +13,13 @@ use meridian_metadata::{CatalogHandle, GroupHandle, StateMachine};
 use meridian_mirror::NodeIdentity;
 use meridian_types::{ClusterUuid, NodeId};
 
-/// Interval and timeout of the messages that tell a founder that the cluster exists. Well below the default of
-/// `cluster.founding_delay`.
+/// How often a founder is told that the cluster already exists, and the timeout of each such message. Well below the
+/// default of `cluster.founding_delay`.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns a node of the existing `cluster` that sent a Raft message to this node's address, but expected another disk
-/// there.
-pub(crate) fn existing_member(
+/// Returns the sender of a Raft message from `cluster` that reached this node's address but was meant for another disk.
+/// Such a message shows that the cluster already exists.
+pub(crate) fn find_conflicting_member(
     cluster: ClusterUuid,
     group: &GroupHandle<impl StateMachine>,
 ) -> Option<NodeId> {
@@ -44,9 +45,11 @@ pub(crate) async fn wait_until_superseded(identity: &NodeIdentity, catalog: &Cat
     }
 }
 
-/// Periodically contacts a founder, so that a founder that lost its disk learns that the cluster exists. Raft alone is
-/// not enough, because learners contact no one and removed nodes are not contacted. `founders` lists their IDs and peer
-/// addresses.
+/// Periodically contacts a founder, so that a founder that lost its disk learns that the cluster exists. `founders`
+/// lists the founders' IDs and peer addresses.
+///
+/// Raft traffic alone is not enough, because learners initiate no messages, and no messages are sent to a founder that
+/// was removed.
 pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogHandle) {
     loop {
         let founder = founder_to_contact(&founders, &catalog.state());
@@ -57,9 +60,11 @@ pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogH
     }
 }
 
-/// Picks the founder to notify that the cluster exists. One suffices, because a bootstrap needs all founders. Prefers
-/// current members to removed nodes, and skips addresses that another node has taken over, since those get ordinary
-/// Raft traffic.
+/// Picks the founder to notify that the cluster already exists. Notifying one founder is enough, because a second
+/// bootstrap would need all founders.
+///
+/// Prefers current members to removed nodes. Skips a founder whose address now belongs to another node, because that
+/// address already gets ordinary Raft traffic.
 fn founder_to_contact(founders: &[(NodeId, String)], state: &Catalog) -> Option<NodeId> {
     let is_address_reassigned =
         |id: NodeId, address: &str| state.nodes().any(|node| node.id != id && node.peer_address == address);

@@ -21,12 +21,12 @@ pub fn build_catalog(regions: &[&str]) -> Catalog {
         added_after_genesis: false,
         replaces: None,
     };
-    let region =
+    let to_region_row =
         |(id, region): (u16, &&str)| RegionRow::first_incarnation(RegionId(id), region_name(region), 4);
     let genesis = Genesis {
         cluster: ClusterUuid::default(),
         feature_level: MAX_FEATURE_LEVEL,
-        regions: (1..).zip(regions).map(region).collect(),
+        regions: (1..).zip(regions).map(to_region_row).collect(),
         nodes: (1..).zip(regions).map(node).collect(),
     };
     let mut catalog = Catalog::default();

@@ -8,30 +8,31 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::time::{Instant, sleep_until};
 
-/// Maximum bytes in flight in each direction. Throughput is limited to this divided by the delay: 1.6 GB/s at 40 ms.
-pub const WINDOW_BYTES: usize = 64 << 20;
+/// Maximum bytes in flight in each direction. Throughput cannot exceed this window divided by the one-way delay: 1.6
+/// GB/s at 40 ms.
+pub const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 
 const READ_CHUNK_BYTES: usize = 64 << 10;
 /// Capacity of the in-memory pipe between the local end and the forwarding task.
-const PIPE_BYTES: usize = 256 << 10;
+const PIPE_CAPACITY_BYTES: usize = 256 << 10;
 const MAX_CHUNKS_PER_WRITE: usize = 32;
 
 /// Wraps a stream so that bytes arrive `delay` after they were written, in each direction.
 ///
 /// Requires a tokio runtime. Two tasks forward the bytes, and exit when either side closes.
-pub fn delayed<S>(remote: S, delay: Duration) -> DuplexStream
+pub fn add_delay<S>(remote: S, delay: Duration) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    delayed_with_window(remote, delay, WINDOW_BYTES)
+    delayed_with_window(remote, delay, MAX_IN_FLIGHT_BYTES)
 }
 
-/// Like [`delayed`], with a custom limit instead of [`WINDOW_BYTES`].
+/// Like [`delayed`], but allows `window_bytes` in flight in each direction instead of [`MAX_IN_FLIGHT_BYTES`].
 pub(super) fn delayed_with_window<S>(remote: S, delay: Duration, window_bytes: usize) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (local, inner) = tokio::io::duplex(PIPE_BYTES);
+    let (local, inner) = tokio::io::duplex(PIPE_CAPACITY_BYTES);
     let (inner_read, inner_write) = tokio::io::split(inner);
     let (remote_read, remote_write) = tokio::io::split(remote);
     tokio::spawn(forward(inner_read, remote_write, delay, window_bytes));

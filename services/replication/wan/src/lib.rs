@@ -17,25 +17,25 @@ use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
-pub use delay::{WINDOW_BYTES, delayed};
+pub use delay::{MAX_IN_FLIGHT_BYTES, add_delay};
 
 use crate::socket_buffers::enlarge_receive_buffer;
 
 /// Dials peers with a simulated round-trip time.
 #[derive(Clone, Debug)]
 pub struct WanConnector {
-    round_trip: Duration,
+    simulated_round_trip: Duration,
 }
 
 impl WanConnector {
     /// Creates a connector. A `round_trip` of zero gives plain TCP.
-    pub const fn new(round_trip: Duration) -> Self {
-        Self { round_trip }
+    pub const fn new(simulated_round_trip: Duration) -> Self {
+        Self { simulated_round_trip }
     }
 
     /// The simulated round-trip time, or zero if there is none.
-    pub const fn round_trip(&self) -> Duration {
-        self.round_trip
+    pub const fn simulated_round_trip(&self) -> Duration {
+        self.simulated_round_trip
     }
 
     /// Dials `http://host:port`, and enlarges the receive buffer if `receive_buffer_bytes` is set.
@@ -53,26 +53,27 @@ impl WanConnector {
         }
     }
 
-    /// Like [`Self::connect_to`], for `host:port`. On a simulated WAN, connecting also takes one round trip.
+    /// Connects to `authority` (`host:port`), like [`Self::connect_to`]. On a simulated WAN, connecting also takes one
+    /// round trip.
     ///
     /// # Errors
-    /// The connection fails.
+    /// Fails if the connection cannot be established.
     pub async fn connect(
         &self,
         authority: &str,
         receive_buffer_bytes: Option<usize>,
     ) -> io::Result<WanStream> {
-        let tcp = dial(authority, receive_buffer_bytes).await;
-        if !self.round_trip.is_zero() {
+        let tcp_stream = dial(authority, receive_buffer_bytes).await;
+        if !self.simulated_round_trip.is_zero() {
             // A refused connection also takes a round trip.
-            tokio::time::sleep(self.round_trip).await;
+            tokio::time::sleep(self.simulated_round_trip).await;
         }
-        let tcp = tcp?;
-        tcp.set_nodelay(true)?;
-        Ok(if self.round_trip.is_zero() {
-            WanStream::Direct(tcp)
+        let tcp_stream = tcp_stream?;
+        tcp_stream.set_nodelay(true)?;
+        Ok(if self.simulated_round_trip.is_zero() {
+            WanStream::Direct(tcp_stream)
         } else {
-            WanStream::Delayed(delayed(tcp, self.round_trip / 2))
+            WanStream::Delayed(add_delay(tcp_stream, self.simulated_round_trip / 2))
         })
     }
 }
@@ -97,7 +98,7 @@ async fn dial_address(address: SocketAddr, receive_buffer_bytes: Option<usize>) 
     socket.connect(address).await
 }
 
-/// A connection to a peer.
+/// A TCP connection to a node in another region, optionally with simulated latency.
 #[derive(Debug)]
 pub enum WanStream {
     /// Plain TCP.

@@ -1,12 +1,13 @@
 //! Sizes the socket buffers of links between regions, so that TCP's window suits long distances.
 //!
-//! A connection carries at most one buffer per round trip: unacknowledged data stays in the sender's buffer, and data
-//! after a lost packet in the receiver's. Steady loss halves that. Linux autotunes the buffers up to
-//! `net.ipv4.tcp_wmem` (usually 4 MiB, 3 of them data: 35 MB/s at 80 ms) and `net.ipv4.tcp_rmem` (6 to 32 MiB, half of
-//! it data). This module enlarges them to `limits.link_credit_bytes`.
+//! A connection carries at most one buffer of data per round trip, because unacknowledged data stays in the sender's
+//! buffer, and data after a lost packet stays in the receiver's buffer. Steady packet loss halves that throughput.
+//! Linux autotunes the buffers only up to `net.ipv4.tcp_wmem` (usually 4 MiB, of which 3 MiB hold data: 35 MB/s at 80
+//! ms) and `net.ipv4.tcp_rmem` (6 to 32 MiB, of which half holds data). This module enlarges the buffers to
+//! `limits.link_credit_bytes`.
 //!
 //! Unsent data is still kept out of the socket, so that live frames can overtake another shard's backlog.
-//! `NodeConfig::memory_bound` excludes this kernel memory, but the credit also bounds it.
+//! `NodeConfig::memory_bound` excludes the socket buffers' kernel memory, but the link's credit bounds that memory too.
 
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::sync::Once;
@@ -16,7 +17,7 @@ use nix::libc;
 use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce, SndBuf, SndBufForce};
 use nix::sys::socket::{SetSockOpt, setsockopt};
 
-/// Enough unsent data to keep the connection busy until its task runs again.
+/// Limit on a socket's unsent data. It is large enough to keep the connection busy until the sending task runs again.
 const MAX_UNSENT_BYTES: u32 = 1024 * 1024;
 
 /// Sets `TCP_NOTSENT_LOWAT` (see tcp(7)), which blocks writes while `bytes` are unsent. Accepted connections inherit
@@ -48,7 +49,7 @@ pub fn enlarge_receive_buffer(socket: &impl AsFd, bytes: usize) {
     enlarge_buffer(socket, bytes, &RECEIVE_BUFFER);
 }
 
-/// The largest buffer size that the kernel does not interpret as a negative number.
+/// The maximum socket buffer size to request. The kernel could interpret a larger size as a negative number.
 const MAX_BUFFER_BYTES: usize = 1 << 30;
 
 /// The socket options and sysctls for either the send or the receive buffer.
@@ -56,12 +57,13 @@ struct BufferKind<Option, Force> {
     size_option: Option,
     /// The socket option that sets the size regardless of the system's limit. It needs CAP_NET_ADMIN.
     force_option: Force,
-    /// The factor by which the kernel multiplies the requested size to allow for its own overhead. Set to 1 if, on some
-    /// kernels, the extra space is not usable for data.
+    /// The ratio of the buffer's usable size to the requested size. The kernel enlarges the request to allow for its
+    /// own overhead, but the ratio is 1 for a buffer whose extra space some kernels cannot use for data.
     overhead_factor: usize,
     /// Ensures that the message about a low system limit is logged once, not for each connection.
-    log_once: &'static Once,
-    /// The sysctl that caps an explicitly set size. `autotune_sysctl` caps an autotuned size.
+    limit_logged: &'static Once,
+    /// The sysctl that limits the buffer size when the size is set explicitly. When the kernel tunes the size,
+    /// `autotune_sysctl` applies instead.
     limit_sysctl: &'static str,
     autotune_sysctl: &'static str,
 }
@@ -73,7 +75,7 @@ const SEND_BUFFER: BufferKind<SndBuf, SndBufForce> = BufferKind {
     size_option: SndBuf,
     force_option: SndBufForce,
     overhead_factor: 2,
-    log_once: &SEND_LIMIT_LOGGED,
+    limit_logged: &SEND_LIMIT_LOGGED,
     limit_sysctl: "core/wmem_max",
     autotune_sysctl: "ipv4/tcp_wmem",
 };
@@ -81,7 +83,7 @@ const RECEIVE_BUFFER: BufferKind<RcvBuf, RcvBufForce> = BufferKind {
     size_option: RcvBuf,
     force_option: RcvBufForce,
     overhead_factor: 1,
-    log_once: &RECEIVE_LIMIT_LOGGED,
+    limit_logged: &RECEIVE_LIMIT_LOGGED,
     limit_sysctl: "core/rmem_max",
     autotune_sysctl: "ipv4/tcp_rmem",
 };
@@ -93,7 +95,8 @@ where
 {
     let bytes = bytes.min(MAX_BUFFER_BYTES);
     let (limit, autotune_max) = (read_sysctl(buffer.limit_sysctl, 0), read_sysctl(buffer.autotune_sysctl, 2));
-    // Set a size only if it exceeds the autotuning maximum, because setting one disables autotuning.
+    // Setting a buffer size disables the kernel's autotuning, so set a size only if it exceeds the largest size that
+    // autotuning can reach.
     let beats_autotuning = |cap: usize| {
         autotune_max.is_none_or(|autotune_max| {
             exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max)
@@ -108,7 +111,7 @@ where
                 tracing::debug!(%error, buffer.limit_sysctl, "failed to resize a socket buffer; keeping the system default");
             }
         }
-        _ if beats_autotuning(usize::MAX) => buffer.log_once.call_once(|| {
+        _ if beats_autotuning(usize::MAX) => buffer.limit_logged.call_once(|| {
             tracing::info!(
                 limit,
                 autotune_max,
@@ -121,7 +124,7 @@ where
     }
 }
 
-/// Whether an explicit size would exceed the autotuning maximum.
+/// Whether setting a socket buffer to `bytes` would give a larger buffer than the kernel's autotuning can reach.
 fn exceeds_autotuning(bytes: usize, overhead_factor: usize, autotune_max: usize) -> bool {
     bytes.saturating_mul(overhead_factor) > autotune_max
 }
@@ -151,14 +154,15 @@ mod tests {
     #[test]
     fn never_shrinks_send_buffer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let default_size = getsockopt(&connected_pair(&listener).1, SndBuf).unwrap();
+        let default_buffer_bytes = getsockopt(&connected_pair(&listener).1, SndBuf).unwrap();
         enlarge_send_buffer(&listener, REQUESTED_BYTES);
         let enlarged_size = getsockopt(&connected_pair(&listener).1, SndBuf).unwrap();
-        let limit = read_sysctl("core/wmem_max", 0).unwrap();
+        let max_buffer_bytes = read_sysctl("core/wmem_max", 0).unwrap();
         assert!(
-            enlarged_size >= default_size
-                && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
-            "{default_size} {enlarged_size}"
+            enlarged_size >= default_buffer_bytes
+                && (enlarged_size == default_buffer_bytes
+                    || enlarged_size >= REQUESTED_BYTES.min(max_buffer_bytes)),
+            "{default_buffer_bytes} {enlarged_size}"
         );
     }
 
@@ -173,10 +177,11 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         enlarge_receive_buffer(&socket, REQUESTED_BYTES);
         let enlarged_size = getsockopt(&socket, RcvBuf).unwrap();
-        let limit = read_sysctl("core/rmem_max", 0).unwrap();
+        let max_receive_buffer_bytes = read_sysctl("core/rmem_max", 0).unwrap();
         assert!(
             enlarged_size >= default_size
-                && (enlarged_size == default_size || enlarged_size >= REQUESTED_BYTES.min(limit)),
+                && (enlarged_size == default_size
+                    || enlarged_size >= REQUESTED_BYTES.min(max_receive_buffer_bytes)),
             "{default_size} {enlarged_size}"
         );
     }
@@ -192,7 +197,8 @@ mod tests {
         while let Ok(bytes) = accepted.write(&chunk) {
             written_bytes += bytes;
         }
-        // A receiver that has read nothing has only a small buffer.
+        // The written bytes include the contents of the client's receive buffer. That buffer stays small because the
+        // client never reads, so the total stays near `MAX_UNSENT_BYTES`.
         assert!(
             (MAX_UNSENT_BYTES as usize / 2..8 * MAX_UNSENT_BYTES as usize).contains(&written_bytes),
             "{written_bytes}"

@@ -19,7 +19,7 @@ fn delayed_pair(window_bytes: usize) -> (DuplexStream, DuplexStream) {
 
 #[tokio::test(start_paused = true)]
 async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
-    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(MAX_IN_FLIGHT_BYTES);
     let started_at = Instant::now();
     let mut buffer = [0; 4];
     local.write_all(b"ping").await.unwrap();
@@ -41,7 +41,7 @@ async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
 
 #[tokio::test(start_paused = true)]
 async fn preserves_spacing_between_writes() {
-    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(MAX_IN_FLIGHT_BYTES);
     let started_at = Instant::now();
     local.write_all(b"a").await.unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -62,7 +62,7 @@ async fn preserves_spacing_between_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_at_full_throughput_in_order() {
-    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(MAX_IN_FLIGHT_BYTES);
     const TOTAL_BYTES: usize = 24 << 20;
     let payload: Vec<u8> = (0..TOTAL_BYTES).map(|i| (i / 3 % 251) as u8).collect();
     let expected_payload = payload.clone();
@@ -75,7 +75,8 @@ async fn streams_at_full_throughput_in_order() {
     let mut received_bytes = Vec::new();
     remote.read_to_end(&mut received_bytes).await.unwrap();
     assert!(received_bytes == expected_payload, "the bytes differ");
-    // The whole transfer takes one delay. A stop-and-wait window would take many.
+    // The whole transfer takes about one `ONE_WAY_DELAY`. If the sender waited for each chunk to arrive, the transfer
+    // would take many times as long.
     assert!(started_at.elapsed() < 2 * ONE_WAY_DELAY, "{:?}", started_at.elapsed());
     writer_task.await.unwrap();
 }
@@ -90,7 +91,8 @@ async fn applies_backpressure_at_window_limit() {
         accepted_bytes += chunk.len();
         assert!(accepted_bytes < 4 * window_bytes, "no back pressure");
     }
-    // The limit is the window, plus the local pipe, the remote buffer and one chunk read at the boundary.
+    // Besides the window, the connection can hold the contents of the local pipe, the remote buffer and one chunk that
+    // was read as the window filled.
     assert!(
         accepted_bytes >= window_bytes
             && accepted_bytes <= window_bytes + (256 << 10) + (1 << 20) + (128 << 10),
@@ -101,7 +103,7 @@ async fn applies_backpressure_at_window_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn delays_eof_until_after_data() {
-    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(MAX_IN_FLIGHT_BYTES);
     let started_at = Instant::now();
     local.write_all(b"last words").await.unwrap();
     drop(local);
@@ -113,7 +115,7 @@ async fn delays_eof_until_after_data() {
 
 #[tokio::test(start_paused = true)]
 async fn supports_half_close() {
-    let (mut local, mut remote) = delayed_pair(WINDOW_BYTES);
+    let (mut local, mut remote) = delayed_pair(MAX_IN_FLIGHT_BYTES);
     local.shutdown().await.unwrap();
     assert_eq!(remote.read(&mut [0; 1]).await.unwrap(), 0);
     remote.write_all(b"still here").await.unwrap();
@@ -124,7 +126,7 @@ async fn supports_half_close() {
 
 #[tokio::test(start_paused = true)]
 async fn detects_closed_remote_end() {
-    let (mut local, remote) = delayed_pair(WINDOW_BYTES);
+    let (mut local, remote) = delayed_pair(MAX_IN_FLIGHT_BYTES);
     drop(remote);
     assert_eq!(local.read(&mut [0; 1]).await.unwrap(), 0, "its end arrives");
     // The first write succeeds locally. The error surfaces on a later one.
@@ -150,19 +152,19 @@ async fn adds_configured_latency_over_real_sockets() {
     let mut stream = WanConnector::new(round_trip).connect(&address, None).await.unwrap();
     assert!(started_at.elapsed() >= round_trip, "the handshake crosses the WAN too");
     // On a loaded machine most round trips are slower, so check only the fastest.
-    let upper_bound = round_trip + Duration::from_millis(60);
+    let max_round_trip = round_trip + Duration::from_millis(60);
     let mut shortest_round_trip = Duration::MAX;
     for i in 0..100u8 {
         let started_at = Instant::now();
         stream.write_all(&[i]).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), i);
         shortest_round_trip = shortest_round_trip.min(started_at.elapsed());
-        if i >= 4 && shortest_round_trip < upper_bound {
+        if i >= 4 && shortest_round_trip < max_round_trip {
             break;
         }
     }
     assert!(
-        shortest_round_trip >= round_trip && shortest_round_trip < upper_bound,
+        shortest_round_trip >= round_trip && shortest_round_trip < max_round_trip,
         "{shortest_round_trip:?}"
     );
     stream.shutdown().await.unwrap();

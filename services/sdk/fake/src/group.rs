@@ -130,16 +130,16 @@ impl Group {
         let is_predecessor = |name: &String, member: &Member| {
             !request.instance.is_empty() && member.instance_id == request.instance && *name != request.member
         };
-        let predecessor = self.members.iter().find(|(name, member)| is_predecessor(name, member));
-        let Some(predecessor) = predecessor.map(|(name, _)| name.clone()) else { return };
-        self.members.remove(&predecessor);
+        let replaced_member = self.members.iter().find(|(name, member)| is_predecessor(name, member));
+        let Some(replaced_member) = replaced_member.map(|(name, _)| name.clone()) else { return };
+        self.members.remove(&replaced_member);
         for assignment in
-            self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&predecessor))
+            self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&replaced_member))
         {
             (assignment.owner, assignment.is_revoked) = (Some(request.member.clone()), false);
             (assignment.epoch, assignment.redelivered_before) = (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
         }
-        self.fenced_members.insert(predecessor);
+        self.fenced_members.insert(replaced_member);
         self.generation += 1;
     }
 
@@ -197,9 +197,9 @@ impl Group {
         assignments.map(assignment_to_wire).collect()
     }
 
-    /// Stores a member's committed positions, and returns the partitions that it no longer owns.
+    /// Stores a member's committed positions, and returns the partitions that the member no longer owns.
     ///
-    /// `fixed_assignment` replaces the member's balanced assignment.
+    /// If `fixed_assignment` is set, ownership is checked against it instead of the assignment that the group computed.
     pub(super) fn commit(
         &mut self,
         request: &v1::CommitRequest,

@@ -24,7 +24,8 @@ pub struct Hooks {
     pub leases: Vec<v1::LeasedEvent>,
     /// The settlements received, oldest first.
     pub settlements: Vec<v1::Settlement>,
-    /// The `TrimStream` requests received, oldest first. They delete nothing.
+    /// The `TrimStream` requests received, oldest first. The fake server only records these requests, and deletes no
+    /// events.
     pub trims: Vec<v1::TrimStreamRequest>,
 }
 

@@ -53,7 +53,7 @@ impl Default for InMemoryServer {
 }
 
 impl InMemoryServer {
-    /// Creates a bus without streams.
+    /// Creates an in-memory server that has no streams.
     pub fn new() -> Self {
         let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
         Self { region: Arc::new(Region::new(Timestamp(now))) }

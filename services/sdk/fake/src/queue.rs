@@ -1,7 +1,7 @@
 //! A work queue of the fake bus, with its pending events and leases.
 //!
-//! An event is leased to one worker at a time, and is dead-lettered when its tries are used up. With key ordering, it
-//! waits for all earlier events of its key.
+//! An event is leased to one worker at a time, and is dead-lettered when its tries are used up. If the queue is ordered
+//! by key, an event waits for all earlier events with the same key.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -50,7 +50,8 @@ struct QueuedEvent {
     event: v1::StoredEvent,
     tries: u32,
     state: DeliveryState,
-    /// The latest lease. Even after it expires, it stays valid until the event is leased again.
+    /// The token of the latest lease. The token is still accepted after the lease expires, until the event is leased
+    /// again.
     lease_token: Bytes,
     worker: String,
     /// The reason for the last failed try.
@@ -82,16 +83,16 @@ pub(super) fn effective_settings(
     queue: &str,
 ) -> Result<v1::QueueSettings, ApiError> {
     let invalid_argument = |message: &str| Err(ApiError::new(Reason::InvalidArgument, message));
-    let or_default = |value: u64, default: u64| if value == 0 { default } else { value };
+    let default_if_zero = |value: u64, default: u64| if value == 0 { default } else { value };
     let dead_letters = match settings.dead_letters.as_str() {
         "" => format!("{stream}.{}.dead", queue.replace('.', "_")),
         name => name.to_owned(),
     };
     let settings = v1::QueueSettings {
-        lease_ms: or_default(settings.lease_ms, 30 * SECOND_MS),
+        lease_ms: default_if_zero(settings.lease_ms, 30 * SECOND_MS),
         max_tries: if settings.max_tries == 0 { 5 } else { settings.max_tries },
         dead_letters,
-        retry_after_ms: or_default(settings.retry_after_ms, SECOND_MS),
+        retry_after_ms: default_if_zero(settings.retry_after_ms, SECOND_MS),
         ..settings
     };
     if !(SECOND_MS..=MAX_LEASE_MS).contains(&settings.lease_ms) {
@@ -169,12 +170,12 @@ impl Queue {
             if leased_events.len() == max_events {
                 break;
             }
-            let is_first_of_key = match &queued_event.event.key {
+            let is_first_for_key = match &queued_event.event.key {
                 Some(key) if self.settings.ordered_by_key => seen_keys.insert(key.clone()),
                 _ => true,
             };
             let is_ready = matches!(queued_event.state, DeliveryState::Waiting { available_at_ms } if available_at_ms <= now_ms);
-            if !is_first_of_key || !is_ready {
+            if !is_first_for_key || !is_ready {
                 continue;
             }
             self.last_lease_id += 1;
@@ -203,14 +204,14 @@ impl Queue {
         let Some((&id, queued_event)) = matching_event.filter(|_| !settlement.lease.is_empty()) else {
             return false;
         };
-        let lease = std::mem::take(&mut queued_event.lease_token);
+        let lease_token = std::mem::take(&mut queued_event.lease_token);
         match settlement.outcome {
             Some(Outcome::Done(_)) | None => {
                 self.events.remove(&id);
             }
             Some(Outcome::ExtendMs(extension_ms)) => {
                 (queued_event.lease_token, queued_event.state) =
-                    (lease, DeliveryState::Leased { expires_at_ms: now_ms + extension_ms });
+                    (lease_token, DeliveryState::Leased { expires_at_ms: now_ms + extension_ms });
             }
             Some(Outcome::GiveBack(nack)) if nack.untried => {
                 queued_event.tries -= 1;

@@ -91,7 +91,7 @@ pub(super) struct State {
     last_stream_id: u64,
     last_producer_id: i64,
     change_count: u64,
-    /// `None` except in Meridian's own tests.
+    /// Test hooks that control the fake's behaviour. `None` except in Meridian's own tests.
     pub(super) hooks: Option<Hooks>,
 }
 
@@ -122,7 +122,7 @@ impl State {
         find_stream(&self.streams, stream_ref)
     }
 
-    /// Returns a stream after checking its ID, unless `id` is 0.
+    /// Returns the named stream, and fails if its ID differs from `id`. An `id` of 0 skips that check.
     pub(super) fn stream_with_id(
         &self,
         stream_ref: Option<&v1::StreamRef>,
@@ -310,7 +310,7 @@ impl State {
         self.groups.get_mut(&group_key).ok_or_else(|| group_not_found(name))
     }
 
-    /// Creates a group. The returned flag is `true` if the group already existed.
+    /// Creates a group, and returns the group and whether it already existed.
     pub(super) fn create_group(
         &mut self,
         request: &v1::CreateGroupRequest,
@@ -470,7 +470,8 @@ impl State {
         Ok(())
     }
 
-    /// Syncs a queue, runs `action` on it, and publishes the resulting dead letters.
+    /// Brings a queue up to date with new events and expired leases, runs `action` on the queue, and publishes the
+    /// resulting dead letters.
     pub(super) fn with_queue<T>(
         &mut self,
         (stream_ref, name): (Option<&v1::StreamRef>, &str),
@@ -483,7 +484,8 @@ impl State {
             return Err(not_a_queue_error(name));
         }
         let queue = self.queues.get_mut(&group_key).ok_or_else(|| group_not_found(name))?;
-        // With hooks, leases never expire, so that a slow test sees no redelivery.
+        // If test hooks are set, freeze the queue's time at 0, so that leases never expire and a slow test sees no
+        // redelivery.
         queue.sync(stream, if self.hooks.is_some() { 0 } else { now_ms });
         let result = action(queue);
         let (dead_letters, dead_letter_stream) =

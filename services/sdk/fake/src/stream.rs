@@ -36,7 +36,7 @@ struct LaneLog {
 #[derive(Debug)]
 struct ProducerSession {
     next_sequence: Sequence,
-    /// The first sequence, offset and time of the producer's latest batches.
+    /// The first sequence number, base offset and HLC of each of the producer's latest batches.
     recent_batches: VecDeque<(Sequence, Offset, Hlc)>,
 }
 
@@ -212,8 +212,8 @@ impl Stream {
         })
     }
 
-    /// Returns the earliest stored batch after `read_cursor` and advances the cursor past it. An empty `partitions`
-    /// means all.
+    /// Returns the earliest stored batch after `read_cursor` in `partitions`, and advances the cursor past that batch.
+    /// If `partitions` is empty, all partitions are read.
     pub(super) fn next_batch(&self, read_cursor: &mut Cursor, partitions: &[u32]) -> Option<v1::Batch> {
         let logs = self
             .logs
@@ -239,9 +239,9 @@ impl Stream {
         batch: Bytes,
         hlc: Hlc,
     ) -> Result<(), ApiError> {
-        let info = validate(&batch, &Limits::STORED)
+        let batch_info = validate(&batch, &Limits::FOR_STORED_BATCHES)
             .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
-        self.logs.entry(lane).or_default().append(batch, info.events, hlc);
+        self.logs.entry(lane).or_default().append(batch, batch_info.events, hlc);
         Ok(())
     }
 
@@ -281,6 +281,6 @@ impl Stream {
 pub(super) fn records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
     let first_offset = Offset(batch.first_wanted);
     // Ignore decoding errors, because the batch was validated when it was published.
-    let records = decode(batch.batch.clone(), &Limits::STORED).into_iter().flatten();
+    let records = decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES).into_iter().flatten();
     records.filter(move |record| record.offset >= first_offset)
 }

@@ -21,7 +21,7 @@ use super::{InMemoryServer, stream_ref};
 type BatchesByLane = BTreeMap<(Partition, Origin), Vec<v1::Batch>>;
 
 impl InMemoryServer {
-    /// Returns the gRPC services of the bus.
+    /// Returns an implementation of the fake server's gRPC services.
     pub fn service(&self) -> impl EventService + StreamService + GroupService + QueueService + use<> {
         FakeService(Arc::clone(&self.region))
     }
@@ -56,7 +56,8 @@ impl InMemoryServer {
         self.region.with_state(|state, now| state.publish(request, now))
     }
 
-    /// Appends a batch of any origin, as a mirror does. Does not wake readers; [`Self::hooks`] does.
+    /// Appends a batch to a lane of any origin, as mirroring does. Waiting readers are not woken; call [`Self::hooks`]
+    /// to wake them.
     pub fn mirror(&self, stream: &str, lane: (Partition, Origin), batch: Bytes) -> Result<(), ApiError> {
         self.region
             .with_state(|state, now| state.append_mirrored(Some(&stream_ref(stream)), lane, batch, now))

@@ -131,20 +131,20 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn get_stream_to(&self, permission: &str, stream: &str) -> Result<v1::Stream, SdkError> {
-        let denial = match self.get_stream(stream).await {
+        let permission_error = match self.get_stream(stream).await {
             Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => error,
             response => return response,
         };
-        let resource = denial.metadata.get("resource").cloned().unwrap_or_default();
+        let resource = permission_error.metadata.get("resource").cloned().unwrap_or_default();
         match self.check_access(None, permission, &resource).await {
             Ok(response) if !response.allowed => {
-                let denial = ApiError { message: response.why, ..denial };
-                Err(denial
+                let permission_error = ApiError { message: response.why, ..permission_error };
+                Err(permission_error
                     .with("permission", permission)
                     .with("smallest_role", response.smallest_role)
                     .into())
             }
-            _ => Err(denial.into()),
+            _ => Err(permission_error.into()),
         }
     }
 
@@ -204,7 +204,8 @@ impl Admin {
             .await;
         match response {
             Ok(response) => require_field(response.value.stream, "stream"),
-            // The conflict may come from an interrupted attempt of this same update.
+            // An earlier attempt of this update may have succeeded before it was interrupted, and caused the conflict.
+            // If the stream has the next version and the requested settings, report success.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
                 let current_stream = self.get_stream(stream).await?;
                 if current_stream.version == expected_version + 1
@@ -232,7 +233,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn delete(&self, stream: &str) -> Result<v1::DeleteStreamResponse, SdkError> {
-        self.delete_with_id(stream, 0).await
+        self.delete_stream_with_id(stream, 0).await
     }
 
     /// Like [`Admin::delete`], but deletes the stream only if it has the given id. A stream that was recreated under
@@ -246,10 +247,10 @@ impl Admin {
         stream: &str,
         id: StreamId,
     ) -> Result<v1::DeleteStreamResponse, SdkError> {
-        self.delete_with_id(stream, id.0).await
+        self.delete_stream_with_id(stream, id.0).await
     }
 
-    async fn delete_with_id(
+    async fn delete_stream_with_id(
         &self,
         stream: &str,
         stream_id: u64,
@@ -263,7 +264,8 @@ impl Admin {
                     (request.clone(), has_attempted.swap(true, std::sync::atomic::Ordering::Relaxed));
                 async move {
                     match streams(channel).delete_stream(request).await {
-                        // An interrupted attempt already deleted the stream.
+                        // This is a retry, so assume that an earlier attempt deleted the stream and its response was
+                        // lost.
                         Err(status) if is_retry && is_not_found(&status) => {
                             Ok(tonic::Response::new(v1::DeleteStreamResponse::default()))
                         }
@@ -289,8 +291,8 @@ impl Admin {
         self.call(send_trim_request).await.map(|_| ())
     }
 
-    /// Lists the stream deletions that some node may not have applied yet, and any events in this region that were
-    /// accepted after them.
+    /// Lists the stream deletions that some node may not have applied yet, with any events that this region accepted
+    /// for a stream after its deletion.
     ///
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
@@ -358,7 +360,7 @@ impl Admin {
     /// power failure.
     ///
     /// # Errors
-    /// See [`Admin::list_shards`].
+    /// [`SdkError`] if the request fails. An older node that cannot list shards causes [`SdkError::Foreign`].
     pub async fn list_durable_shards(&self) -> Result<v1::ListShardsResponse, SdkError> {
         self.fetch_shards(v1::ListShardsRequest { durable: true }).await
     }
@@ -512,11 +514,11 @@ impl Admin {
         response.value.lanes.iter().map(lane_extent).collect()
     }
 
-    /// Reports how much of a stream this region retains and which events are about to be deleted. The request can also
-    /// preview the effect of a change.
+    /// Reports how much of a stream this region retains and which events are about to be deleted. Pass `what_if` to
+    /// preview the effect of a change without applying it.
     ///
     /// # Errors
-    /// See [`Admin::trim_stream`].
+    /// The same errors as [`Admin::trim_stream`].
     pub async fn retention(
         &self,
         stream: &str,
@@ -600,7 +602,7 @@ impl Admin {
             let request = request.clone();
             async move { cluster.digest_lane(request).await }
         };
-        range_digest(&self.call_cluster_with_timeout(DIGEST_TIMEOUT, call).await?.value)
+        parse_range_digest(&self.call_cluster_with_timeout(DIGEST_TIMEOUT, call).await?.value)
     }
 
     /// The timeout to send in a request, so that the node replies with a reason before the client gives up.
@@ -643,7 +645,7 @@ impl Admin {
             None => self.client.call(attempt_timeout, |channel| call(cluster_client(channel))).await,
             Some(target) => {
                 self.client
-                    .call_with_node(attempt_timeout, |connection| {
+                    .call_with_node_index(attempt_timeout, |connection| {
                         target.call(&self.client, connection, &call)
                     })
                     .await
@@ -652,7 +654,7 @@ impl Admin {
     }
 }
 
-pub(crate) fn range_digest(response: &v1::DigestLaneResponse) -> Result<RangeDigest, SdkError> {
+pub(crate) fn parse_range_digest(response: &v1::DigestLaneResponse) -> Result<RangeDigest, SdkError> {
     let blake3 = response.blake3.as_ref().try_into().map_err(|_| {
         SdkError::Protocol(format!("the digest has {} bytes, expected 32", response.blake3.len()))
     })?;

@@ -9,7 +9,7 @@ use meridian_access::{ApiKey, KeyError, KeyId};
 /// The environment variable that contains the key.
 pub const KEY_VARIABLE: &str = "MERIDIAN_API_KEY";
 /// The environment variable that contains the path of the key file.
-pub const FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
+pub const KEY_FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
 /// Limits how much of a key file is read. A key is far shorter, and a wrong path may be an endless file.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
@@ -20,7 +20,7 @@ pub enum ApiKeyError {
     /// The text is not a valid API key.
     #[error("{place}: {source}")]
     NoKey {
-        /// The file or environment variable that contained the text.
+        /// The file or environment variable from which the invalid key was read.
         place: String,
         /// The parse error.
         source: KeyError,
@@ -42,7 +42,7 @@ pub enum ApiKeyError {
         mode: u32,
     },
     /// `MERIDIAN_API_KEY` and `MERIDIAN_API_KEY_FILE` are both set.
-    #[error("{KEY_VARIABLE} and {FILE_VARIABLE} are both set; unset one")]
+    #[error("{KEY_VARIABLE} and {KEY_FILE_VARIABLE} are both set; unset one")]
     Both,
     /// An API key was given instead of the path of a key file.
     #[error(
@@ -52,7 +52,9 @@ pub enum ApiKeyError {
     )]
     Itself(KeyId),
     /// `MERIDIAN_API_KEY` contains a file path instead of a key.
-    #[error("{KEY_VARIABLE} must contain the key itself; to read the key from a file, set {FILE_VARIABLE}")]
+    #[error(
+        "{KEY_VARIABLE} must contain the key itself; to read the key from a file, set {KEY_FILE_VARIABLE}"
+    )]
     File,
 }
 
@@ -62,21 +64,21 @@ pub enum ApiKeyError {
 /// # Errors
 /// [`ApiKeyError`].
 pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
-    // Detect an API key passed in place of a path. Check only the last path component, because paths have been made
-    // absolute.
+    // Detect an API key that was passed instead of a file path. Only the last path component can be the key, because a
+    // directory was prepended to make the path absolute.
     if let Some(key) = file.file_name().and_then(|name| name.to_str()?.parse::<ApiKey>().ok()) {
         return Err(ApiKeyError::Itself(key.id()));
     }
-    let read_error = |source| ApiKeyError::Read { file: file.to_owned(), source };
-    let mut key_file = File::open(file).map_err(read_error)?;
+    let to_read_error = |source| ApiKeyError::Read { file: file.to_owned(), source };
+    let mut key_file = File::open(file).map_err(to_read_error)?;
     let mut file_bytes = Vec::new();
-    key_file.by_ref().take(MAX_KEY_FILE_BYTES).read_to_end(&mut file_bytes).map_err(read_error)?;
+    key_file.by_ref().take(MAX_KEY_FILE_BYTES).read_to_end(&mut file_bytes).map_err(to_read_error)?;
     // Parse before checking permissions, which are irrelevant if the file is not a key.
     let key_text = meridian_files::decode_text(&file_bytes)
         .unwrap_or_else(|_| String::from_utf8_lossy(&file_bytes).into_owned());
     let key = key_text.trim().parse::<ApiKey>();
     let key = key.map_err(|source| ApiKeyError::NoKey { place: file.display().to_string(), source })?;
-    if let Some(mode) = meridian_files::exposed_mode(&key_file, file).map_err(read_error)? {
+    if let Some(mode) = meridian_files::mode_if_not_private(&key_file, file).map_err(to_read_error)? {
         return Err(ApiKeyError::Open { file: file.to_owned(), mode });
     }
     Ok(key)
@@ -86,15 +88,15 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
 /// neither variable is set.
 ///
 /// # Errors
-/// [`ApiKeyError`].
+/// [`ApiKeyError`] if both variables are set, the file cannot be read, or the key is malformed.
 #[doc(alias = "api_key_from_env")]
 pub fn api_key_of_environment() -> Result<Option<ApiKey>, ApiKeyError> {
     load_from_env(|name| std::env::var(name).ok())
 }
 
 fn load_from_env(lookup: impl Fn(&str) -> Option<String>) -> Result<Option<ApiKey>, ApiKeyError> {
-    let non_empty_var = |name| lookup(name).filter(|value| !value.is_empty());
-    match (non_empty_var(KEY_VARIABLE), non_empty_var(FILE_VARIABLE)) {
+    let read_non_empty_var = |name| lookup(name).filter(|value| !value.is_empty());
+    match (read_non_empty_var(KEY_VARIABLE), read_non_empty_var(KEY_FILE_VARIABLE)) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(ApiKeyError::Both),
         (None, Some(file)) => read_api_key(Path::new(&file)).map(Some),
@@ -120,8 +122,7 @@ mod tests {
         let file = dir.path().join("key");
         let key = ApiKey::new(KeyId(7), [1; 32]);
         std::fs::write(&file, format!("{}\n", key.reveal())).unwrap();
-        let set_mode =
-            |set_mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(set_mode)).unwrap();
+        let set_mode = |mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
         set_mode(0o644);
         let error = read_api_key(&file).unwrap_err().to_string();
         assert!(error.contains("chmod 600") && error.contains("644"), "{error}");
@@ -152,13 +153,13 @@ mod tests {
         let key = ApiKey::new(KeyId(7), [1; 32]).reveal();
         let error = read_api_key(&dir.path().join(&key)).unwrap_err().to_string();
         assert!(error.contains("revoke 0000000000000007") && !error.contains(&key), "{error}");
-        let set = |set: &'static str, value: &str| {
+        let load_with_variable = |variable: &'static str, value: &str| {
             let value = value.to_owned();
-            load_from_env(move |name| (name == set).then(|| value.clone()))
+            load_from_env(move |name| (name == variable).then(|| value.clone()))
         };
-        assert_eq!(set(KEY_VARIABLE, &key).unwrap().unwrap().reveal(), key);
-        assert!(matches!(set(FILE_VARIABLE, &key), Err(ApiKeyError::Itself(KeyId(7)))));
-        assert!(matches!(set(KEY_VARIABLE, file.to_str().unwrap()), Err(ApiKeyError::File)));
-        assert!(matches!(set(KEY_VARIABLE, "hunter2"), Err(ApiKeyError::NoKey { .. })));
+        assert_eq!(load_with_variable(KEY_VARIABLE, &key).unwrap().unwrap().reveal(), key);
+        assert!(matches!(load_with_variable(KEY_FILE_VARIABLE, &key), Err(ApiKeyError::Itself(KeyId(7)))));
+        assert!(matches!(load_with_variable(KEY_VARIABLE, file.to_str().unwrap()), Err(ApiKeyError::File)));
+        assert!(matches!(load_with_variable(KEY_VARIABLE, "hunter2"), Err(ApiKeyError::NoKey { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! Exponential backoff with jitter. Pure: randomness is an input.
+//! Exponential backoff with jitter. The caller supplies the random number generator, so the delays can be reproduced.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ impl Backoff {
         Self { min_delay, max_delay, attempts: 0, rng }
     }
 
-    /// Returns the next delay.
+    /// Returns the delay before the next retry, which grows exponentially and includes jitter.
     pub(crate) fn next_delay(&mut self) -> Duration {
         let delay = exponential_delay(self.min_delay, self.max_delay, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
@@ -51,13 +51,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_up_to_limit_and_resets() {
+    fn delay_doubles_up_to_limit_and_resets() {
         let (min, max) = (Duration::from_millis(50), Duration::from_secs(2));
         let mut backoff = Backoff::new(min, max, StdRng::seed_from_u64(7));
         for attempts in 0..40 {
-            let ceiling = Duration::from_millis(50 << attempts.min(6)).min(max);
+            let max_expected_delay = Duration::from_millis(50 << attempts.min(6)).min(max);
             let delay = backoff.next_delay();
-            assert!(delay >= ceiling / 2 && delay <= ceiling, "try {attempts}: {delay:?} of {ceiling:?}");
+            assert!(
+                delay >= max_expected_delay / 2 && delay <= max_expected_delay,
+                "try {attempts}: {delay:?} of {max_expected_delay:?}"
+            );
         }
         backoff.reset();
         assert!(backoff.next_delay() <= min);

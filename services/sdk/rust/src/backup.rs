@@ -12,16 +12,19 @@ use crate::{Admin, SdkError};
 const MAX_STATE_PAGE_BYTES: usize = 64 << 20;
 
 impl Admin {
-    async fn backups<T, F>(&self, call: impl Fn(BackupServiceClient<Channel>) -> F) -> Result<T, SdkError>
+    async fn call_backup_service<T, F>(
+        &self,
+        call: impl Fn(BackupServiceClient<Channel>) -> F,
+    ) -> Result<T, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call =
+        let call_on_channel =
             |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_STATE_PAGE_BYTES));
-        Ok(self.client().call(self.client().options().attempt_timeout, call).await?.value)
+        Ok(self.client().call(self.client().options().attempt_timeout, call_on_channel).await?.value)
     }
 
-    async fn group_lists<T, F>(
+    async fn call_group_listing<T, F>(
         &self,
         call: impl Fn(v1::group_service_client::GroupServiceClient<Channel>) -> F,
     ) -> Result<T, SdkError>
@@ -41,10 +44,11 @@ impl Admin {
         let stream = v1::StreamRef { tenant: self.client().tenant().await?.into(), stream: String::new() };
         let request =
             v1::ListGroupsRequest { stream: Some(stream), region: region.to_owned(), ..Default::default() };
-        all_rows!(self.group_lists, list_groups, request, groups)
+        all_rows!(self.call_group_listing, list_groups, request, groups)
     }
 
-    /// Returns the settings and progress of a group or work queue in the given region, using this region's mirrors.
+    /// Returns the settings and progress that a group or work queue has in `region`. The state is read from the mirrors
+    /// in the region to which this client is connected.
     ///
     /// # Errors
     /// [`SdkError`], with [`Reason::GroupNotFound`](crate::Reason::GroupNotFound) if the group does not exist.
@@ -62,7 +66,7 @@ impl Admin {
         };
         let mut merged_state = v1::GroupState::default();
         loop {
-            let response = call!(self.backups, get_group_state, request)?;
+            let response = call!(self.call_backup_service, get_group_state, request)?;
             let page_state = response.state.unwrap_or_default();
             merged_state.settings = page_state.settings;
             merged_state.handled.extend(page_state.handled);
@@ -89,7 +93,7 @@ impl Admin {
         jobs: &[v1::StoredJob],
     ) -> Result<u64, SdkError> {
         /// The maximum number of ranges or jobs in one request, and of events in one range.
-        const CHUNK_SIZE: usize = 1000;
+        const MAX_ITEMS_PER_CHUNK: usize = 1000;
         let stream = Some(self.client().stream_ref(stream).await?);
         let request_template =
             v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
@@ -97,31 +101,32 @@ impl Admin {
         for range in done {
             let chunk_starting_at = |first: u64| v1::OffsetRange {
                 first,
-                next: range.next.min(first + CHUNK_SIZE as u64),
+                next: range.next.min(first + MAX_ITEMS_PER_CHUNK as u64),
                 ..*range
             };
-            split_ranges.extend((range.first..range.next).step_by(CHUNK_SIZE).map(chunk_starting_at));
+            split_ranges
+                .extend((range.first..range.next).step_by(MAX_ITEMS_PER_CHUNK).map(chunk_starting_at));
         }
         let mut redelivered_count = 0;
-        for done in split_ranges.chunks(CHUNK_SIZE) {
+        for done in split_ranges.chunks(MAX_ITEMS_PER_CHUNK) {
             let request = v1::RestoreQueueRequest { done: done.to_vec(), ..request_template.clone() };
-            redelivered_count += call!(self.backups, restore_queue, request)?.repeated;
+            redelivered_count += call!(self.call_backup_service, restore_queue, request)?.repeated;
         }
-        for jobs in jobs.chunks(CHUNK_SIZE) {
+        for jobs in jobs.chunks(MAX_ITEMS_PER_CHUNK) {
             let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..request_template.clone() };
-            call!(self.backups, restore_queue, request)?;
+            call!(self.call_backup_service, restore_queue, request)?;
         }
         Ok(redelivered_count)
     }
 
     /// Continues the numbering of invoices and credit notes after the given counts. Returns `false` if the cluster has
-    /// already used a number.
+    /// already issued an invoice or credit note number.
     ///
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn restore_invoice_numbers(&self, invoices: u64, credit_notes: u64) -> Result<bool, SdkError> {
         let request = v1::RestoreInvoiceNumbersRequest { invoices, credit_notes, ..Default::default() };
-        Ok(call!(self.backups, restore_invoice_numbers, request)?.changed)
+        Ok(call!(self.call_backup_service, restore_invoice_numbers, request)?.changed)
     }
 
     /// Sets the amounts that another cluster already invoiced to an organisation. Has no effect if the organisation
@@ -140,7 +145,7 @@ impl Admin {
             organisation: organisation.to_owned(),
             opening_balance: Some(balance),
         };
-        call!(self.backups, restore_invoice_numbers, request)?;
+        call!(self.call_backup_service, restore_invoice_numbers, request)?;
         Ok(())
     }
 }

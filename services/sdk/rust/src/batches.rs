@@ -79,7 +79,8 @@ async fn publish_once(
     let mut response_stream =
         events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
     let mut responses = Vec::with_capacity(request_count);
-    // Read to the end, because dropping a call resets it and nodes close connections that reset often.
+    // Read the response stream to its end. Dropping an unfinished call resets its HTTP/2 stream, and a node closes a
+    // connection that has too many resets.
     while let Some(response) = response_stream.message().await? {
         responses.push(response);
     }

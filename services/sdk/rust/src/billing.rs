@@ -12,21 +12,21 @@ use crate::{Admin, SdkError};
 
 type BillingClient = BillingServiceClient<Channel>;
 
-/// Timeout of a billing call. It is long because a node may have to read all usage first; an unresponsive node is
-/// detected sooner.
+/// Timeout of a billing call. It is long because a node may first have to read the whole usage stream. An unresponsive
+/// node is detected separately, well before this timeout.
 const BILLING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum size of a billing response. It is large because an invoice for many tenants arrives in one response,
 /// together with its file.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 impl Admin {
-    async fn billing<T, F>(&self, call: impl Fn(BillingClient) -> F) -> Result<T, SdkError>
+    async fn call_billing_service<T, F>(&self, call: impl Fn(BillingClient) -> F) -> Result<T, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call =
+        let call_on_channel =
             |channel| call(BillingServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
-        Ok(self.client().call(BILLING_TIMEOUT, call).await?.value)
+        Ok(self.client().call(BILLING_TIMEOUT, call_on_channel).await?.value)
     }
 
     /// Starts metering usage in windows of the given length. A zero `window` means one hour.
@@ -35,7 +35,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn start_metering(&self, window: Duration) -> Result<v1::StartMeteringResponse, SdkError> {
         let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
-        call!(self.billing, start_metering, v1::StartMeteringRequest { window_ms })
+        call!(self.call_billing_service, start_metering, v1::StartMeteringRequest { window_ms })
     }
 
     /// Returns whether metering is enabled, and the time up to which each region has sealed its usage.
@@ -43,7 +43,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn metering(&self) -> Result<v1::GetMeteringResponse, SdkError> {
-        call!(self.billing, get_metering, v1::GetMeteringRequest {})
+        call!(self.call_billing_service, get_metering, v1::GetMeteringRequest {})
     }
 
     /// Creates or replaces an organisation. If `expected_version` is set, the organisation must be at that version;
@@ -57,7 +57,7 @@ impl Admin {
         expected_version: Option<u64>,
     ) -> Result<v1::PutOrganisationResponse, SdkError> {
         let request = v1::PutOrganisationRequest { organisation: Some(organisation), expected_version };
-        call!(self.billing, put_organisation, request)
+        call!(self.call_billing_service, put_organisation, request)
     }
 
     /// Lists the organisations that this client can see.
@@ -65,7 +65,12 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_organisations(&self) -> Result<Vec<v1::Organisation>, SdkError> {
-        all_rows!(self.billing, list_organisations, v1::ListOrganisationsRequest::default(), organisations)
+        all_rows!(
+            self.call_billing_service,
+            list_organisations,
+            v1::ListOrganisationsRequest::default(),
+            organisations
+        )
     }
 
     /// Returns an organisation, or `None` if it does not exist or this client cannot see it.
@@ -74,7 +79,8 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn organisation(&self, name: &str) -> Result<Option<v1::Organisation>, SdkError> {
         let request = v1::ListOrganisationsRequest { name: name.to_owned(), ..Default::default() };
-        let listed_organisations = call!(self.billing, list_organisations, request)?.organisations;
+        let listed_organisations =
+            call!(self.call_billing_service, list_organisations, request)?.organisations;
         Ok(listed_organisations.into_iter().find(|organisation| organisation.name == name))
     }
 
@@ -85,7 +91,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn delete_organisation(&self, name: &str, force: bool) -> Result<bool, SdkError> {
         let request = v1::DeleteOrganisationRequest { name: name.to_owned(), force };
-        Ok(call!(self.billing, delete_organisation, request)?.deleted)
+        Ok(call!(self.call_billing_service, delete_organisation, request)?.deleted)
     }
 
     /// Sets the quota of a tenant or principal, replacing all previous limits. Returns `false` if nothing changed.
@@ -94,7 +100,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn put_quota(&self, quota: v1::Quota) -> Result<bool, SdkError> {
         let request = v1::PutQuotaRequest { quota: Some(quota) };
-        Ok(call!(self.billing, put_quota, request)?.changed)
+        Ok(call!(self.call_billing_service, put_quota, request)?.changed)
     }
 
     /// Lists the quotas that match the request, with their usage in the responding region. Fetches every page.
@@ -105,7 +111,7 @@ impl Admin {
         &self,
         request: v1::ListQuotasRequest,
     ) -> Result<v1::ListQuotasResponse, SdkError> {
-        Ok(all_pages!(self.billing, list_quotas, request, quotas))
+        Ok(all_pages!(self.call_billing_service, list_quotas, request, quotas))
     }
 
     /// Removes all limits of a tenant or principal. Returns `false` if it had none.
@@ -113,7 +119,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn delete_quota(&self, request: v1::DeleteQuotaRequest) -> Result<bool, SdkError> {
-        Ok(call!(self.billing, delete_quota, request)?.deleted)
+        Ok(call!(self.call_billing_service, delete_quota, request)?.deleted)
     }
 
     /// Creates or replaces a budget.
@@ -122,7 +128,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn put_budget(&self, budget: v1::Budget) -> Result<v1::PutBudgetResponse, SdkError> {
         let request = v1::PutBudgetRequest { budget: Some(budget) };
-        call!(self.billing, put_budget, request)
+        call!(self.call_billing_service, put_budget, request)
     }
 
     /// Lists the budgets that match the request, fetching every page.
@@ -133,7 +139,7 @@ impl Admin {
         &self,
         request: v1::ListBudgetsRequest,
     ) -> Result<Vec<v1::BudgetStanding>, SdkError> {
-        all_rows!(self.billing, list_budgets, request, budgets)
+        all_rows!(self.call_billing_service, list_budgets, request, budgets)
     }
 
     /// Deletes a budget. Returns `false` if it did not exist.
@@ -143,7 +149,7 @@ impl Admin {
     pub async fn delete_budget(&self, organisation: &str, name: &str) -> Result<bool, SdkError> {
         let request =
             v1::DeleteBudgetRequest { organisation: organisation.to_owned(), name: name.to_owned() };
-        Ok(call!(self.billing, delete_budget, request)?.deleted)
+        Ok(call!(self.call_billing_service, delete_budget, request)?.deleted)
     }
 
     /// Creates a rate card, or a new version of one, from its text. With `dry_run`, only validates the change.
@@ -158,7 +164,7 @@ impl Admin {
         dry_run: bool,
     ) -> Result<v1::PutRateCardResponse, SdkError> {
         let request = v1::PutRateCardRequest { name: name.to_owned(), text: text.to_owned(), dry_run };
-        call!(self.billing, put_rate_card, request)
+        call!(self.call_billing_service, put_rate_card, request)
     }
 
     /// Lists the latest version of each rate card that this client can see.
@@ -166,7 +172,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_rate_cards(&self) -> Result<Vec<v1::RateCard>, SdkError> {
-        all_rows!(self.billing, list_rate_cards, v1::ListRateCardsRequest::default(), rate_cards)
+        all_rows!(self.call_billing_service, list_rate_cards, v1::ListRateCardsRequest::default(), rate_cards)
     }
 
     /// Returns one version of a rate card. Version 0 means the latest.
@@ -175,8 +181,8 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn rate_card(&self, name: &str, version: u64) -> Result<Option<v1::RateCard>, SdkError> {
         let request = v1::ListRateCardsRequest { name: name.to_owned(), version, ..Default::default() };
-        let matches = call!(self.billing, list_rate_cards, request)?.rate_cards;
-        Ok(matches.into_iter().find(|card| card.name == name))
+        let matching_cards = call!(self.call_billing_service, list_rate_cards, request)?.rate_cards;
+        Ok(matching_cards.into_iter().find(|card| card.name == name))
     }
 
     /// Deletes a rate card, which no organisation may be using. Returns `false` if it did not exist.
@@ -185,7 +191,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn delete_rate_card(&self, name: &str) -> Result<bool, SdkError> {
         let request = v1::DeleteRateCardRequest { name: name.to_owned() };
-        Ok(call!(self.billing, delete_rate_card, request)?.deleted)
+        Ok(call!(self.call_billing_service, delete_rate_card, request)?.deleted)
     }
 
     /// Returns the usage of a month, fetching every page.
@@ -193,7 +199,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`], with [`Reason::NotMetered`](crate::Reason::NotMetered) if metering is not enabled.
     pub async fn usage(&self, request: v1::GetUsageRequest) -> Result<v1::GetUsageResponse, SdkError> {
-        Ok(all_pages!(self.billing, get_usage, request, rows))
+        Ok(all_pages!(self.call_billing_service, get_usage, request, rows))
     }
 
     /// Returns the cost of a month, fetching every page.
@@ -201,7 +207,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`], with [`Reason::NotMetered`](crate::Reason::NotMetered) if metering is not enabled.
     pub async fn cost(&self, request: v1::GetCostRequest) -> Result<v1::GetCostResponse, SdkError> {
-        Ok(all_pages!(self.billing, get_cost, request, rows))
+        Ok(all_pages!(self.call_billing_service, get_cost, request, rows))
     }
 
     /// Returns an invoice, a draft invoice or a credit note. If a format is given, the response also contains the
@@ -216,14 +222,14 @@ impl Admin {
     ) -> Result<v1::GetInvoiceResponse, SdkError> {
         let request =
             v1::GetInvoiceRequest { invoice: Some(invoice), format: format.into(), final_draft: false };
-        call!(self.billing, get_invoice, request)
+        call!(self.call_billing_service, get_invoice, request)
     }
 
     /// Like [`invoice`](Self::invoice), but computes the draft as the organisation's final invoice. Nodes of release
     /// 0.2.0 return the ordinary draft, so check `is_final`.
     ///
     /// # Errors
-    /// See [`invoice`](Self::invoice).
+    /// [`SdkError`], with [`Reason::BillingNotFound`](crate::Reason::BillingNotFound) if the invoice does not exist.
     pub async fn preview_final_invoice(
         &self,
         invoice: v1::InvoiceRef,
@@ -231,7 +237,7 @@ impl Admin {
     ) -> Result<v1::GetInvoiceResponse, SdkError> {
         let request =
             v1::GetInvoiceRequest { invoice: Some(invoice), format: format.into(), final_draft: true };
-        call!(self.billing, get_invoice, request)
+        call!(self.call_billing_service, get_invoice, request)
     }
 
     /// Lists the sealed invoices and credit notes that match the request, newest first, without their lines and
@@ -243,7 +249,7 @@ impl Admin {
         &self,
         request: v1::ListInvoicesRequest,
     ) -> Result<Vec<v1::Invoice>, SdkError> {
-        all_rows!(self.billing, list_invoices, request, invoices)
+        all_rows!(self.call_billing_service, list_invoices, request, invoices)
     }
 
     /// Seals the invoices of a month. Invoices sealed by an interrupted attempt of this call are reported as already
@@ -255,7 +261,7 @@ impl Admin {
         &self,
         request: v1::SealInvoicesRequest,
     ) -> Result<v1::SealInvoicesResponse, SdkError> {
-        call!(self.billing, seal_invoices, request)
+        call!(self.call_billing_service, seal_invoices, request)
     }
 
     /// Credits all or part of a sealed invoice. Repeating the request returns the same credit note.
@@ -266,7 +272,7 @@ impl Admin {
         &self,
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, SdkError> {
-        call!(self.billing, create_credit_note, request)
+        call!(self.call_billing_service, create_credit_note, request)
     }
 
     /// Verifies a sealed invoice: a node recomputes it from the first usage frame onwards.
@@ -275,7 +281,7 @@ impl Admin {
     /// [`SdkError`], with [`Reason::BillingNotFound`](crate::Reason::BillingNotFound) if the invoice does not exist.
     pub async fn check_invoice(&self, invoice: v1::InvoiceRef) -> Result<v1::CheckInvoiceResponse, SdkError> {
         let request = v1::CheckInvoiceRequest { invoice: Some(invoice) };
-        call!(self.billing, check_invoice, request)
+        call!(self.call_billing_service, check_invoice, request)
     }
 
     /// Returns one page of the usage frames behind an invoice line. The node rereads all usage for each page.
@@ -286,7 +292,7 @@ impl Admin {
         &self,
         request: v1::ListLineFramesRequest,
     ) -> Result<v1::ListLineFramesResponse, SdkError> {
-        call!(self.billing, list_line_frames, request)
+        call!(self.call_billing_service, list_line_frames, request)
     }
 
     /// Reports discrepancies between the usage recorded by gateways, logs, regions and invoices. `month` has the form
@@ -296,7 +302,7 @@ impl Admin {
     /// [`SdkError`], with [`Reason::NotMetered`](crate::Reason::NotMetered) if metering is not enabled.
     pub async fn reconciliation(&self, month: &str) -> Result<v1::GetReconciliationResponse, SdkError> {
         let request = v1::GetReconciliationRequest { month: month.to_owned() };
-        call!(self.billing, get_reconciliation, request)
+        call!(self.call_billing_service, get_reconciliation, request)
     }
 }
 

@@ -1,6 +1,7 @@
-//! Macros for idempotent admin calls. `$admin.$service` is the `Admin` method that retries a call to that service.
+//! Macros for idempotent admin calls. In each macro, `$admin` is an `Admin`, and `$service` names its method that calls
+//! one gRPC service with retries.
 
-/// Makes one call, with retries.
+/// Makes one unary gRPC call through the admin client, with retries.
 macro_rules! call {
     ($admin:ident.$service:ident, $call:ident, $request:expr) => {{
         let request = &$request;

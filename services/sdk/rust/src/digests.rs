@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Code, Extensions, Response, Status, Streaming};
 
-use crate::admin::range_digest;
+use crate::admin::parse_range_digest;
 use crate::backoff::Backoff;
 use crate::client::ClusterClient;
 use crate::fault::{self, Fault};
@@ -18,10 +18,10 @@ use crate::{Admin, RangeDigest, SdkError};
 
 /// Maximum concurrent digest calls when each lane needs its own call. This keeps several disks busy without overloading
 /// any.
-pub(crate) const MAX_CONCURRENT_LANES: usize = 4;
-/// Maximum consecutive interruptions without a new digest. The limit is low because each interruption restarts the disk
-/// reads.
-const MAX_INTERRUPTIONS: u32 = 3;
+pub(crate) const MAX_CONCURRENT_LANE_DIGESTS: usize = 4;
+/// Maximum number of consecutive times that a digest call may be interrupted without delivering a new digest. The limit
+/// is low because each retry makes the node start its disk reads again.
+const MAX_CALL_INTERRUPTIONS: u32 = 3;
 
 /// A range of a lane: the frames whose first offset is in `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ struct DigestResults {
     digests: Vec<Option<Result<RangeDigest, SdkError>>>,
     /// When a progress report or digest last arrived.
     last_progress_at: Instant,
-    /// Number of interruptions since the last digest.
+    /// Number of times the call was interrupted since a digest was last received.
     interruptions: u32,
     /// Whether the digests must cover batches as consumers receive them, instead of the log frames on disk.
     wants_batch_digests: bool,
@@ -73,8 +73,8 @@ impl DigestResults {
             .collect()
     }
 
-    /// Records a response for the ranges in `requested_indexes`. Returns the reason if one of them is currently
-    /// unavailable.
+    /// Records a response for the ranges in `requested_indexes`. If one of those ranges is currently unavailable,
+    /// returns the reason why.
     fn record_response(
         &mut self,
         requested_indexes: &[usize],
@@ -82,27 +82,27 @@ impl DigestResults {
     ) -> Option<String> {
         let mut unavailable_reason = None;
         let is_progress_report = response.digests.is_empty();
-        let missing_before = self.missing_indexes().len();
+        let missing_count_before = self.missing_indexes().len();
         for v1::RangeDigest { range, outcome } in response.digests {
             let result_slot =
                 requested_indexes.get(range as usize).and_then(|&index| self.digests.get_mut(index));
             let (Some(result_slot), Some(outcome)) = (result_slot, outcome) else { continue };
             match outcome {
                 Outcome::Digest(digest) if digest.of_batches != self.wants_batch_digests => {
-                    *result_slot = Some(Err(batch_digests_unsupported()));
+                    *result_slot = Some(Err(batch_digests_unsupported_error()));
                 }
-                Outcome::Digest(digest) => *result_slot = Some(range_digest(&digest)),
+                Outcome::Digest(digest) => *result_slot = Some(parse_range_digest(&digest)),
                 Outcome::Damaged(reason) => {
                     *result_slot = Some(Err(ApiError::new(Reason::Damaged, reason).into()))
                 }
                 Outcome::Unreachable(reason) => unavailable_reason = Some(reason),
             }
         }
-        let got_digests = self.missing_indexes().len() < missing_before;
-        if is_progress_report || got_digests {
+        let received_new_digests = self.missing_indexes().len() < missing_count_before;
+        if is_progress_report || received_new_digests {
             self.last_progress_at = Instant::now();
         }
-        if got_digests {
+        if received_new_digests {
             self.interruptions = 0;
         }
         unavailable_reason
@@ -114,19 +114,19 @@ impl DigestResults {
             None => true,
             Some(Fault::Retry { .. }) => {
                 self.interruptions += 1;
-                self.interruptions < MAX_INTERRUPTIONS
+                self.interruptions < MAX_CALL_INTERRUPTIONS
             }
             Some(Fault::Rejected(_) | Fault::Foreign { .. }) => false,
         };
         is_retryable && self.last_progress_at.elapsed() < idle_timeout
     }
 
-    fn finish(self, error: &SdkError) -> Vec<Result<RangeDigest, SdkError>> {
+    fn fill_missing_with_error(self, error: &SdkError) -> Vec<Result<RangeDigest, SdkError>> {
         self.digests.into_iter().map(|digest| digest.unwrap_or_else(|| Err(error.clone()))).collect()
     }
 }
 
-/// Collects digests with retries and reports progress.
+/// Requests the digests of lane ranges, retries until every range has a result, and reports progress.
 struct DigestCollector<'a> {
     /// The client's endpoints, for error messages.
     endpoints: &'a str,
@@ -142,31 +142,35 @@ impl DigestCollector<'_> {
         mut self,
         results: &mut DigestResults,
         open_stream: impl Fn(Vec<usize>) -> F,
-    ) -> Result<(), CollectError>
+    ) -> Result<(), DigestCollectionError>
     where
         S: Stream<Item = Result<v1::DigestLanesResponse, Status>> + Unpin,
         F: Future<Output = Result<Option<S>, SdkError>>,
     {
         loop {
-            let requested_indexes = results.missing_indexes();
-            if requested_indexes.is_empty() {
+            let requested_range_indexes = results.missing_indexes();
+            if requested_range_indexes.is_empty() {
                 return Ok(());
             }
-            let Some(mut responses) = open_stream(requested_indexes.clone()).await? else {
-                return Err(CollectError::Unsupported);
+            let Some(mut responses) = open_stream(requested_range_indexes.clone()).await? else {
+                return Err(DigestCollectionError::Unsupported);
             };
             let mut unavailable_reason = None;
             let fault = loop {
                 match tokio::time::timeout(self.idle_timeout, responses.next()).await {
                     Ok(Some(Ok(response))) => {
                         (self.on_progress)(Digested { events: response.events, bytes: response.bytes });
-                        unavailable_reason =
-                            results.record_response(&requested_indexes, response).or(unavailable_reason);
+                        unavailable_reason = results
+                            .record_response(&requested_range_indexes, response)
+                            .or(unavailable_reason);
                     }
                     Ok(None) => break None,
                     Ok(Some(Err(status))) => break Some(fault::classify_status(&status)),
                     Err(_) => {
-                        break Some(Fault::transport(format!("no response for {:?}", self.idle_timeout)));
+                        break Some(Fault::from_transport_failure(format!(
+                            "no response for {:?}",
+                            self.idle_timeout
+                        )));
                     }
                 }
             };
@@ -174,15 +178,15 @@ impl DigestCollector<'_> {
                 return Ok(());
             }
             if !results.should_retry(fault.as_ref(), self.idle_timeout) {
-                let default_fault = || {
-                    Fault::transport(
+                let build_default_fault = || {
+                    Fault::from_transport_failure(
                         unavailable_reason.unwrap_or_else(|| "the response was interrupted".to_owned()),
                     )
                 };
                 let error = fault
-                    .unwrap_or_else(default_fault)
+                    .unwrap_or_else(build_default_fault)
                     .into_error(self.endpoints, results.last_progress_at.elapsed());
-                return Err(CollectError::Failed(error));
+                return Err(DigestCollectionError::Failed(error));
             }
             tokio::time::sleep(self.backoff.next_delay()).await;
         }
@@ -191,13 +195,13 @@ impl DigestCollector<'_> {
 
 /// The reason why collecting digests stopped early.
 #[derive(Debug)]
-enum CollectError {
+enum DigestCollectionError {
     /// The node is too old to digest several ranges in one call.
     Unsupported,
     Failed(SdkError),
 }
 
-impl From<SdkError> for CollectError {
+impl From<SdkError> for DigestCollectionError {
     fn from(error: SdkError) -> Self {
         Self::Failed(error)
     }
@@ -209,7 +213,8 @@ async fn start_digests(
     request: v1::DigestLanesRequest,
 ) -> Result<Response<Option<Streaming<v1::DigestLanesResponse>>>, Status> {
     match cluster.digest_lanes(request).await {
-        // Preserve the metadata, which identifies the responding node.
+        // The node is too old to support this call. Return an empty response, but keep the gRPC metadata, which
+        // identifies the node.
         Err(status) if status.code() == Code::Unimplemented => {
             Ok(Response::from_parts(status.metadata().clone(), None, Extensions::default()))
         }
@@ -218,7 +223,7 @@ async fn start_digests(
 }
 
 /// The error for requesting batch digests from a node of version 0.1.0.
-fn batch_digests_unsupported() -> SdkError {
+fn batch_digests_unsupported_error() -> SdkError {
     SdkError::Protocol("the node runs an older version that does not support batch digests".to_owned())
 }
 
@@ -262,7 +267,7 @@ impl Admin {
         let client = self.client();
         let stream_ref = match client.stream_ref(stream).await {
             Ok(stream_ref) => stream_ref,
-            Err(error) => return results.finish(&error),
+            Err(error) => return results.fill_missing_with_error(&error),
         };
         let range_to_wire = |range: LaneRange| v1::LaneRange {
             lane: Some(range.lane.into()),
@@ -279,11 +284,13 @@ impl Admin {
         let collector = DigestCollector { endpoints, idle_timeout, backoff: client.backoff(), on_progress };
         match collector.run(&mut results, send_request).await {
             Ok(()) => results.digests.into_iter().flatten().collect(),
-            Err(CollectError::Failed(error)) => results.finish(&error),
-            Err(CollectError::Unsupported) if wants_batch_digests => {
-                results.finish(&batch_digests_unsupported())
+            Err(DigestCollectionError::Failed(error)) => results.fill_missing_with_error(&error),
+            Err(DigestCollectionError::Unsupported) if wants_batch_digests => {
+                results.fill_missing_with_error(&batch_digests_unsupported_error())
             }
-            Err(CollectError::Unsupported) => self.digests_per_range(stream, ranges, on_progress).await,
+            Err(DigestCollectionError::Unsupported) => {
+                self.digests_per_range(stream, ranges, on_progress).await
+            }
         }
     }
 
@@ -309,7 +316,7 @@ where
 {
     let mut results = Vec::new();
     let mut total_progress = Digested::default();
-    let mut digests = std::pin::pin!(stream::iter(digests).buffered(MAX_CONCURRENT_LANES));
+    let mut digests = std::pin::pin!(stream::iter(digests).buffered(MAX_CONCURRENT_LANE_DIGESTS));
     while let Some(digest) = digests.next().await {
         if let Ok(digest) = &digest {
             total_progress.events += digest.events;
@@ -334,12 +341,13 @@ mod tests {
 
     type DigestResponse = Result<v1::DigestLanesResponse, Status>;
 
-    /// For each successive call, the responses and the delay before each.
+    /// A fake server with one script per call. A script lists the responses to send, each with the delay that precedes
+    /// it.
     struct ScriptedServer(Mutex<VecDeque<Vec<(Duration, DigestResponse)>>>);
 
     const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn progress(events: u64) -> DigestResponse {
+    fn progress_response(events: u64) -> DigestResponse {
         Ok(v1::DigestLanesResponse { events, ..v1::DigestLanesResponse::default() })
     }
 
@@ -350,18 +358,22 @@ mod tests {
     }
 
     fn digest(range: u32, events: u64) -> (u32, Outcome) {
-        let blake3 = vec![events as u8; 32].into();
+        let blake3_hash = vec![events as u8; 32].into();
         (
             range,
-            Outcome::Digest(v1::DigestLaneResponse { blake3, events, ..v1::DigestLaneResponse::default() }),
+            Outcome::Digest(v1::DigestLaneResponse {
+                blake3: blake3_hash,
+                events,
+                ..v1::DigestLaneResponse::default()
+            }),
         )
     }
 
-    async fn collect(
+    async fn collect_scripted_digests(
         range_count: usize,
-        responses: Vec<Vec<(Duration, DigestResponse)>>,
-    ) -> (DigestResults, Result<(), CollectError>, u64) {
-        let server = ScriptedServer(Mutex::new(responses.into()));
+        delayed_responses: Vec<Vec<(Duration, DigestResponse)>>,
+    ) -> (DigestResults, Result<(), DigestCollectionError>, u64) {
+        let server = ScriptedServer(Mutex::new(delayed_responses.into()));
         let max_events = AtomicU64::new(0);
         let on_progress = |read: Digested| {
             max_events.fetch_max(read.events, Ordering::Relaxed);
@@ -377,13 +389,14 @@ mod tests {
         let mut results = DigestResults::new(range_count);
         let open_stream = |_| {
             // After the script ends, calls are accepted but get no response.
-            let responses = server.0.lock().pop_front();
-            let responses = responses.unwrap_or_else(|| vec![(Duration::MAX, progress(0))]);
-            let responses = stream::iter(responses).then(async |(delay, response)| {
+            let delayed_responses = server.0.lock().pop_front();
+            let delayed_responses =
+                delayed_responses.unwrap_or_else(|| vec![(Duration::MAX, progress_response(0))]);
+            let delayed_responses = stream::iter(delayed_responses).then(async |(delay, response)| {
                 tokio::time::sleep(delay).await;
                 response
             });
-            std::future::ready(Ok(Some(Box::pin(responses))))
+            std::future::ready(Ok(Some(Box::pin(delayed_responses))))
         };
         let result = collector.run(&mut results, open_stream).await;
         (results, result, max_events.into_inner())
@@ -392,10 +405,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn progress_reports_prevent_timeout() {
         let report_interval = IDLE_TIMEOUT - Duration::from_secs(1);
-        let mut responses: Vec<_> = (1..=400).map(|events| (report_interval, progress(events))).collect();
+        let mut responses: Vec<_> =
+            (1..=400).map(|events| (report_interval, progress_response(events))).collect();
         responses.push((report_interval, final_response(vec![digest(0, 400)])));
         let start = Instant::now();
-        let (results, result, max_events) = collect(1, vec![responses]).await;
+        let (results, result, max_events) = collect_scripted_digests(1, vec![responses]).await;
         assert!(result.is_ok() && start.elapsed() > Duration::from_secs(3600), "{result:?}");
         assert_eq!((max_events, results.digests[0].as_ref().unwrap().as_ref().unwrap().events), (400, 400));
     }
@@ -403,22 +417,33 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn times_out_without_progress_reports() {
         let start = Instant::now();
-        let (results, result, _) =
-            collect(1, vec![vec![(IDLE_TIMEOUT / 2, progress(1)), (2 * IDLE_TIMEOUT, progress(2))]]).await;
-        assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");
+        let (results, result, _) = collect_scripted_digests(
+            1,
+            vec![vec![(IDLE_TIMEOUT / 2, progress_response(1)), (2 * IDLE_TIMEOUT, progress_response(2))]],
+        )
+        .await;
+        assert!(
+            matches!(result, Err(DigestCollectionError::Failed(SdkError::Unreachable { .. }))),
+            "{result:?}"
+        );
         assert_eq!((start.elapsed().as_secs(), results.missing_indexes().len()), (15, 1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn retries_only_missing_ranges() {
-        let delay = Duration::from_millis(1);
-        let unavailable_reason = Outcome::Unreachable("an election".to_owned());
-        let partial_call =
-            vec![(delay, final_response(vec![digest(0, 5), (1, unavailable_reason), digest(2, 7)]))];
-        let broken_call = vec![(delay, Err(Status::unavailable("it restarts")))];
+        let response_delay = Duration::from_millis(1);
+        let unreachable_outcome = Outcome::Unreachable("an election".to_owned());
+        let partial_call_responses = vec![(
+            response_delay,
+            final_response(vec![digest(0, 5), (1, unreachable_outcome), digest(2, 7)]),
+        )];
+        let broken_call = vec![(response_delay, Err(Status::unavailable("it restarts")))];
         // The retry requests only the missing range, which therefore has index 0.
-        let final_call = vec![(delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
-        let (results, result, _) = collect(3, vec![partial_call, broken_call, final_call]).await;
+        let final_call_responses =
+            vec![(response_delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
+        let (results, result, _) =
+            collect_scripted_digests(3, vec![partial_call_responses, broken_call, final_call_responses])
+                .await;
         assert!(result.is_ok(), "{result:?}");
         let events =
             |index: usize| results.digests[index].as_ref().unwrap().as_ref().map(|digest| digest.events);
@@ -429,14 +454,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn fails_after_repeated_interruptions_or_rejection() {
         let interrupted_call = || {
-            vec![(IDLE_TIMEOUT / 2, progress(9)), (IDLE_TIMEOUT / 2, Err(Status::unavailable("it restarts")))]
+            vec![
+                (IDLE_TIMEOUT / 2, progress_response(9)),
+                (IDLE_TIMEOUT / 2, Err(Status::unavailable("it restarts"))),
+            ]
         };
         let start = Instant::now();
-        let (_, result, _) = collect(1, (0..9).map(|_| interrupted_call()).collect()).await;
-        assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");
-        assert!(start.elapsed() < IDLE_TIMEOUT * (MAX_INTERRUPTIONS + 1));
+        let (_, result, _) = collect_scripted_digests(1, (0..9).map(|_| interrupted_call()).collect()).await;
+        assert!(
+            matches!(result, Err(DigestCollectionError::Failed(SdkError::Unreachable { .. }))),
+            "{result:?}"
+        );
+        assert!(start.elapsed() < IDLE_TIMEOUT * (MAX_CALL_INTERRUPTIONS + 1));
         let rejection = Status::from(ApiError::new(Reason::StreamNotFound, "it was deleted"));
-        let (_, result, _) = collect(1, vec![vec![(Duration::ZERO, Err(rejection))]]).await;
-        assert!(matches!(result, Err(CollectError::Failed(SdkError::Refused(_)))), "{result:?}");
+        let (_, result, _) = collect_scripted_digests(1, vec![vec![(Duration::ZERO, Err(rejection))]]).await;
+        assert!(matches!(result, Err(DigestCollectionError::Failed(SdkError::Refused(_)))), "{result:?}");
     }
 }

@@ -41,7 +41,7 @@ pub enum SdkError {
     },
     /// A failure outside Meridian's API that retrying cannot fix: the server is not a Meridian node, does not support
     /// the call, or one side rejected the connection.
-    #[error("{}", describe_foreign(endpoints, code, message))]
+    #[error("{}", describe_foreign_response(endpoints, code, message))]
     Foreign {
         /// The endpoints that were tried.
         endpoints: String,
@@ -56,7 +56,7 @@ pub enum SdkError {
     Protocol(String),
 }
 
-fn describe_foreign(endpoints: &str, code: &str, message: &str) -> String {
+fn describe_foreign_response(endpoints: &str, code: &str, message: &str) -> String {
     match code {
         "" => format!("{endpoints}: {message}"),
         code => format!(

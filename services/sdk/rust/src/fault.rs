@@ -12,7 +12,7 @@ use crate::SdkError;
 pub(crate) enum Fault {
     /// Another attempt may succeed.
     Retry {
-        /// The minimum delay that the server requested.
+        /// The minimum delay before a retry, if the server requested one.
         retry_after: Option<Duration>,
         /// The server's reason, or `None` if the connection broke.
         reason: Option<Reason>,
@@ -21,7 +21,7 @@ pub(crate) enum Fault {
     },
     /// The server rejected the request, and retrying cannot help.
     Rejected(ApiError),
-    /// A final error that does not come from Meridian's API.
+    /// A gRPC error that does not come from Meridian's API and is not retried.
     Foreign { code: Code, message: String },
 }
 
@@ -31,8 +31,8 @@ pub(crate) enum Fault {
 pub(crate) struct ConnectError {
     /// Describes the problem and its remedy.
     pub advice: String,
-    /// Whether the client's own certificate was rejected or has expired, which also locks out a client that connected
-    /// before.
+    /// Whether the client's own certificate was rejected or has expired. This failure can affect even a client that has
+    /// connected successfully before.
     pub is_client_cert: bool,
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn classify_status(status: &Status) -> Fault {
     match status.code() {
         // Retry these codes too, because a broken connection yields different codes depending on when it broke.
         code if is_transient(code) || matches!(code, Code::Unknown | Code::Internal | Code::Cancelled) => {
-            Fault::transport(describe_status(status))
+            Fault::from_transport_failure(describe_status(status))
         }
         Code::Unimplemented if status.message().is_empty() => {
             let message =
@@ -91,7 +91,7 @@ pub(crate) fn describe_status(status: &Status) -> String {
 
 impl Fault {
     /// Builds the fault for a connection that broke or timed out.
-    pub(crate) fn transport(text: impl Into<String>) -> Self {
+    pub(crate) fn from_transport_failure(text: impl Into<String>) -> Self {
         Self::Retry { retry_after: None, reason: None, description: text.into() }
     }
 

@@ -41,7 +41,7 @@ impl Admin {
         let response = self.call_groups(send_create_request).await?;
         // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
         let is_new = !response.value.existed || response.retried;
-        Ok((required_group(response.value.group)?, is_new))
+        Ok((require_group(response.value.group)?, is_new))
     }
 
     /// Changes the scope of a group or work queue in this region. Returns `false` if it already had this scope.
@@ -111,7 +111,7 @@ impl Admin {
             let request = request.clone();
             async move { groups.get_group(request).await }
         };
-        required_group(self.call_groups(call).await?.value.group)
+        require_group(self.call_groups(call).await?.value.group)
     }
 
     /// Lists the groups of one stream, or of all streams that the principal can see. Fetches every page.
@@ -173,7 +173,7 @@ impl Admin {
         Ok(self.call_groups(call).await?.value)
     }
 
-    /// Sets a group's position and note for each lane in the cursor. Other lanes are unchanged.
+    /// Sets a group's position and note (application metadata) for each lane in the cursor. Other lanes are unchanged.
     ///
     /// Returns `false`, and changes nothing, if the group has members or does not exist.
     ///
@@ -243,7 +243,7 @@ impl Admin {
     }
 }
 
-fn required_group(group: Option<v1::Group>) -> Result<v1::Group, SdkError> {
+fn require_group(group: Option<v1::Group>) -> Result<v1::Group, SdkError> {
     group.ok_or_else(|| SdkError::Protocol("missing field group".to_owned()))
 }
 

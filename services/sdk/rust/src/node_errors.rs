@@ -3,7 +3,7 @@
 use crate::client::NodeIndex;
 use crate::fault::Fault;
 
-/// The latest error of each node, oldest first.
+/// The latest error from each node, ordered from the oldest error to the newest.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeErrors(Vec<NodeError>);
 
@@ -61,16 +61,16 @@ mod tests {
         let (first_node, second_node) = (NodeIndex(0), NodeIndex(1));
         let mut errors = NodeErrors::default();
         assert_eq!(errors.best_message(), None);
-        errors.record_failure(first_node, &Fault::transport("connection refused"));
+        errors.record_failure(first_node, &Fault::from_transport_failure("connection refused"));
         assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection refused"), None));
         errors.record_failure(
             second_node,
             &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()),
         );
-        errors.record_failure(first_node, &Fault::transport("connection refused"));
+        errors.record_failure(first_node, &Fault::from_transport_failure("connection refused"));
         assert_eq!(errors.best_message(), Some("NOT_READY: no majority"));
         // The second node goes down.
-        errors.record_failure(second_node, &Fault::transport("connection reset"));
+        errors.record_failure(second_node, &Fault::from_transport_failure("connection reset"));
         assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection reset"), None));
         errors.clear();
         assert_eq!(errors.best_message(), None);

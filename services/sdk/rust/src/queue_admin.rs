@@ -10,7 +10,7 @@ use meridian_wire::v1::{self, subscribe_request, subscribe_start};
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-use crate::client::{CallOutcome, Channel, events, queues};
+use crate::client::{CallOutcome, Channel, events, queue_client};
 use crate::{Admin, SdkError, StartFrom};
 
 type QueueClient = QueueServiceClient<Channel>;
@@ -43,16 +43,16 @@ impl Admin {
             start_cursor,
             start_latest: from == StartFrom::End,
         };
-        let call = |mut queues: QueueClient| {
+        let send_request = |mut queues: QueueClient| {
             let request = request.clone();
             async move { queues.put_queue(request).await }
         };
-        let response = self.call_queue_service(call).await?;
+        let response = self.call_queue_service(send_request).await?;
         // If the call was retried, the interrupted attempt may have created the queue, so count it as new.
-        let is_new = !response.value.existed || response.retried;
+        let was_created = !response.value.existed || response.retried;
         let settings = response.value.settings;
         let settings = settings.ok_or_else(|| SdkError::Protocol("missing field settings".to_owned()))?;
-        Ok((settings, is_new))
+        Ok((settings, was_created))
     }
 
     /// Returns the state of an event in a work queue: waiting, leased to a worker, delayed, blocked by an earlier event
@@ -73,11 +73,11 @@ impl Admin {
             lane: Some(lane.into()),
             offset: offset.0,
         };
-        let call = |mut queues: QueueClient| {
+        let send_request = |mut queues: QueueClient| {
             let request = request.clone();
             async move { queues.get_queued_event(request).await }
         };
-        Ok(self.call_queue_service(call).await?.value)
+        Ok(self.call_queue_service(send_request).await?.value)
     }
 
     /// Returns dead letters to their queue for new attempts, up to the given limit. A limit of 0 means all dead letters
@@ -99,26 +99,28 @@ impl Admin {
             max_events,
             call_id: Bytes::copy_from_slice(Uuid::new_v4().as_bytes()),
         };
-        let call = |mut queues: QueueClient| {
+        let send_request = |mut queues: QueueClient| {
             let request = request.clone();
             async move { queues.redrive(request).await }
         };
-        Ok(self.call_queue_service(call).await?.value)
+        Ok(self.call_queue_service(send_request).await?.value)
     }
 
-    /// Returns the cursor of each lane's first batch with an event at or after `time_ms`. A queue must start at a
-    /// cursor, so this opens a subscription to resolve the time.
+    /// Returns a cursor that points, in each lane, at the first batch with an event at or after `time_ms`. A queue can
+    /// only start at a cursor, so this method opens a subscription to convert the time into one.
     async fn cursor_at_time(&self, stream: &v1::StreamRef, time_ms: u64) -> Result<Bytes, SdkError> {
-        let start = v1::SubscribeStart {
+        let subscribe_start_message = v1::SubscribeStart {
             stream: Some(stream.clone()),
             from: Some(subscribe_start::From::TimeMs(time_ms)),
             credit_bytes: 1,
             ..v1::SubscribeStart::default()
         };
-        let start = v1::SubscribeRequest { request: Some(subscribe_request::Request::Start(start)) };
+        let subscribe_start_message = v1::SubscribeRequest {
+            request: Some(subscribe_request::Request::Start(subscribe_start_message)),
+        };
         let call = |channel| {
             // Keep the request stream open until the response arrives.
-            let requests = stream::iter([start.clone()]).chain(stream::pending());
+            let requests = stream::iter([subscribe_start_message.clone()]).chain(stream::pending());
             async move {
                 let mut responses = events(channel).subscribe(requests).await?.into_inner();
                 match responses.message().await?.and_then(|response| response.response) {
@@ -161,6 +163,6 @@ impl Admin {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let timeout = self.client().options().attempt_timeout;
-        self.client().call(timeout, |channel| call(queues(channel))).await
+        self.client().call(timeout, |channel| call(queue_client(channel))).await
     }
 }

@@ -22,7 +22,7 @@ pub(crate) async fn await_optional<T>(call: &mut Option<BoxFuture<'static, T>>) 
 }
 
 /// Converts a duration to milliseconds for the wire, saturating at `u64::MAX`.
-pub(crate) fn millis(time: Duration) -> u64 {
+pub(crate) fn to_wire_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -27,7 +27,7 @@ impl StallReporter {
         });
     }
 
-    pub(crate) fn watch(&self) -> StalledTransactions {
+    pub(crate) fn subscribe(&self) -> StalledTransactions {
         self.0.subscribe()
     }
 }

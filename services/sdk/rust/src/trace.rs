@@ -1,6 +1,6 @@
 //! An event's W3C Trace Context, carried in its `traceparent` and `tracestate` headers.
 
-use meridian_batch::{Header, NoTraceContext, TRACEPARENT, TRACESTATE, TraceContext};
+use meridian_batch::{Header, NoTraceContext, TRACEPARENT, TRACESTATE_HEADER, TraceContext};
 
 /// The W3C trace context of an event.
 ///
@@ -27,7 +27,7 @@ impl Trace {
             let header = headers.iter().find(|header| header.key == key)?;
             std::str::from_utf8(header.value.as_deref()?).ok()
         };
-        Self::new(header_value(TRACEPARENT)?, header_value(TRACESTATE).unwrap_or_default()).ok()
+        Self::new(header_value(TRACEPARENT)?, header_value(TRACESTATE_HEADER).unwrap_or_default()).ok()
     }
 
     /// Returns the span in which the event was produced.
@@ -41,14 +41,14 @@ impl Trace {
     }
 
     /// Appends the trace headers, unless `headers` already has a `traceparent`.
-    pub(crate) fn add_to(&self, headers: &mut Vec<Header>) {
+    pub(crate) fn add_to_headers(&self, headers: &mut Vec<Header>) {
         if headers.iter().any(|header| header.key == TRACEPARENT) {
             return;
         }
-        let header = |key: &str, value: String| Header { key: key.to_owned(), value: Some(value.into()) };
-        headers.push(header(TRACEPARENT, self.parent.to_string()));
+        let new_header = |key: &str, value: String| Header { key: key.to_owned(), value: Some(value.into()) };
+        headers.push(new_header(TRACEPARENT, self.parent.to_string()));
         if !self.state.is_empty() {
-            headers.push(header(TRACESTATE, self.state.clone()));
+            headers.push(new_header(TRACESTATE_HEADER, self.state.clone()));
         }
     }
 }
@@ -96,13 +96,13 @@ mod with_opentelemetry {
 mod tests {
     use super::*;
 
-    const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    const SAMPLE_TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
     fn trace_round_trips_through_headers() {
         for state in ["", "vendor=1,other=2"] {
-            let (trace, mut headers) = (Trace::new(PARENT, state).unwrap(), Vec::new());
-            trace.add_to(&mut headers);
+            let (trace, mut headers) = (Trace::new(SAMPLE_TRACEPARENT, state).unwrap(), Vec::new());
+            trace.add_to_headers(&mut headers);
             assert_eq!(headers.len(), if state.is_empty() { 1 } else { 2 });
             assert_eq!(Trace::of(&headers), Some(trace));
         }
@@ -113,10 +113,12 @@ mod tests {
 
     #[test]
     fn does_not_overwrite_existing_traceparent() {
-        let existing_header =
-            Header { key: TRACEPARENT.to_owned(), value: Some(PARENT.replace("-01", "-00").into()) };
+        let existing_header = Header {
+            key: TRACEPARENT.to_owned(),
+            value: Some(SAMPLE_TRACEPARENT.replace("-01", "-00").into()),
+        };
         let mut headers = vec![existing_header.clone()];
-        Trace::new(PARENT, "vendor=1").unwrap().add_to(&mut headers);
+        Trace::new(SAMPLE_TRACEPARENT, "vendor=1").unwrap().add_to_headers(&mut headers);
         assert_eq!(headers, [existing_header]);
     }
 }

@@ -12,7 +12,7 @@ use crate::manifest::{
     FORMAT_VERSION, Manifest, ManifestError, PackEntry, StreamEntry, newer_format_message,
 };
 use crate::pack::{self, Pack, PackIndex};
-use crate::{BackupError, Location, chain, join_task};
+use crate::{BackupError, BackupLocation, chain, join_task};
 
 /// The file that identifies the cluster that the backups belong to.
 const MARKER_FILE: &str = "meridian-backup.json";
@@ -21,7 +21,7 @@ const STREAMS_DIR: &str = "streams";
 /// The size of the first read from a pack when only its index is needed.
 const INDEX_READ_BYTES: u64 = 64 * 1024;
 /// The number of objects fetched concurrently, so that the next one downloads while one is processed.
-const READ_AHEAD_OBJECTS: usize = 2;
+const CONCURRENT_OBJECT_READS: usize = 2;
 /// The number of pack indexes that are read concurrently.
 const CONCURRENT_INDEX_READS: usize = 16;
 
@@ -34,7 +34,7 @@ struct MarkerFile {
 /// The backups of one cluster.
 #[derive(Clone)]
 pub(crate) struct Archive {
-    location: Location,
+    location: BackupLocation,
     pub cluster_id: String,
 }
 
@@ -43,7 +43,7 @@ pub(crate) type PacksByStream = BTreeMap<StreamId, BTreeSet<PackEntry>>;
 
 impl Archive {
     /// Opens the archive of `cluster`, or creates one if the location is empty.
-    pub async fn open_or_create(location: &Location, cluster: &str) -> Result<Self, BackupError> {
+    pub async fn open_or_create(location: &BackupLocation, cluster: &str) -> Result<Self, BackupError> {
         let name = location.name();
         let archive = match Self::find(location).await? {
             Some(archive) => archive,
@@ -71,14 +71,14 @@ impl Archive {
     }
 
     /// Opens an existing archive.
-    pub async fn open(location: &Location) -> Result<Self, BackupError> {
+    pub async fn open(location: &BackupLocation) -> Result<Self, BackupError> {
         let not_found_error = || {
             BackupError::Input(format!("{} contains no backups: {MARKER_FILE} is missing", location.name()))
         };
         Self::find(location).await?.ok_or_else(not_found_error)
     }
 
-    async fn find(location: &Location) -> Result<Option<Self>, BackupError> {
+    async fn find(location: &BackupLocation) -> Result<Option<Self>, BackupError> {
         let Some(bytes) = location.read(MARKER_FILE).await? else { return Ok(None) };
         let invalid_marker_error =
             |reason: String| BackupError::Input(format!("{MARKER_FILE} in {}: {reason}", location.name()));
@@ -93,10 +93,10 @@ impl Archive {
     /// Returns the numbers of the completed backups in ascending order.
     pub async fn backup_numbers(&self) -> Result<Vec<u64>, BackupError> {
         let objects = self.location.list(BACKUPS_DIR).await?.into_iter();
-        let mut numbers: Vec<u64> =
+        let mut backup_numbers: Vec<u64> =
             objects.filter_map(|(name, _)| name.strip_suffix(".json")?.parse().ok()).collect();
-        numbers.sort_unstable();
-        Ok(numbers)
+        backup_numbers.sort_unstable();
+        Ok(backup_numbers)
     }
 
     /// Reads the manifest of backup `number`, or of the latest backup. Returns `None` if there is no backup yet.
@@ -121,9 +121,9 @@ impl Archive {
         let name = manifest_name(number);
         let bytes = self.location.read(&name).await?.unwrap_or_default();
         let location = self.location.name();
-        Manifest::read(&bytes).map_err(|reason| match reason {
-            // Tell the user to keep the manifest. Without it, pruning would delete the data files (packs) that no
-            // other backup uses.
+        Manifest::from_bytes(&bytes).map_err(|reason| match reason {
+            // Tell the user to keep the manifest. If the manifest were removed, pruning would delete the data files
+            // (packs) that only this backup uses.
             ManifestError::NewerFormat(format) => BackupError::Input(format!(
                 "{name} in {location}: {}. Do not remove the file; you can restore earlier backups with --backup",
                 newer_format_message(format)
@@ -146,7 +146,7 @@ impl Archive {
             let archive = archive.clone();
             join_task(tokio::spawn(async move { archive.manifest(number).await }))
         };
-        stream::iter(numbers).map(read_manifest).buffered(READ_AHEAD_OBJECTS)
+        stream::iter(numbers).map(read_manifest).buffered(CONCURRENT_OBJECT_READS)
     }
 
     /// Reads the manifest of backup `number`, or of the latest backup. Fails if there is no backup yet.
@@ -163,8 +163,8 @@ impl Archive {
     /// Completes a backup by writing its manifest, which must be the backup's last write.
     pub async fn commit_backup(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let (name, location) = (manifest_name(manifest.number), self.location.name());
-        // The backup's number must be the highest so far. A lower number can be free only because pruning removed it,
-        // and pruning may have deleted this backup's packs too.
+        // Accept the backup only if its number is the highest so far. A lower number can be unused only because an
+        // earlier backup with that number was pruned, and that pruning may also have deleted this backup's packs.
         let is_newest =
             self.backup_numbers().await?.last().is_none_or(|latest_number| *latest_number < manifest.number);
         if is_newest && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
@@ -216,14 +216,16 @@ impl Archive {
         let (location, name, entry) = (self.location.clone(), pack_name(stream, entry), entry.clone());
         join_task(tokio::spawn(async move {
             let bytes = location.read(&name).await?;
-            let mismatch = verify_checksum(&entry, bytes).err();
-            Ok::<_, BackupError>(mismatch.map(|reason| format!("{name} in {}: {reason}", location.name())))
+            let checksum_error = verify_checksum(&entry, bytes).err();
+            Ok::<_, BackupError>(
+                checksum_error.map(|reason| format!("{name} in {}: {reason}", location.name())),
+            )
         }))
         .await
     }
 
-    /// Returns the packs (data files) of an interrupted run that this backup of `stream` can reuse. They continue from
-    /// the pack whose BLAKE3 hash is `previous_hash`.
+    /// Returns the packs (data files) that an interrupted run left behind and that this backup of `stream` can reuse.
+    /// The returned packs follow the pack whose BLAKE3 hash is `previous_hash`.
     pub async fn resumable_packs(
         &self,
         stream: StreamId,
@@ -263,8 +265,8 @@ impl Archive {
         Ok(pack::parse_index(&prefix).ok())
     }
 
-    /// Reads the packs of a stream in order. An inner error means that a pack is corrupt, or does not continue the
-    /// previous one.
+    /// Reads the packs of a stream in order. The outer `Result` reports a failure to read from the backup location. The
+    /// inner `Result` reports a pack that is corrupt or does not continue the previous pack.
     pub fn read_packs<'a>(
         &'a self,
         stream: &'a StreamEntry,
@@ -276,11 +278,11 @@ impl Archive {
             join_task(tokio::spawn(async move {
                 let name = pack_name(stream, &entry);
                 let bytes = location.read(&name).await?;
-                Ok(parse_checked_pack(stream, &entry, previous_hash, bytes)
+                Ok(verify_and_parse_pack(stream, &entry, previous_hash, bytes)
                     .map_err(|reason| format!("{name}: {reason}")))
             }))
         };
-        stream::iter(stream.packs.iter().zip(predecessors)).map(read_pack).buffered(READ_AHEAD_OBJECTS)
+        stream::iter(stream.packs.iter().zip(predecessors)).map(read_pack).buffered(CONCURRENT_OBJECT_READS)
     }
 
     /// Removes the manifests of `backups`, and then `packs`.
@@ -290,7 +292,7 @@ impl Archive {
     }
 }
 
-fn parse_checked_pack(
+fn verify_and_parse_pack(
     stream: StreamId,
     entry: &PackEntry,
     previous_hash: Option<String>,

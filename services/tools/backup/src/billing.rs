@@ -1,7 +1,8 @@
 //! Backs up and restores the billing configuration: rate cards, organisations, budgets, quotas and metering.
 //!
-//! Usage and invoices are in the stream system/usage, which is copied like any other. A restore never changes an
-//! existing entry, because an old price would become a rate card's newest version.
+//! Usage and invoices are in the stream `system/usage`, which is backed up like any other stream. A restore never
+//! overwrites existing configuration. Otherwise, an old rate card from the backup would become that card's newest
+//! version.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,14 +18,15 @@ use crate::BackupError;
 /// fields.
 macro_rules! define_terms {
     ($($field:ident: $kind:ident,)*) => {
-        /// The billing resources and the metering window in a backup.
+        /// The billing configuration in a backup: the billing resources and the length of the usage window.
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
         pub(crate) struct Terms {
-            /// `None` if usage is not metered.
+            /// The length of a usage window, or `None` if usage is not metered.
             window_ms: Option<u64>,
             $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
-            /// `None` if this billing configuration is current. If the backup's credentials could not list it all, this
-            /// is the number of the earlier backup that it was copied from, or 0 if there is none.
+            /// Set if the backup's credentials could not list the whole billing configuration. The value is the number
+            /// of the earlier backup from which the configuration was copied, or 0 if there is no such backup. `None`
+            /// if the configuration is current.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             as_of: Option<u64>,
         }
@@ -38,14 +40,15 @@ macro_rules! define_terms {
         }
 
         impl TermsBack {
-            /// Each count with the name of its kind, such as `(2, "rate card")`.
+            /// Returns the count and the name of each kind of billing resource, such as `(2, "rate card")`.
             pub fn counts(&self) -> Vec<(usize, &'static str)> {
                 vec![$((self.$field, v1::$kind::KIND),)*]
             }
         }
 
         impl Terms {
-            /// Reads the resources that the client can see. Nodes of a release before billing have none.
+            /// Reads the billing resources that the client can see. The result is empty if the nodes run a release that
+            /// predates billing.
             async fn list(client: &Client, timeout: Duration) -> Result<Self, SdkError> {
                 let (admin, mut terms, mut has_billing) = (client.admin(), Self::default(), false);
                 $(if let Some(rows) = v1::$kind::list_if_supported(&admin).await? {
@@ -67,13 +70,13 @@ macro_rules! define_terms {
             fn without(mut self, existing: &Self) -> Self {
                 $(let names: BTreeSet<String> = existing.$field.iter().map(Resource::describe).collect();
                 self.$field.retain(|row| !names.contains(&row.describe()));)*
-                // A quota on stored or mirrored bytes also implies metering. This matters because a tenant's owner can
-                // see the quota but not the usage stream.
+                // Metering is also known to be enabled if a quota limits stored or mirrored bytes. Check for such a
+                // quota too, because a tenant's owner can see quotas but not the usage stream.
                 let is_metered = existing.window_ms.is_some() || existing.has_metered_quota();
                 Self { window_ms: self.window_ms.filter(|_| !is_metered), ..self }
             }
 
-            /// Counts the resources of each kind.
+            /// Counts the billing resources of each kind, and reports whether restoring them starts metering.
             pub fn count(&self) -> TermsBack {
                 TermsBack { $($field: self.$field.len(),)* begins_metering: self.window_ms.is_some() }
             }
@@ -83,7 +86,7 @@ macro_rules! define_terms {
             pub async fn put(&self, admin: &Admin) -> Result<Vec<String>, BackupError> {
                 let mut rejections = Vec::new();
                 if let Some(window) = self.window_ms.map(Duration::from_millis) {
-                    rejections.extend(rejection("metering", admin.start_metering(window).await.map(drop))?);
+                    rejections.extend(to_rejection_message("metering", admin.start_metering(window).await.map(drop))?);
                 }
                 $(for row in &self.$field {
                     rejections.extend(rejection(&row.describe(), row.create(admin).await)?);
@@ -97,14 +100,14 @@ macro_rules! define_terms {
 meridian_sdk::with_resources!(define_terms);
 
 /// Turns the cluster's rejection of a resource into a message, and passes other errors on.
-fn rejection(resource: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
+fn to_rejection_message(resource: &str, result: Result<(), SdkError>) -> Result<Option<String>, SdkError> {
     match result {
         Err(SdkError::Refused(reason)) => Ok(Some(format!("cannot restore {resource}: {reason}"))),
         result => result.map(|()| None),
     }
 }
 
-/// Serialises a list of protobuf messages as base64 strings, as for stream settings.
+/// Serialises a list of protobuf messages as base64 strings, the same encoding that a backup uses for stream settings.
 mod encoded {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -159,8 +162,8 @@ impl Terms {
         Ok(Some(if can_list_all { visible_config } else { Self::carry_over(previous_number, previous) }))
     }
 
-    /// Reuses the previous backup's billing configuration, because entries that the credentials cannot see would
-    /// otherwise look deleted.
+    /// Reuses the previous backup's billing configuration when the credentials cannot list all of it. With a partial
+    /// listing, the hidden entries would look deleted.
     fn carry_over(previous_number: u64, previous: Option<Self>) -> Self {
         match previous {
             Some(previous) => Self { as_of: previous.as_of.or(Some(previous_number)), ..previous },
@@ -169,7 +172,7 @@ impl Terms {
     }
 
     /// Returns a message that says which billing data the backup omits for lack of permission, if any.
-    pub fn omission_message(&self) -> Option<String> {
+    pub fn omitted_data_message(&self) -> Option<String> {
         let (subject, reason) = (
             "organisations, quotas, budgets and rate cards",
             "listing them all requires the billing or owner role on the cluster",
@@ -192,7 +195,7 @@ impl Terms {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
 
-    /// Removes the billing resources that the cluster already has.
+    /// Returns these terms without the billing resources that the cluster already has. The cluster is not changed.
     pub async fn missing_from_cluster(self, client: &Client, timeout: Duration) -> Result<Self, BackupError> {
         Ok(self.without(&Self::list(client, timeout).await?))
     }
@@ -204,7 +207,7 @@ mod tests {
 
     fn config(price: &str) -> Terms {
         let tenants = vec![v1::OrganisationTenant { name: "lab".into(), ..Default::default() }];
-        let quota =
+        let tenant_quota =
             |tenant: &str| v1::Quota { tenant: tenant.into(), streams: Some(0), ..Default::default() };
         Terms {
             window_ms: Some(1000),
@@ -215,7 +218,7 @@ mod tests {
                 name: "all".into(),
                 ..Default::default()
             }],
-            quotas: vec![quota("shop"), quota("lab")],
+            quotas: vec![tenant_quota("shop"), tenant_quota("lab")],
             as_of: None,
         }
     }
@@ -228,9 +231,12 @@ mod tests {
 
     #[test]
     fn restores_only_missing_entries() {
-        let mut existing = config("2");
-        existing.quotas.remove(0);
-        assert_eq!(config("1").without(&existing).count(), TermsBack { quotas: 1, ..Default::default() });
+        let mut existing_config = config("2");
+        existing_config.quotas.remove(0);
+        assert_eq!(
+            config("1").without(&existing_config).count(),
+            TermsBack { quotas: 1, ..Default::default() }
+        );
         assert_eq!(config("1").without(&Terms::default()), config("1"));
         assert_eq!(config("1").of_tenant("lab").count(), TermsBack { quotas: 1, ..Default::default() });
     }
@@ -247,11 +253,11 @@ mod tests {
 
     #[test]
     fn carries_over_previous_config_without_permission() {
-        assert_eq!(config("1").omission_message(), None);
-        let carried_over = Terms::carry_over(4, Some(Terms::carry_over(3, Some(config("1")))));
-        assert_eq!(carried_over.count(), config("1").count());
-        assert!(carried_over.omission_message().unwrap().contains("since backup 3"));
-        let never_read = Terms::carry_over(2, Some(Terms::carry_over(1, None)));
-        assert!(never_read.omission_message().unwrap().starts_with("organisations, quotas"));
+        assert_eq!(config("1").omitted_data_message(), None);
+        let twice_carried_terms = Terms::carry_over(4, Some(Terms::carry_over(3, Some(config("1")))));
+        assert_eq!(twice_carried_terms.count(), config("1").count());
+        assert!(twice_carried_terms.omitted_data_message().unwrap().contains("since backup 3"));
+        let never_backed_up_terms = Terms::carry_over(2, Some(Terms::carry_over(1, None)));
+        assert!(never_backed_up_terms.omitted_data_message().unwrap().starts_with("organisations, quotas"));
     }
 }

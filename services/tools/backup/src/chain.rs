@@ -1,7 +1,7 @@
-//! Selects a consistent chain from the packs (backup data files) that interrupted runs left behind.
+//! Selects one consistent chain of packs (backup data files) from those that interrupted backup runs left behind.
 //!
-//! Each pack names its predecessor. Concurrent runs have separate chains, and mixing their packs would leave events
-//! out.
+//! Each pack names its predecessor. Concurrent runs write separate chains, and a mix of packs from different chains
+//! would omit events.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,8 +10,8 @@ use crate::pack::PackIndex;
 
 type IndexedPack = (PackEntry, PackIndex);
 
-/// Returns the longest chain of packs after the pack whose BLAKE3 hash is `previous_hash`. If `previous_hash` is
-/// `None`, the chain begins at the start of the stream.
+/// Returns the longest chain of packs, in which each pack records the BLAKE3 hash of its predecessor. The chain begins
+/// after the pack whose hash is `previous_hash`, or at the start of the stream if that is `None`.
 pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
     let mut successors: HashMap<Option<String>, Vec<IndexedPack>> = HashMap::new();
     for pack in packs {
@@ -23,20 +23,20 @@ pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>
     loop {
         reachable_packs
             .extend(successors.remove(&current_hash).into_iter().flatten().map(|pack| (parent_index, pack)));
-        let index = parent_index.map_or(0, |parent_index| parent_index + 1);
-        let Some((_, (entry, _))) = reachable_packs.get(index) else { break };
-        (current_hash, parent_index) = (Some(entry.blake3.clone()), Some(index));
+        let next_pack_index = parent_index.map_or(0, |parent_index| parent_index + 1);
+        let Some((_, (entry, _))) = reachable_packs.get(next_pack_index) else { break };
+        (current_hash, parent_index) = (Some(entry.blake3.clone()), Some(next_pack_index));
     }
-    let mut chain = BTreeSet::new();
+    let mut chain_indexes = BTreeSet::new();
     let mut next_index = reachable_packs.len().checked_sub(1);
-    while let Some(index) = next_index {
-        chain.insert(index);
-        next_index = reachable_packs[index].0;
+    while let Some(next_pack_index) = next_index {
+        chain_indexes.insert(next_pack_index);
+        next_index = reachable_packs[next_pack_index].0;
     }
     reachable_packs
         .into_iter()
         .enumerate()
-        .filter(|(index, _)| chain.contains(index))
+        .filter(|(next_pack_index, _)| chain_indexes.contains(next_pack_index))
         .map(|(_, (_, pack))| pack)
         .collect()
 }
@@ -47,7 +47,7 @@ mod tests {
 
     use super::*;
 
-    fn selected_chain(previous_hash: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
+    fn select_pack_chain(previous_hash: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
         let make_pack = |(name, previous_hash): &(&str, Option<&str>)| {
             let entry = PackEntry { backup: 1, blake3: (*name).to_owned(), bytes: 1 };
             let previous_hash = previous_hash.map(str::to_owned);
@@ -69,17 +69,18 @@ mod tests {
     fn does_not_mix_packs_of_two_runs() {
         let (a, b) =
             ([("a1", None), ("a2", Some("a1"))], [("b1", None), ("b2", Some("b1")), ("b3", Some("b2"))]);
-        assert_eq!(selected_chain(None, &[&a[..], &b].concat()), ["b1", "b2", "b3"]);
-        assert_eq!(selected_chain(None, &[&b[..], &a].concat()), ["b1", "b2", "b3"]);
-        assert_eq!(selected_chain(Some("a1"), &[&a[..], &b].concat()), ["a2"]);
+        assert_eq!(select_pack_chain(None, &[&a[..], &b].concat()), ["b1", "b2", "b3"]);
+        assert_eq!(select_pack_chain(None, &[&b[..], &a].concat()), ["b1", "b2", "b3"]);
+        assert_eq!(select_pack_chain(Some("a1"), &[&a[..], &b].concat()), ["a2"]);
     }
 
     #[test]
     fn ignores_disconnected_packs_and_survives_cycles() {
-        assert_eq!(selected_chain(None, &[]), [""; 0]);
-        assert_eq!(selected_chain(None, &[("a2", Some("a1")), ("a3", Some("a2"))]), [""; 0]);
-        assert_eq!(selected_chain(Some("x"), &[("a1", None)]), [""; 0]);
-        // Real hashes cannot form a cycle, but files in a directory can contain anything.
-        assert_eq!(selected_chain(Some("a"), &[("a", Some("b")), ("b", Some("a"))]), ["b", "a"]);
+        assert_eq!(select_pack_chain(None, &[]), [""; 0]);
+        assert_eq!(select_pack_chain(None, &[("a2", Some("a1")), ("a3", Some("a2"))]), [""; 0]);
+        assert_eq!(select_pack_chain(Some("x"), &[("a1", None)]), [""; 0]);
+        // Selection must terminate on a cycle of backups. Real hashes cannot form a cycle, but the files in a backup
+        // directory can contain anything.
+        assert_eq!(select_pack_chain(Some("a"), &[("a", Some("b")), ("b", Some("a"))]), ["b", "a"]);
     }
 }

@@ -1,5 +1,5 @@
-//! Creates a backup: reads the new batches as the region stores them, and writes a manifest that covers them and all
-//! earlier ones.
+//! Creates an incremental backup. Copies the batches added since the previous backup, in their stored form, and writes
+//! a manifest that lists both the new batches and those of earlier backups.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -20,7 +20,8 @@ use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions, PackBuilder, PackIndex, SealedPack};
 use crate::previous::PreviousBackup;
 use crate::{
-    BackupError, Location, Progress, ProgressCallback, StreamEventCount, filled_gaps, groups, join_task,
+    BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamEventCount, filled_gaps, groups,
+    join_task,
 };
 
 /// The number of streams that are queried concurrently.
@@ -32,7 +33,7 @@ const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transactio
  reachable, or after `meridian transaction skip`";
 const OPEN_TRANSACTION_REASON: &str =
     "the events are blocked by an open transaction; back up again once it has ended";
-/// The reason reported if filling a gap in an earlier backup would lose other events.
+/// The reason reported if only a full backup can fill a gap in an earlier backup without losing other events.
 const UNFILLED_GAP_REASON: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
  Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
  cluster no longer stores";
@@ -61,25 +62,26 @@ pub struct BackupSummary {
     pub new_bytes: u64,
     /// Descriptions of what the backup omits, and why. Gaps that the previous backup already had are not repeated.
     pub omissions: Vec<String>,
-    /// The number of streams that lack events which the cluster has or may have. `omissions` has the details.
+    /// The number of streams whose backup is missing events that the cluster has, or may have. `omissions` has the
+    /// details.
     pub incomplete_stream_count: usize,
     /// The streams in the previous backup that have since been deleted from the cluster.
     pub deleted_streams: Vec<StreamEventCount>,
     /// For each other region, the number of events that the region still retains but that are too old to be in this
     /// backup.
     pub older_events_by_region: BTreeMap<String, Vec<StreamEventCount>>,
-    /// The regions that did not report whether they retain older events.
+    /// The regions that did not respond when asked whether they retain events that are too old to be in this backup.
     pub unreachable_regions: Vec<String>,
 }
 
-/// Backs up the catalog and all streams that this client can see. Copies only new events, unless `is_full` is set.
-/// Other entries of the previous backup are carried over unless they were deleted from the cluster. `idle_timeout`
+/// Backs up the catalog and all streams that this client can see. Copies only new events, unless `is_full_backup` is
+/// set. Other entries of the previous backup are carried over unless they were deleted from the cluster. `idle_timeout`
 /// limits the time without progress.
 ///
 /// # Errors
-/// [`BackupError`]. The next run reuses the packs stored so far.
+/// [`BackupError`] if the backup fails. The next run reuses the packs stored so far.
 pub async fn create(
-    location: &Location,
+    location: &BackupLocation,
     client: &Client,
     is_full_backup: bool,
     idle_timeout: Duration,
@@ -99,9 +101,9 @@ pub async fn create(
         .collect();
     let (access, access_as_of) = match read_access_control(client).await? {
         Some(access) => (Some(access), None),
-        None => previous_backup.access.take().unzip(),
+        None => previous_backup.access_and_backup_number.take().unzip(),
     };
-    let terms = Box::pin(Terms::read(
+    let billing_terms = Box::pin(Terms::read(
         client,
         idle_timeout,
         previous_backup.number,
@@ -110,7 +112,8 @@ pub async fn create(
     .await?;
     let mut tenants: BTreeSet<String> = list_user_tenants(client).await?.into_iter().collect();
     let mut listed_streams = Vec::new();
-    // If these credentials cannot see a tenant, its share group settings are carried over from the previous backup.
+    // Start from the previous backup's share group settings, so that a tenant that these credentials cannot see keeps
+    // its settings.
     let mut share_groups = std::mem::take(&mut previous_backup.share_groups);
     for tenant in &tenants {
         let client = tenant_client(client, tenant, idle_timeout)?;
@@ -120,10 +123,10 @@ pub async fn create(
         listed_streams.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
     }
     let system_client = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
-    let mut omissions: Vec<String> = Vec::new();
+    let mut omission_messages: Vec<String> = Vec::new();
     match find_usage_stream(&system_client).await? {
         Some((row, true)) => listed_streams.push((system_client, TenantName::system().to_string(), row)),
-        Some((_, false)) => omissions.push(
+        Some((_, false)) => omission_messages.push(
             "usage and invoices: the credentials do not have permission to read system/usage".to_owned(),
         ),
         None => {}
@@ -131,14 +134,14 @@ pub async fn create(
     let listed_stream_ids = listed_streams.iter().map(|(_, _, row)| StreamId(row.id)).collect();
     let (inaccessible_entries, mut deleted_streams) = classify_unlisted_streams(
         previous_backup.number,
-        previous_backup.take_unlisted(&listed_stream_ids),
+        previous_backup.take_unlisted_streams(&listed_stream_ids),
         client,
         idle_timeout,
     )
     .await?;
-    for entry in &inaccessible_entries {
-        if let Some(missing_pack_message) = archive.find_missing_pack(entry, &stored_packs) {
-            let (tenant, name) = (&entry.tenant, &entry.name);
+    for incremental_base_entry in &inaccessible_entries {
+        if let Some(missing_pack_message) = archive.find_missing_pack(incremental_base_entry, &stored_packs) {
+            let (tenant, name) = (&incremental_base_entry.tenant, &incremental_base_entry.name);
             return Err(BackupError::Damaged(format!(
                 "{missing_pack_message}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
                  again. Run `meridian backup create --full` with credentials that can access the stream"
@@ -146,11 +149,14 @@ pub async fn create(
         }
     }
     tenants.extend(
-        inaccessible_entries.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()),
+        inaccessible_entries
+            .iter()
+            .filter(|incremental_base_entry| !incremental_base_entry.is_usage_stream())
+            .map(|incremental_base_entry| incremental_base_entry.tenant.clone()),
     );
-    tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
+    tenants.extend(billing_terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
-        // Keep the previous backup's tenants, because the grants carried over from it refer to them.
+        // Keep the previous backup's tenants, because the grants copied from that backup refer to those tenants.
         tenants.extend(std::mem::take(&mut previous_backup.tenants));
     }
 
@@ -174,8 +180,9 @@ pub async fn create(
     while let Some((client, tenant, row, name, stream_end)) = stream_ends.next().await {
         let id = StreamId(row.id);
         let previous_entry = previous_backup.streams.remove(&id);
-        let entry = previous_entry.as_ref().filter(|_| !is_full_backup);
-        let mut copier = StreamCopier::new(&archive, id, backup_number, entry, &stored_packs).await?;
+        let incremental_base_entry = previous_entry.as_ref().filter(|_| !is_full_backup);
+        let mut copier =
+            StreamCopier::new(&archive, id, backup_number, incremental_base_entry, &stored_packs).await?;
         let mut unfilled_gap_reason = None;
         let copied_entry = async {
             let stream_end = stream_end?.cursor;
@@ -184,9 +191,14 @@ pub async fn create(
             }
             let mut report_progress = |events: u64, bytes: u64| {
                 let (events, bytes) = (summary.new_event_count + events, summary.new_bytes + bytes);
-                on_progress(Progress { completed_streams: streams.len(), total_streams, events, bytes });
+                on_progress(BackupProgress {
+                    completed_streams: streams.len(),
+                    total_streams,
+                    events,
+                    bytes,
+                });
             };
-            if let Some(earlier) = entry {
+            if let Some(earlier) = incremental_base_entry {
                 match Box::pin(filled_gaps::find_filled_gaps(&client, earlier, &stream_end, idle_timeout))
                     .await
                 {
@@ -239,8 +251,8 @@ pub async fn create(
         let mut copied_entry = copier.finish(&tenant, &name, &settings).await?;
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
-        omissions.extend(copied_entry.omissions(reported_gap_count, &regions));
-        omissions
+        omission_messages.extend(copied_entry.omissions(reported_gap_count, &regions));
+        omission_messages
             .extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied_entry.qualified_name())));
         summary.incomplete_stream_count +=
             usize::from(unfilled_gap_reason.is_some() || !copied_entry.deferred.is_empty());
@@ -258,7 +270,7 @@ pub async fn create(
             });
         }
         streams.push(copied_entry);
-        on_progress(Progress {
+        on_progress(BackupProgress {
             completed_streams: streams.len(),
             total_streams,
             events: summary.new_event_count,
@@ -266,25 +278,35 @@ pub async fn create(
         });
     }
 
-    // Save groups after the events, so that few events are redelivered after a restore.
-    let tenants_with_streams: BTreeSet<String> =
-        streams.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()).collect();
+    // Save the groups after the events, so that the saved positions are recent and few events are redelivered after a
+    // restore.
+    let tenants_with_streams: BTreeSet<String> = streams
+        .iter()
+        .filter(|incremental_base_entry| !incremental_base_entry.is_usage_stream())
+        .map(|incremental_base_entry| incremental_base_entry.tenant.clone())
+        .collect();
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
         let Some(mut saved_groups) =
             Box::pin(groups::export_groups(&admin, regions.values().cloned().collect())).await?
         else {
-            omissions.push(format!(
+            omission_messages.push(format!(
                 "the groups and queues of tenant {tenant} (to include them, upgrade all nodes to release 0.3.0)"
             ));
             continue;
         };
-        for entry in streams.iter_mut().filter(|entry| entry.tenant == tenant) {
-            entry.groups = saved_groups.remove(&entry.name).unwrap_or_default();
+        for incremental_base_entry in
+            streams.iter_mut().filter(|incremental_base_entry| incremental_base_entry.tenant == tenant)
+        {
+            incremental_base_entry.groups =
+                saved_groups.remove(&incremental_base_entry.name).unwrap_or_default();
         }
     }
 
-    summary.inaccessible_stream_count = inaccessible_entries.iter().filter(|entry| !entry.is_usage()).count();
+    summary.inaccessible_stream_count = inaccessible_entries
+        .iter()
+        .filter(|incremental_base_entry| !incremental_base_entry.is_usage_stream())
+        .count();
     streams.extend(inaccessible_entries);
     let manifest = Manifest {
         number: backup_number,
@@ -297,15 +319,16 @@ pub async fn create(
         tenants: tenants.into_iter().collect(),
         access,
         access_as_of,
-        terms,
+        terms: billing_terms,
         share_groups,
         streams,
     };
     archive.commit_backup(&manifest).await?;
     summary.stream_count = manifest.streams.len();
-    summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
+    summary.group_count =
+        manifest.streams.iter().map(|incremental_base_entry| incremental_base_entry.groups.len()).sum();
     summary.event_count = manifest.streams.iter().map(StreamEntry::events).sum();
-    summary.omissions = manifest.permission_omissions().chain(omissions).collect();
+    summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;
     if !trimmed_streams.is_empty() {
         for region in OtherRegion::list_from_topology(&topology) {
@@ -353,7 +376,8 @@ async fn list_user_tenants(client: &Client) -> Result<Vec<String>, BackupError> 
     Ok(tenants)
 }
 
-/// Splits the previous backup's unlisted streams into those that may still exist and those that were deleted.
+/// Classifies the streams that are in the previous backup but missing from the cluster's current stream list. Returns
+/// the streams that may still exist, and the streams that were deleted.
 async fn classify_unlisted_streams(
     previous_backup_number: u64,
     unlisted_entries: Vec<StreamEntry>,
@@ -362,10 +386,10 @@ async fn classify_unlisted_streams(
 ) -> Result<(Vec<StreamEntry>, Vec<StreamEventCount>), BackupError> {
     let lookups = unlisted_entries.into_iter().map(|entry| async move {
         let client = tenant_client(client, &entry.tenant, idle_timeout)?;
-        let lookup = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
+        let stream_lookup_result = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
         let event_count = entry.event_count();
         Ok::<_, BackupError>((
-            PreviousBackup::carry_forward(previous_backup_number, entry, lookup)?,
+            PreviousBackup::carry_forward_stream(previous_backup_number, entry, stream_lookup_result)?,
             event_count,
         ))
     });
@@ -395,11 +419,11 @@ async fn read_access_control(client: &Client) -> Result<Option<AccessControl>, B
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
         home_tenants => home_tenants?,
     };
-    let entry = |v1::HomeTenant { principal, tenant, automatic }| {
-        (principal, crate::manifest::HomeEntry { tenant, automatic })
+    let to_home_entry = |v1::HomeTenant { principal, tenant, automatic }| {
+        (principal, crate::manifest::HomeRegionEntry { tenant, automatic })
     };
     Ok(Some(AccessControl {
-        home_tenants: home_tenants.into_iter().map(entry).collect(),
+        home_tenants: home_tenants.into_iter().map(to_home_entry).collect(),
         service_accounts: accounts.into_iter().map(|account| (account.name, account.description)).collect(),
         grants: grants
             .map(|v1::Grant { principal, role, resource }| GrantEntry { principal, role, resource })
@@ -414,14 +438,14 @@ struct StreamCopier<'a> {
     /// The number of the backup that is being created.
     backup_number: u64,
     positions: LanePositions,
-    lane_starts: LaneStarts,
+    lane_start_offsets: LaneStarts,
     packs: Vec<PackEntry>,
     gaps: Vec<LaneGap>,
     /// The number of entries in `gaps` that an earlier backup has reported.
     reported_gap_count: usize,
     deferred_ranges: Vec<LaneGap>,
-    /// When recopying to fill a gap: the earlier backup's entry for this stream.
-    recopied_entry: Option<&'a StreamEntry>,
+    /// The earlier backup's entry for this stream, set only if the stream is being copied again to fill a gap.
+    entry_being_recopied: Option<&'a StreamEntry>,
     /// True if the cluster has deleted events that the earlier backup has.
     has_lost_events: bool,
     pack_builder: PackBuilder,
@@ -465,12 +489,12 @@ impl<'a> StreamCopier<'a> {
             stream_id,
             backup_number,
             positions: previous.map(StreamEntry::positions).unwrap_or_default(),
-            lane_starts: previous.map(LaneStarts::from_entry).unwrap_or_default(),
+            lane_start_offsets: previous.map(LaneStarts::from_entry).unwrap_or_default(),
             packs: previous.map(|previous| previous.packs.clone()).unwrap_or_default(),
             gaps: previous.map(|previous| previous.lacking.clone()).unwrap_or_default(),
             reported_gap_count: previous.map_or(0, |previous| previous.lacking.len()),
             deferred_ranges: Vec::new(),
-            recopied_entry: None,
+            entry_being_recopied: None,
             has_lost_events: false,
             pack_builder: PackBuilder::default(),
             pending_write: None,
@@ -479,16 +503,18 @@ impl<'a> StreamCopier<'a> {
         }
     }
 
-    /// Creates a copier that copies part of the stream again to fill gaps. It reuses the packs of `earlier` up to the
-    /// first pack that records one of `filled_lane_gaps`.
+    /// Creates a copier that copies part of the stream again to fill gaps. The packs of `earlier` are reused until the
+    /// first pack that records a gap in `filled_lane_gaps`.
     async fn for_recopy(
         archive: &'a Archive,
         backup: u64,
         earlier: &'a StreamEntry,
         filled_lane_gaps: &[LaneGap],
     ) -> Result<Self, BackupError> {
-        let mut copier =
-            Self { recopied_entry: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
+        let mut copier = Self {
+            entry_being_recopied: Some(earlier),
+            ..Self::from_entry(archive, earlier.id, backup, None)
+        };
         let (mut is_reused, mut start_positions) = (true, BTreeMap::<LaneKey, Offset>::new());
         for entry in &earlier.packs {
             let pack_index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
@@ -518,16 +544,18 @@ impl<'a> StreamCopier<'a> {
         );
         copier.pack_builder.set_lane_starts(&start_positions.cursor(earlier.id), &copier.positions);
         for (lane, start) in start_positions.0 {
-            copier.lane_starts.record(lane, start.next);
+            copier.lane_start_offsets.record_start(lane, start.next);
             copier.positions.0.entry(lane).or_insert(start);
         }
         Ok(copier)
     }
 
-    /// Returns whether the recopied stream has every event of the earlier backup. If so, only the additional events
-    /// count as new.
+    /// Returns whether the new copy of the stream has every event of the earlier backup's copy, and can therefore
+    /// replace that copy. Only events beyond the earlier copy's count are reported as newly copied.
     async fn can_replace_earlier_entry(&mut self) -> Result<bool, BackupError> {
-        let Some(earlier) = self.recopied_entry.filter(|_| !self.has_lost_events) else { return Ok(false) };
+        let Some(earlier) = self.entry_being_recopied.filter(|_| !self.has_lost_events) else {
+            return Ok(false);
+        };
         if !self.pack_builder.is_empty() {
             self.flush_pack().await?;
         }
@@ -549,7 +577,7 @@ impl<'a> StreamCopier<'a> {
 
     fn add_pack(&mut self, entry: PackEntry, index: PackIndex) {
         self.positions.advance(&index.lanes);
-        index.lanes.iter().for_each(|part| self.lane_starts.record(part.lane, part.from));
+        index.lanes.iter().for_each(|part| self.lane_start_offsets.record_start(part.lane, part.from));
         self.gaps.extend(index.lacking);
         self.packs.push(entry);
     }
@@ -590,10 +618,11 @@ impl<'a> StreamCopier<'a> {
             false => StartFrom::Cursor(self.positions.cursor(self.stream_id)),
         };
         if !is_first_read {
-            // Lanes that are not in the cursor are read from offset 0, even if their first events were aborted.
+            // Record offset 0 as the start of each lane that is not in the cursor. Such a lane is read from offset 0,
+            // even if its first events were aborted.
             for lane in pending_lane_ends.keys().map(|lane| LaneKey::from(*lane)) {
                 if !self.positions.0.contains_key(&lane) {
-                    self.lane_starts.record(lane, Offset::ZERO);
+                    self.lane_start_offsets.record_start(lane, Offset::ZERO);
                 }
             }
         }
@@ -621,13 +650,15 @@ impl<'a> StreamCopier<'a> {
             if is_batch {
                 on_progress(self.copied_events, self.copied_bytes);
             }
-            // Record each lane's start offset now, because the region reports it only once. Otherwise the next backup
-            // would read lanes that have no position from offset 0.
+            // Record each lane's start offset now, because the region reports the start offsets only once. Without a
+            // recorded position, the next backup would read the lane from offset 0.
             if std::mem::take(&mut is_first_read)
                 && let Some(cursor) = consumer.cursor()
             {
                 self.pack_builder.set_lane_starts(cursor, &self.positions);
-                cursor.lanes().for_each(|(lane, first)| self.lane_starts.record(lane.into(), first));
+                cursor
+                    .lanes()
+                    .for_each(|(lane, first)| self.lane_start_offsets.record_start(lane.into(), first));
             }
             if self.pack_builder.is_full() {
                 self.flush_pack().await?;
@@ -638,7 +669,8 @@ impl<'a> StreamCopier<'a> {
         Ok(())
     }
 
-    /// Stops waiting for the lanes that were read up to a stalled transaction.
+    /// Stops waiting for each lane whose read has reached a stalled transaction, and records the lane's remaining range
+    /// as deferred.
     fn defer_stalled_lanes(
         &mut self,
         stalled_transactions: &[v1::StalledTransaction],
@@ -661,17 +693,17 @@ impl<'a> StreamCopier<'a> {
         }
     }
 
-    /// If an open transaction blocks any lane, defers all unfinished lanes to the next backup, because they may share
-    /// keys with the blocked lane. Returns whether lanes were deferred.
+    /// Defers all unfinished lanes to the next backup if an open transaction blocks one of them, because the other
+    /// lanes may share keys with the blocked lane. Returns whether lanes were deferred.
     fn defer_open_transactions(
         &mut self,
         open_transactions: &[(Lane, Offset)],
         pending_lane_ends: &mut HashMap<Lane, Offset>,
     ) -> bool {
-        let is_blocked = open_transactions
+        let waits_for_open_transaction = open_transactions
             .iter()
             .any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
-        if is_blocked {
+        if waits_for_open_transaction {
             let to_deferred_range = |(lane, next): (Lane, Offset)| LaneGap {
                 lane: lane.into(),
                 first: Offset::ZERO,
@@ -680,7 +712,7 @@ impl<'a> StreamCopier<'a> {
             };
             self.deferred_ranges.extend(pending_lane_ends.drain().map(to_deferred_range));
         }
-        is_blocked
+        waits_for_open_transaction
     }
 
     /// Adds a consumed batch, gap or cursor update to the pack. Returns whether the copy made progress, which is false
@@ -696,8 +728,9 @@ impl<'a> StreamCopier<'a> {
                 is_lane_pending
             }
             StoredItem::Gap(gap) => {
-                self.has_lost_events |=
-                    self.recopied_entry.is_some_and(|earlier| filled_gaps::loses_events(earlier, &gap));
+                self.has_lost_events |= self
+                    .entry_being_recopied
+                    .is_some_and(|earlier| filled_gaps::overlaps_backed_up_events(earlier, &gap));
                 advance_lane(pending_lane_ends, gap.lane, gap.next);
                 self.pack_builder.add_gap(gap, &self.positions);
                 true
@@ -714,17 +747,17 @@ impl<'a> StreamCopier<'a> {
     async fn flush_pack(&mut self) -> Result<(), BackupError> {
         self.wait_for_write().await?;
         let previous_pack_hash = self.last_pack_hash().map(str::to_owned);
-        let SealedPack { index, blake3, bytes } =
+        let SealedPack { index, blake3_hash, header_and_batches } =
             std::mem::take(&mut self.pack_builder).seal(self.stream_id, previous_pack_hash);
         let entry = PackEntry {
             backup: self.backup_number,
-            blake3: blake3.to_hex().to_string(),
-            bytes: bytes.iter().map(|part| part.len() as u64).sum(),
+            blake3: blake3_hash.to_hex().to_string(),
+            bytes: header_and_batches.iter().map(|part| part.len() as u64).sum(),
         };
         let (archive, id, pack_entry) = (self.archive.clone(), self.stream_id, entry.clone());
         self.add_pack(entry, index);
         self.pending_write =
-            Some(tokio::spawn(async move { archive.write_pack(id, &pack_entry, bytes).await }));
+            Some(tokio::spawn(async move { archive.write_pack(id, &pack_entry, header_and_batches).await }));
         Ok(())
     }
 
@@ -745,18 +778,22 @@ impl<'a> StreamCopier<'a> {
             self.flush_pack().await?;
         }
         self.wait_for_write().await?;
-        let lanes = self.positions.0.iter().map(|(&lane, &reached)| LaneEntry {
+        let lanes = self.positions.0.iter().map(|(&lane, &next_offset_to_copy)| LaneEntry {
             lane,
-            reached,
-            first: self.lane_starts.start(lane, &self.gaps),
+            reached: next_offset_to_copy,
+            first: self.lane_start_offsets.start_after_gaps(lane, &self.gaps),
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
         let mut deferred_ranges = std::mem::take(&mut self.deferred_ranges);
-        // Shrink the deferred ranges to what is still unread, because a transaction may have ended while other lanes
-        // were read.
+        // A range that was deferred because of an open transaction may have been read since, if the transaction ended
+        // while other lanes were read. Keep only the parts that are still unread.
         deferred_ranges.retain_mut(|gap| {
-            let reached = self.positions.0.get(&gap.lane).map_or(Offset::ZERO, |reached| reached.next);
-            gap.first = gap.first.max(reached);
+            let next_offset_to_copy = self
+                .positions
+                .0
+                .get(&gap.lane)
+                .map_or(Offset::ZERO, |next_offset_to_copy| next_offset_to_copy.next);
+            gap.first = gap.first.max(next_offset_to_copy);
             gap.first < gap.next
         });
         deferred_ranges.sort_by_key(|gap| gap.lane);
@@ -783,7 +820,8 @@ fn advance_lane(pending_lane_ends: &mut HashMap<Lane, Offset>, lane: Lane, next:
     }
 }
 
-/// Builds the error for lanes that deliver nothing, although no transaction blocks them.
+/// Builds the timeout error for lanes that have unread events but deliver none, although no open transaction blocks
+/// them.
 fn stalled_error(
     name: &str,
     pending_lane_ends: &HashMap<Lane, Offset>,

@@ -13,8 +13,8 @@ use crate::{KeepPolicy, plan_prune, prune};
 
 const STREAM: StreamId = StreamId(7);
 
-fn dir_location(dir: &TempDir) -> Location {
-    Location::new(dir.path().to_str().unwrap(), Duration::from_secs(9)).unwrap()
+fn dir_location(dir: &TempDir) -> BackupLocation {
+    BackupLocation::new(dir.path().to_str().unwrap(), Duration::from_secs(9)).unwrap()
 }
 
 async fn open_archive(dir: &TempDir) -> Archive {
@@ -85,10 +85,10 @@ async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap
 async fn concurrent_interrupted_runs_leave_no_gap() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
-    // Two concurrent runs of the same backup start with different partitions.
-    let mut shorter_run = new_copier(&archive, STREAM, 1, None).await;
+    // Two concurrent runs of the same backup each store a different partition first.
+    let mut shorter_run_copier = new_copier(&archive, STREAM, 1, None).await;
     let mut longer_run = new_copier(&archive, STREAM, 1, None).await;
-    shorter_run.store_pack(&[batch(0, 0, 10)]).await;
+    shorter_run_copier.store_pack(&[batch(0, 0, 10)]).await;
     longer_run.store_pack(&[batch(1, 0, 5)]).await;
     longer_run.store_pack(&[batch(1, 5, 4), batch(0, 0, 3)]).await;
 
@@ -100,11 +100,15 @@ async fn concurrent_interrupted_runs_leave_no_gap() {
     assert_eq!(read_offsets(&archive, &complete_entry).await, Ok(expected));
 
     // Reading must fail if a backup mixes packs from the two runs.
-    let mut mixed_entry = complete_entry.clone();
-    mixed_entry.packs[0] = shorter_run.packs[0].clone();
-    assert!(read_offsets(&archive, &mixed_entry).await.unwrap_err().contains("events are missing"));
-    mixed_entry.packs.remove(0);
-    assert!(read_offsets(&archive, &mixed_entry).await.unwrap_err().contains("events are missing"));
+    let mut entry_with_mixed_packs = complete_entry.clone();
+    entry_with_mixed_packs.packs[0] = shorter_run_copier.packs[0].clone();
+    assert!(
+        read_offsets(&archive, &entry_with_mixed_packs).await.unwrap_err().contains("events are missing")
+    );
+    entry_with_mixed_packs.packs.remove(0);
+    assert!(
+        read_offsets(&archive, &entry_with_mixed_packs).await.unwrap_err().contains("events are missing")
+    );
 }
 
 #[tokio::test]
@@ -121,14 +125,14 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     archive.commit_backup(&test_manifest(1, 1000, &[&first_backup, &deleted_entry])).await.unwrap();
 
     // Two runs create backup 2, and only one of them commits.
-    let mut losing_run = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
+    let mut uncommitted_run = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
     let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
-    losing_run.store_pack(&[batch(0, 10, 1)]).await;
+    uncommitted_run.store_pack(&[batch(0, 10, 1)]).await;
     second_backup.store_pack(&[batch(0, 10, 2)]).await;
     let second_backup = second_backup.into_entry().await;
     archive.commit_backup(&test_manifest(2, 2000, &[&second_backup])).await.unwrap();
 
-    // Backup 3 is in progress, with the existing stream and a new one.
+    // Simulate an unfinished backup 3, which has stored one pack for the existing stream and one for a new stream.
     let mut third_backup = new_copier(&archive, STREAM, 3, Some(&second_backup)).await;
     third_backup.store_pack(&[batch(0, 12, 3)]).await;
     let mut new_stream = new_copier(&archive, StreamId(9), 3, None).await;
@@ -136,10 +140,10 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
 
     let keep_two_policy = KeepPolicy { latest_backup_count: NonZeroUsize::new(2), max_age: None };
     let plan = plan_prune(location, keep_two_policy).await.unwrap();
-    assert!(plan.backups.iter().all(|backup| backup.is_kept));
+    assert!(plan.all_backups.iter().all(|backup| backup.is_kept_by_policy));
     assert_eq!(
         plan.packs_to_remove,
-        [(STREAM, losing_run.packs[1].clone())],
+        [(STREAM, uncommitted_run.packs[1].clone())],
         "that of the one that was too late"
     );
     let plan = plan_prune(
@@ -155,7 +159,7 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     assert_eq!(plan.removed_backups(), [1]);
     assert_eq!(
         plan.packs_to_remove,
-        [(STREAM, losing_run.packs[1].clone()), (deleted_stream_id, deleted_entry.packs[0].clone())]
+        [(STREAM, uncommitted_run.packs[1].clone()), (deleted_stream_id, deleted_entry.packs[0].clone())]
     );
     // Simulate a prune that was killed after removing the manifests. The next one removes the packs.
     archive.remove(&plan.removed_backups(), &[]).await.unwrap();
@@ -167,10 +171,10 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     assert!(!dir.path().join("streams/8").exists());
 
     // The run that lost the race cannot commit under the backup number that pruning has freed.
-    let losing_run = losing_run.into_entry().await;
+    let uncommitted_run = uncommitted_run.into_entry().await;
     assert!(
         archive
-            .commit_backup(&test_manifest(1, 1500, &[&losing_run]))
+            .commit_backup(&test_manifest(1, 1500, &[&uncommitted_run]))
             .await
             .unwrap_err()
             .to_string()
@@ -241,21 +245,24 @@ async fn inaccessible_stream_survives_pruning() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
     let (hidden_stream_id, deleted_stream_id) = (StreamId(8), StreamId(9));
-    let mut first_backup = Vec::new();
+    let mut first_backup_entries = Vec::new();
     for id in [STREAM, hidden_stream_id, deleted_stream_id] {
         let mut stream = new_copier(&archive, id, 1, None).await;
         stream.store_pack(&[batch(0, 0, 4)]).await;
-        first_backup.push(stream.into_entry().await);
+        first_backup_entries.push(stream.into_entry().await);
     }
-    archive.commit_backup(&test_manifest(1, 1000, &first_backup.iter().collect::<Vec<_>>())).await.unwrap();
+    archive
+        .commit_backup(&test_manifest(1, 1000, &first_backup_entries.iter().collect::<Vec<_>>()))
+        .await
+        .unwrap();
     for number in [2, 3] {
         let mut previous = PreviousBackup::new(archive.find_backup(None).await.unwrap());
-        let mut streams = vec![first_backup[0].clone()];
-        for entry in previous.take_unlisted(&[STREAM].into()) {
+        let mut streams = vec![first_backup_entries[0].clone()];
+        for entry in previous.take_unlisted_streams(&[STREAM].into()) {
             let reason =
                 if entry.id == deleted_stream_id { Reason::StreamNotFound } else { Reason::PermissionDenied };
             let result = Err(SdkError::Refused(ApiError::new(reason, "no")).into());
-            streams.extend(PreviousBackup::carry_forward(previous.number, entry, result).unwrap());
+            streams.extend(PreviousBackup::carry_forward_stream(previous.number, entry, result).unwrap());
         }
         archive
             .commit_backup(&test_manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>()))
@@ -266,7 +273,7 @@ async fn inaccessible_stream_survives_pruning() {
     let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
     assert_eq!(
         (plan.removed_backups(), &plan.packs_to_remove[..]),
-        (vec![1, 2], &[(deleted_stream_id, first_backup[2].packs[0].clone())][..])
+        (vec![1, 2], &[(deleted_stream_id, first_backup_entries[2].packs[0].clone())][..])
     );
     prune(&plan).await.unwrap();
     // With credentials that can see the stream, the backup resumes where it stopped.
@@ -312,13 +319,17 @@ async fn prune_keeps_last_complete_backup_and_reports_losses() {
     assert!(message.contains("nothing was deleted") && message.contains("create --full"), "{message}");
     assert_eq!(archive.backup_numbers().await.unwrap(), [1, 2]);
 
-    // Once a complete backup follows the damaged backup, the damaged backup does not count towards the two to keep.
-    let mut third_backup = new_copier(&archive, STREAM, 3, None).await;
-    third_backup.store_pack(&[batch(0, 7, 6)]).await;
-    archive.commit_backup(&test_manifest(3, 3000, &[&third_backup.into_entry().await])).await.unwrap();
+    // Add a complete third backup. The damaged second backup then no longer counts as one of the two latest backups to
+    // keep.
+    let mut third_copier = new_copier(&archive, STREAM, 3, None).await;
+    third_copier.store_pack(&[batch(0, 7, 6)]).await;
+    archive.commit_backup(&test_manifest(3, 3000, &[&third_copier.into_entry().await])).await.unwrap();
     let plan = plan_prune(location, keep_latest_policy(2)).await.unwrap();
     assert_eq!(plan.removed_backups(), [0; 0]);
-    assert_eq!(plan.backups.iter().map(|backup| backup.is_complete).collect::<Vec<_>>(), [true, false, true]);
+    assert_eq!(
+        plan.all_backups.iter().map(|backup| backup.is_complete).collect::<Vec<_>>(),
+        [true, false, true]
+    );
     assert_eq!(plan_prune(location, keep_latest_policy(1)).await.unwrap().removed_backups(), [1, 2]);
 }
 
@@ -499,6 +510,7 @@ fn rejects_file_as_location() {
     let file = dir.path().join("file");
     std::fs::write(&file, "x").unwrap();
     let file = file.to_str().unwrap();
-    let result = [Location::create_dir(file).err(), Location::new(file, Duration::from_secs(1)).err()];
+    let result =
+        [BackupLocation::create_dir(file).err(), BackupLocation::new(file, Duration::from_secs(1)).err()];
     assert!(result.into_iter().all(|error| error.unwrap().to_string().contains("is a file")));
 }

@@ -155,7 +155,7 @@ impl BackupError {
         matches!(self, Self::Client(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied)
     }
 
-    /// Returns whether the stream does not exist, or was deleted or recreated.
+    /// Returns whether this error means that the stream or its tenant does not exist, or that the stream was recreated.
     pub(crate) fn is_not_found(&self) -> bool {
         use Reason::{StreamNotFound, StreamRecreated, TenantNotFound};
         let rejection_reason = match self {
@@ -196,14 +196,15 @@ mod tests {
 
     #[test]
     fn store_errors_suggest_a_remedy() {
-        let generic_error =
+        let to_generic_error =
             |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "x", source };
-        let io_message = |kind: io::ErrorKind| error_message(generic_error(Box::new(io::Error::from(kind))));
-        assert!(io_message(io::ErrorKind::StorageFull).contains("cannot write it: the store is full"));
-        assert!(io_message(io::ErrorKind::QuotaExceeded).contains("Free some space"));
-        assert!(io_message(io::ErrorKind::ReadOnlyFilesystem).contains("permission denied to write it"));
+        let format_io_error =
+            |kind: io::ErrorKind| error_message(to_generic_error(Box::new(io::Error::from(kind))));
+        assert!(format_io_error(io::ErrorKind::StorageFull).contains("cannot write it: the store is full"));
+        assert!(format_io_error(io::ErrorKind::QuotaExceeded).contains("Free some space"));
+        assert!(format_io_error(io::ErrorKind::ReadOnlyFilesystem).contains("permission denied to write it"));
         let timeout = HttpError::new(HttpErrorKind::Timeout, io::Error::from(io::ErrorKind::TimedOut));
-        assert!(error_message(generic_error(Box::new(timeout))).contains("is unreachable"));
+        assert!(error_message(to_generic_error(Box::new(timeout))).contains("is unreachable"));
         let xml = "403 <Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>";
         let path = "a".to_owned();
         let rejection_reason =

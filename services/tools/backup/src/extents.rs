@@ -35,25 +35,25 @@ impl LaneRanges {
     pub fn count_offsets_not_in(&self, others: &Self) -> u64 {
         let missing_offsets = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
-            let offsets_before = from.0.min(next.0).saturating_sub(first.0);
-            offsets_before + next.0.saturating_sub(to.0.max(first.0))
+            let count_before_other_range = from.0.min(next.0).saturating_sub(first.0);
+            count_before_other_range + next.0.saturating_sub(to.0.max(first.0))
         });
         missing_offsets.sum()
     }
 
-    /// Returns whether every lane starts at offset 0, so that no region can have older events. `end` is the end of each
-    /// lane.
+    /// Returns whether every lane starts at offset 0, so that no region can have older events. For a lane without a
+    /// range, its offset in `end` counts as the start.
     pub fn all_start_at_zero(&self, end: &Cursor) -> bool {
         end.lanes().all(|(lane, next)| self.start(lane).unwrap_or(next) == Offset::ZERO)
     }
 
-    /// Counts the events that a region retains before the start of these ranges. For a lane without a range, its offset
-    /// in `end` counts as the start.
-    pub fn count_older_retained(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
+    /// Counts the events that a region still retains and that are older than these ranges. For a lane without a range,
+    /// counts the retained events before the lane's offset in `end`.
+    pub fn count_older_retained_events(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
         let older_event_counts = retained.iter().filter_map(|retained| {
             let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
             let start_offset = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
-            // Events that are about to be deleted do not count.
+            // Count only the events that are still retained, not those that are about to be deleted.
             Some(start_offset.0.min(retained.next).saturating_sub(retained.kept_from))
         });
         older_event_counts.sum()
@@ -69,7 +69,7 @@ impl LaneRanges {
 pub(crate) struct LaneStarts(BTreeMap<LaneKey, Offset>);
 
 impl LaneStarts {
-    /// Returns the lane starts of an earlier backup.
+    /// Returns the start offset of each lane in `entry`, which describes a stream in an earlier backup.
     pub fn from_entry(entry: &StreamEntry) -> Self {
         Self(
             entry
@@ -81,13 +81,13 @@ impl LaneStarts {
     }
 
     /// Records that a lane was read from `from`, unless an earlier start is known.
-    pub fn record(&mut self, lane: LaneKey, from: Offset) {
-        let first = self.0.entry(lane).or_insert(from);
-        *first = from.min(*first);
+    pub fn record_start(&mut self, lane: LaneKey, from: Offset) {
+        let first_offset = self.0.entry(lane).or_insert(from);
+        *first_offset = from.min(*first_offset);
     }
 
-    /// Returns the start of a lane in the backup, after any leading gaps.
-    pub fn start(&self, lane: LaneKey, gaps: &[LaneGap]) -> Option<Offset> {
+    /// Returns the first offset of `lane` in the backup, skipping any gaps at the start of the lane.
+    pub fn start_after_gaps(&self, lane: LaneKey, gaps: &[LaneGap]) -> Option<Offset> {
         let skip_gap =
             |offset: Offset, gap: &LaneGap| if gap.first <= offset { offset.max(gap.next) } else { offset };
         Some(gaps.iter().filter(|gap| gap.lane == lane).fold(*self.0.get(&lane)?, skip_gap))
@@ -130,9 +130,9 @@ mod tests {
 
     #[test]
     fn infers_lane_start_from_event_count_and_gaps() {
-        let new_gap = |inferred_start, next| {
-            let (inferred_start, next) = (Offset(inferred_start), Offset(next));
-            LaneGap { lane: lane(0), first: inferred_start, next, reason: "gone".into() }
+        let new_gap = |first, next| {
+            let (first, next) = (Offset(first), Offset(next));
+            LaneGap { lane: lane(0), first, next, reason: "gone".into() }
         };
         let inferred_start = |next, events, gaps: &[LaneGap]| {
             infer_start(lane(0), LanePosition { next: Offset(next), events }, gaps).0
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn lane_starts_at_first_read_or_after_leading_gaps() {
-        let gap = |partition, first, next| LaneGap {
+        let new_gap = |partition, first, next| LaneGap {
             lane: lane(partition),
             first: Offset(first),
             next: Offset(next),
@@ -157,23 +157,29 @@ mod tests {
         };
         let mut starts = LaneStarts::default();
         for from in [7, 5, 60] {
-            starts.record(lane(0), Offset(from));
+            starts.record_start(lane(0), Offset(from));
         }
-        assert_eq!(starts.start(lane(0), &[gap(1, 0, 9), gap(0, 50, 60)]), Some(Offset(5)));
-        assert_eq!(starts.start(lane(0), &[gap(0, 5, 9), gap(0, 9, 20), gap(0, 50, 60)]), Some(Offset(20)));
-        assert_eq!(starts.start(lane(1), &[]), None);
+        assert_eq!(
+            starts.start_after_gaps(lane(0), &[new_gap(1, 0, 9), new_gap(0, 50, 60)]),
+            Some(Offset(5))
+        );
+        assert_eq!(
+            starts.start_after_gaps(lane(0), &[new_gap(0, 5, 9), new_gap(0, 9, 20), new_gap(0, 50, 60)]),
+            Some(Offset(20))
+        );
+        assert_eq!(starts.start_after_gaps(lane(1), &[]), None);
     }
 
     #[test]
     fn counts_offsets_missing_from_other_ranges() {
-        let missing_offsets = |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| {
+        let count_missing_offsets = |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| {
             lane_ranges(one).count_offsets_not_in(&lane_ranges(other))
         };
-        assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "the lane has grown");
-        assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "the lane was copied again");
-        assert_eq!(missing_offsets(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
-        assert_eq!(missing_offsets(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
-        assert_eq!(missing_offsets(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);
+        assert_eq!(count_missing_offsets(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "the lane has grown");
+        assert_eq!(count_missing_offsets(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "the lane was copied again");
+        assert_eq!(count_missing_offsets(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
+        assert_eq!(count_missing_offsets(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
+        assert_eq!(count_missing_offsets(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);
     }
 
     #[test]
@@ -196,16 +202,24 @@ mod tests {
             "nothing is left of the other one"
         );
         let backed_up_ranges = lane_ranges(&[(0, 60, 100)]);
-        assert_eq!(backed_up_ranges.count_older_retained(&end_cursor, &[retained_lane(0, 60, 100)]), 0);
         assert_eq!(
-            backed_up_ranges
-                .count_older_retained(&end_cursor, &[retained_lane(0, 20, 130), retained_lane(1, 0, 50)]),
+            backed_up_ranges.count_older_retained_events(&end_cursor, &[retained_lane(0, 60, 100)]),
+            0
+        );
+        assert_eq!(
+            backed_up_ranges.count_older_retained_events(
+                &end_cursor,
+                &[retained_lane(0, 20, 130), retained_lane(1, 0, 50)]
+            ),
             40 + 50
         );
-        // Events that are newer than the backup's end, because they were not mirrored in time, do not count as older.
+        // Events after the backup's end cursor, which were mirrored too late for the backup, are not counted by
+        // `count_older_retained`.
         assert_eq!(
-            backed_up_ranges
-                .count_older_retained(&end_cursor, &[retained_lane(1, 50, 70), retained_lane(2, 0, 9)]),
+            backed_up_ranges.count_older_retained_events(
+                &end_cursor,
+                &[retained_lane(1, 50, 70), retained_lane(2, 0, 9)]
+            ),
             0
         );
     }

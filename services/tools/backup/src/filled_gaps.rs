@@ -1,7 +1,8 @@
 //! Finds gaps in earlier backups whose events the cluster now has, because a skipped transaction was committed or a
 //! region came back.
 //!
-//! Packs are append-only, so such a gap is filled by copying the stream again from the pack that records it.
+//! Packs are append-only, so filling such a gap means copying the stream again, starting at the pack that records the
+//! gap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,12 +18,12 @@ use crate::pack::{LaneGap, LaneKey};
 /// The number of lanes that are checked concurrently. Each check is a subscription.
 const MAX_CONCURRENT_LANE_CHECKS: usize = 16;
 
-/// Returns the first gap of each lane that is now readable, or `None` if a check failed or timed out. `end` is the end
-/// of the stream.
+/// Returns, for each lane, the first gap in `earlier_entry` whose events have since become readable. Returns `None` if
+/// a check failed or timed out. `end` is the end of the stream.
 pub(crate) async fn find_filled_gaps(
     client: &Client,
     earlier_entry: &StreamEntry,
-    end: &Cursor,
+    end_cursor: &Cursor,
     check_timeout: Duration,
 ) -> Option<Vec<LaneGap>> {
     let mut lanes: BTreeMap<LaneKey, Vec<LaneGap>> = BTreeMap::new();
@@ -37,7 +38,8 @@ pub(crate) async fn find_filled_gaps(
             if gap.next <= unreadable_end_offset {
                 continue;
             }
-            let gap_check = Box::pin(unreadable_until(client, &earlier_entry.name, &gap, end));
+            let gap_check =
+                Box::pin(find_unreadable_range_end(client, &earlier_entry.name, &gap, end_cursor));
             match timeout(check_timeout, gap_check).await.ok()?.ok()? {
                 Some(offset) => unreadable_end_offset = offset,
                 None => return Some(Some(gap)),
@@ -53,15 +55,15 @@ pub(crate) async fn find_filled_gaps(
     Some(filled_gaps)
 }
 
-/// Checks whether a gap's events are now readable, and returns `None` if any is. Otherwise returns the offset at which
-/// the unreadable range ends, which is at or after the end of the gap.
-async fn unreadable_until(
+/// Checks whether a gap is still unreadable. Returns the offset at which the unreadable range ends, which is at or
+/// after the end of the gap. Returns `None` if any event in the gap is now readable.
+async fn find_unreadable_range_end(
     client: &Client,
     stream: &str,
     gap: &LaneGap,
-    end: &Cursor,
+    end_cursor: &Cursor,
 ) -> Result<Option<Offset>, ConsumeError> {
-    let (lane, mut from) = (gap.lane.to_lane(end.stream), end.clone());
+    let (lane, mut from) = (gap.lane.to_lane(end_cursor.stream), end_cursor.clone());
     from.set(lane.origin, lane.partition, gap.first);
     let options = ConsumerOptions { from: StartFrom::Cursor(from), ..ConsumerOptions::default() };
     let mut consumer = client.consumer(stream, options)?;
@@ -81,12 +83,12 @@ async fn unreadable_until(
 }
 
 /// Returns whether `gap`, found while copying the stream again, overlaps events that the earlier backup contains.
-pub(crate) fn loses_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
+pub(crate) fn overlaps_backed_up_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier_entry.lanes.iter().find(|entry| entry.lane == lane) else { return false };
-    let known_gap = earlier_entry.lacking.iter().filter(|known_gap| known_gap.lane == lane);
-    let first_backed_up_offset = known_gap.fold(gap.first, |offset, known_gap| {
-        if known_gap.first <= offset { offset.max(known_gap.next) } else { offset }
+    let known_gaps = earlier_entry.lacking.iter().filter(|known_gaps| known_gaps.lane == lane);
+    let first_backed_up_offset = known_gaps.fold(gap.first, |offset, known_gaps| {
+        if known_gaps.first <= offset { offset.max(known_gaps.next) } else { offset }
     });
     first_backed_up_offset < gap.next.min(entry.reached.next)
 }

@@ -1,7 +1,7 @@
 //! Translates the progress of a group from the lanes of a backed-up stream to the restored stream.
 //!
-//! A restore merges all lanes of a partition into one, so the events that a group has handled may no longer be a
-//! prefix. The new position is the first unhandled event, so that no event is skipped.
+//! A restore merges all lanes of a partition into one, so handled and unhandled events may end up interleaved. The
+//! group's new position is its first unhandled event, so that no event is skipped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -52,7 +52,8 @@ fn lane_ranges(lanes: &BTreeMap<LaneKey, OffsetRanges>, lane: LaneKey) -> &[Rang
     lanes.get(&lane).map_or(&[], Vec::as_slice)
 }
 
-/// The progress of one group. Restored events are numbered from 0 in each partition.
+/// Translates one group's progress in a backup to the restored stream. Restored events are numbered from 0 in each
+/// partition.
 #[derive(Default)]
 pub(crate) struct GroupProgress {
     backup_handled_ranges: BTreeMap<LaneKey, OffsetRanges>,
@@ -66,7 +67,8 @@ pub(crate) struct GroupProgress {
 impl GroupProgress {
     pub fn new(state: &v1::GroupState) -> Self {
         let (mut progress, lost_ranges) = (Self::default(), group_by_lane(&state.lost));
-        // Treat lost jobs as unhandled, so that they are delivered if the backup has their events.
+        // Treat the offsets of lost jobs as unhandled, so that their events are delivered after the restore if the
+        // backup contains those events.
         for (lane, handled_ranges) in group_by_lane(&state.handled) {
             let (ranges, lost_ranges) =
                 (progress.backup_handled_ranges.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
@@ -90,8 +92,8 @@ impl GroupProgress {
         progress
     }
 
-    /// Records that the events at these `offsets` of a lane are restored with consecutive numbers from
-    /// `first_event_number`.
+    /// Records a restored batch: the events at `offsets` of `lane` in the backup get consecutive numbers in the
+    /// restored partition, starting at `first_event_number`.
     pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, first_event_number: u64) {
         let to_event_number = |offset: u64| offset - offsets.start + first_event_number;
         for range in clip_ranges(lane_ranges(&self.backup_handled_ranges, lane), offsets.clone()) {
@@ -118,7 +120,7 @@ impl GroupProgress {
     }
 
     /// Returns the ranges of handled events that lie after their partition's position.
-    pub fn handled_after_position(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
+    pub fn handled_ranges_after_position(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
         let handled_ranges = self
             .restored_handled_ranges
             .iter()
@@ -144,7 +146,7 @@ mod tests {
             first,
             next,
         };
-        let job = |region, offset, again| v1::StoredJob {
+        let new_job = |region, offset, again| v1::StoredJob {
             origin: Some(lane(region).origin().into()),
             offset,
             again,
@@ -160,11 +162,11 @@ mod tests {
             lost: vec![new_offset_range(2, 4, 5)],
             // An open job, a dead letter, two outdated entries, and the dead letter of a trimmed event.
             jobs: vec![
-                job(2, 2, false),
-                job(1, 111, true),
-                job(1, 100, false),
-                job(2, 4, true),
-                job(1, 7, true),
+                new_job(2, 2, false),
+                new_job(1, 111, true),
+                new_job(1, 100, false),
+                new_job(2, 4, true),
+                new_job(1, 7, true),
             ],
             ..Default::default()
         });
@@ -174,7 +176,7 @@ mod tests {
         }
         assert_eq!([0, 1].map(|partition| progress.position(Partition(partition))), [11, 0]);
         let handled_ranges_ahead: Vec<_> =
-            progress.handled_after_position().map(|(_, new_offset_range)| new_offset_range.clone()).collect();
+            progress.handled_ranges_after_position().map(|(_, range)| range.clone()).collect();
         assert_eq!(handled_ranges_ahead, [12..13, 14..17]);
         assert_eq!(progress.restored_jobs.iter().map(|job| job.offset).collect::<Vec<_>>(), [11, 15]);
         assert_eq!(progress.orphaned_dead_letters(), 1);

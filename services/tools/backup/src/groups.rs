@@ -80,7 +80,7 @@ pub(crate) enum ExistingGroupPolicy {
 /// A restored stream whose groups are to be recreated.
 pub(crate) struct GroupRestore<'a> {
     pub archive: &'a Archive,
-    pub entry: &'a StreamEntry,
+    pub stream_entry: &'a StreamEntry,
     /// The stream's new name.
     pub stream_name: &'a str,
     /// A client of the region that restored the events, for the stream's tenant.
@@ -94,7 +94,7 @@ pub(crate) struct GroupRestore<'a> {
 /// Maps restored events to their offsets in the new stream.
 struct RestoredOffsets {
     stream_end: Latest,
-    /// The number of restored events in each partition. They are the last events of their lane.
+    /// The number of restored events in each partition. The restored events are at the end of their lane.
     restored_event_counts: BTreeMap<Partition, u64>,
 }
 
@@ -114,13 +114,14 @@ impl RestoredOffsets {
 impl GroupRestore<'_> {
     /// Restores the stream's groups. `stream_end` is the end of the stream after its events were restored.
     pub async fn run(&self, stream_end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
-        let groups = &self.entry.groups;
+        let groups = &self.stream_entry.groups;
         let mut progress: Vec<GroupProgress> =
             groups.iter().map(|group| GroupProgress::new(&group.state)).collect();
-        let mut offsets = RestoredOffsets { stream_end, restored_event_counts: BTreeMap::new() };
-        let mut batches = MergedBatches::new(self.archive, self.entry);
+        let mut restored_offsets = RestoredOffsets { stream_end, restored_event_counts: BTreeMap::new() };
+        let mut batches = MergedBatches::new(self.archive, self.stream_entry);
         while let Some(batch) = batches.next().await? {
-            let restored_count = offsets.restored_event_counts.entry(batch.lane.partition).or_default();
+            let restored_count =
+                restored_offsets.restored_event_counts.entry(batch.lane.partition).or_default();
             for group in &mut progress {
                 group.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0, *restored_count);
             }
@@ -128,15 +129,15 @@ impl GroupRestore<'_> {
         }
         let mut unavailable_regions: BTreeMap<&str, String> = BTreeMap::new();
         for (group, progress) in groups.iter().zip(&progress) {
-            let (tenant, region) = (&self.entry.tenant, group.region.as_str());
+            let (tenant, region) = (&self.stream_entry.tenant, group.region.as_str());
             let group_description =
                 format!("group {} of {tenant}/{} in region {region}", group.name, self.stream_name);
             let is_global = group.settings().scope() == v1::GroupScope::Global;
             let result = match (self.region_clients.get(region), unavailable_regions.get(region)) {
-                // Restore a global group in this region, because it moves by itself to the region where its members
-                // run.
-                _ if is_global => self.restore(self.client, group, progress, &offsets).await,
-                (Some(client), None) => self.restore(client, group, progress, &offsets).await,
+                // Restore a global group in this region, whichever region it came from, because the group moves
+                // automatically to the region where its members run.
+                _ if is_global => self.restore(self.client, group, progress, &restored_offsets).await,
+                (Some(client), None) => self.restore(client, group, progress, &restored_offsets).await,
                 (Some(_), Some(reason)) => Err(BackupError::Input(reason.clone())),
                 (None, _) => {
                     Err(BackupError::Input("the cluster has no nodes in the group's region".to_owned()))
@@ -172,7 +173,8 @@ impl GroupRestore<'_> {
         Ok(())
     }
 
-    /// Returns how many handled events the group will receive again, or `None` if it was left as it is.
+    /// Restores one consumer group or work queue. Returns how many already handled events it will receive again, or
+    /// `None` if it already exists and was left unchanged.
     async fn restore(
         &self,
         client: &Client,
@@ -189,8 +191,8 @@ impl GroupRestore<'_> {
             Err(SdkError::Refused(error)) if error.reason == Reason::GroupNotFound => false,
             Err(error) => return Err(error.into()),
         };
-        // Start from the end of the stream, because lanes without restored events are empty or were emptied before the
-        // restore.
+        // Default each lane's position to the end of the stream, because a lane without restored events has nothing to
+        // consume: the lane is empty, or was emptied before the restore.
         let mut cursor = offsets.stream_end.cursor.clone();
         for &partition in offsets.restored_event_counts.keys() {
             cursor.set(
@@ -206,8 +208,9 @@ impl GroupRestore<'_> {
         if !group_exists || self.existing_group_policy == ExistingGroupPolicy::Overwrite {
             let scope = (settings.scope() == v1::GroupScope::Global).then_some(GroupScope::Global);
             if let Some(mut queue) = settings.queue.clone() {
-                if stream != self.entry.name {
-                    // Do not share the dead-letter stream, because the original queue may still use it.
+                if stream != self.stream_entry.name {
+                    // Clear the dead-letter stream's name, so that the restored queue does not share that stream with
+                    // the original queue, which may still use it.
                     queue.dead_letters.clear();
                 }
                 admin.put_queue(stream, name, queue, start_position()).await?;
@@ -252,7 +255,7 @@ impl GroupRestore<'_> {
         {
             return Err(BackupError::Input("the group has active members; stop them".to_owned()));
         }
-        Ok(progress.handled_after_position().map(|(_, range)| range.end - range.start).sum())
+        Ok(progress.handled_ranges_after_position().map(|(_, range)| range.end - range.start).sum())
     }
 
     async fn restore_jobs(
@@ -262,20 +265,25 @@ impl GroupRestore<'_> {
         progress: &GroupProgress,
         offsets: &RestoredOffsets,
     ) -> Result<u64, SdkError> {
-        let mut done_ranges = Vec::new();
-        for (partition, range) in progress.handled_after_position() {
+        let mut handled_offset_ranges = Vec::new();
+        for (partition, range) in progress.handled_ranges_after_position() {
             let [first, next] = [range.start, range.end].map(|number| offsets.offset(partition, number).0);
-            done_ranges.push(v1::OffsetRange { lane: Some(offsets.lane(partition).into()), first, next });
+            handled_offset_ranges.push(v1::OffsetRange {
+                lane: Some(offsets.lane(partition).into()),
+                first,
+                next,
+            });
         }
         let mut jobs = progress.restored_jobs.clone();
         for job in &mut jobs {
             job.origin = Some(offsets.stream_end.confirmed.into());
             job.offset = offsets.offset(Partition(job.partition), job.offset).0;
         }
-        admin.restore_queue(self.stream_name, queue, &done_ranges, &jobs).await
+        admin.restore_queue(self.stream_name, queue, &handled_offset_ranges, &jobs).await
     }
 
-    /// Waits until a region stores the restored events, because a queue reads them to write its dead letters.
+    /// Waits until the region of `client` has the restored events up to `end`. A work queue in that region must read
+    /// those events to write its dead letters.
     async fn wait_until_mirrored(&self, client: &Client, end: &Cursor) -> Result<(), BackupError> {
         let (mut deadline, mut last_seen) = (Instant::now() + self.timeout, None);
         loop {

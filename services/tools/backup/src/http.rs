@@ -1,4 +1,5 @@
-//! The HTTP/1.1 client for an object store and its credential services. It uses TLS unless a URL says `http://`, and times out when idle.
+//! The HTTP/1.1 client for an object store and its credential services. The client uses TLS unless a URL starts with
+//! `http://`. A request times out if it makes no progress.
 
 use std::error::Error;
 use std::io;
@@ -26,7 +27,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout_at};
 pub(crate) struct StoreHttpConnector {
     /// The TLS dialer, or the reason why the trusted CAs could not be read.
     tls_dialer: Result<HttpDialer, String>,
-    /// The longest time for which no data may be transferred.
+    /// How long a transfer may make no progress before it times out.
     idle_timeout: Duration,
 }
 

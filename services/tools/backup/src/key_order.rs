@@ -25,7 +25,7 @@ pub(crate) struct KeyOrderedPublisher<'a> {
     key_partitions: HashMap<u64, Partition>,
     /// The last event sent to each partition since the last wait for all acknowledgements.
     last_deliveries: BTreeMap<Partition, Either<Delivery, Ready<Result<Ack, PublishError>>>>,
-    clocks: PartitionClocks,
+    clocks: PartitionLeaderClocks,
 }
 
 impl<'a> KeyOrderedPublisher<'a> {
@@ -42,7 +42,8 @@ impl<'a> KeyOrderedPublisher<'a> {
         Ok(())
     }
 
-    /// Waits until `event` would be stamped later than the earlier events of its key in other partitions.
+    /// Preserves key order across partitions: waits until `event` would get a later HLC timestamp than all earlier
+    /// events with the same key in other partitions.
     pub async fn wait_for_key_order(&mut self, event: &Event) -> Result<(), PublishError> {
         let Some(key) = event.key.as_ref().map(|key| self.hasher.hash_one(key)) else { return Ok(()) };
         let partition = event.partition.unwrap_or_default();
@@ -60,7 +61,8 @@ impl<'a> KeyOrderedPublisher<'a> {
         Ok(())
     }
 
-    /// Records an event that another publisher sent after [`Self::wait_for_key_order`].
+    /// Records the acknowledgement of an event that the caller sent through another publisher, after calling
+    /// [`Self::wait_for_key_order`].
     pub fn record_ack(&mut self, ack: Ack) {
         self.last_deliveries.insert(ack.lane.partition, Either::Right(ok(ack)));
     }
@@ -70,7 +72,7 @@ impl<'a> KeyOrderedPublisher<'a> {
         self.publisher.flush().await?;
         for (partition, delivery) in std::mem::take(&mut self.last_deliveries) {
             let hlc = delivery.await?.hlc;
-            self.clocks.record_reading(partition, hlc, Instant::now());
+            self.clocks.record_clock_reading(partition, hlc, Instant::now());
         }
         self.key_partitions = HashMap::new();
         Ok(())
@@ -79,28 +81,36 @@ impl<'a> KeyOrderedPublisher<'a> {
 
 /// A lower bound for the clock of each partition's leader, derived from the timestamps in its acknowledgements.
 #[derive(Default)]
-struct PartitionClocks {
-    /// A leader's time in milliseconds, and a local instant by which it had reached that time.
-    readings: HashMap<Partition, (u64, Instant)>,
-    /// The highest leader time seen, in milliseconds, and the local instant of the most recent clock reading.
+struct PartitionLeaderClocks {
+    /// For each partition, the last observed time of its leader's clock in milliseconds, and the local instant of the
+    /// observation.
+    leader_clock_readings: HashMap<Partition, (u64, Instant)>,
+    /// The highest time read from any partition leader's clock, in milliseconds, and the local instant at which a
+    /// leader's clock was last read.
     newest_reading: Option<(u64, Instant)>,
 }
 
-impl PartitionClocks {
-    fn record_reading(&mut self, partition: Partition, hlc: Hlc, now: Instant) {
+impl PartitionLeaderClocks {
+    fn record_clock_reading(&mut self, partition: Partition, hlc: Hlc, now: Instant) {
         let time_ms = hlc.time().0;
-        self.readings.insert(partition, (time_ms, now));
+        self.leader_clock_readings.insert(partition, (time_ms, now));
         self.newest_reading =
             Some((self.newest_reading.map_or(time_ms, |(newest_ms, _)| newest_ms.max(time_ms)), now));
     }
 
-    /// Returns the instant from which a partition's leader stamps events later than all acknowledged events.
+    /// Returns the earliest instant at which an event sent to `partition` gets a later HLC timestamp than every event
+    /// acknowledged so far. Returns `None` if no clock reading has been recorded.
     fn earliest_safe_send_time(&self, partition: Partition) -> Option<Instant> {
         let (newest_ms, observed_at) = self.newest_reading?;
         let skew_deadline = observed_at + MAX_CLOCK_SKEW;
         let estimate_catch_up_time =
             |(time_ms, instant): &(u64, Instant)| *instant + Duration::from_millis(newest_ms + 1 - time_ms);
-        Some(self.readings.get(&partition).map_or(skew_deadline, estimate_catch_up_time).min(skew_deadline))
+        Some(
+            self.leader_clock_readings
+                .get(&partition)
+                .map_or(skew_deadline, estimate_catch_up_time)
+                .min(skew_deadline),
+        )
     }
 }
 
@@ -112,10 +122,10 @@ mod tests {
 
     #[test]
     fn waits_for_slow_partition_clock_to_catch_up() {
-        let (mut clocks, now) = (PartitionClocks::default(), Instant::now());
+        let (mut clocks, now) = (PartitionLeaderClocks::default(), Instant::now());
         assert_eq!(clocks.earliest_safe_send_time(Partition(0)), None);
         for (partition, time_ms) in [(0, 5000), (1, 4960), (2, 100)] {
-            clocks.record_reading(Partition(partition), Hlc::at(Timestamp(time_ms)), now);
+            clocks.record_clock_reading(Partition(partition), Hlc::at(Timestamp(time_ms)), now);
         }
         let wait_ms_for =
             |partition| (clocks.earliest_safe_send_time(Partition(partition)).unwrap() - now).as_millis();

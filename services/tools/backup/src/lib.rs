@@ -43,7 +43,7 @@ pub use billing::TermsBack;
 pub use create::{BackupSummary, create};
 pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;
-pub use location::Location;
+pub use location::BackupLocation;
 pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
 pub use restore::{
     RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, StreamState, plan_restore, restore,
@@ -51,8 +51,8 @@ pub use restore::{
 pub use usage::{FrameVisitor, InvoiceNumbers, LastInvoicedMonth, read_usage};
 pub use verify::{Finding, VerifyReport, verify};
 
-/// Awaits a spawned task and propagates its panic. Storage requests run as spawned tasks, so that they do not time out
-/// while the caller is busy for minutes.
+/// Awaits a spawned task and propagates its panic. Storage requests are spawned so that they keep running, and do not
+/// time out, while the caller is busy for minutes.
 async fn join_task<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
@@ -67,7 +67,7 @@ pub struct StreamEventCount {
 
 /// The progress of a backup, verification or restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct BackupProgress {
     /// The number of completed streams.
     pub completed_streams: usize,
     pub total_streams: usize,
@@ -78,4 +78,4 @@ pub struct Progress {
 }
 
 /// A callback that receives progress updates.
-pub type ProgressCallback<'a> = &'a (dyn Fn(Progress) + Sync);
+pub type ProgressCallback<'a> = &'a (dyn Fn(BackupProgress) + Sync);

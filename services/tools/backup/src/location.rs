@@ -21,14 +21,14 @@ const LOST_AND_FOUND: &str = "lost+found";
 
 /// A handle to a backup location. Clones share the same store.
 #[derive(Clone)]
-pub struct Location {
+pub struct BackupLocation {
     store: Arc<dyn ObjectStore>,
     /// The prefix of all object names.
     root: Path,
     name: Arc<str>,
 }
 
-impl Location {
+impl BackupLocation {
     /// Opens a directory, or `s3://BUCKET/PREFIX` configured by the `AWS_…` variables. `idle_timeout` limits how long
     /// the store may be unresponsive.
     ///
@@ -55,13 +55,13 @@ impl Location {
         if location_text.contains("://") {
             return Ok(());
         }
-        Self::reject_file(location_text)?;
+        Self::ensure_not_file(location_text)?;
         let to_create_dir_error =
             |error| BackupError::Input(format!("cannot create directory {location_text}: {error}"));
         std::fs::create_dir_all(location_text).map_err(to_create_dir_error)
     }
 
-    fn reject_file(location_text: &str) -> Result<(), BackupError> {
+    fn ensure_not_file(location_text: &str) -> Result<(), BackupError> {
         if FilePath::new(location_text).is_file() {
             return Err(BackupError::Input(format!(
                 "{location_text} is a file: specify the directory that contains the backups"
@@ -71,7 +71,7 @@ impl Location {
     }
 
     fn open_dir(location_text: &str) -> Result<Self, BackupError> {
-        Self::reject_file(location_text)?;
+        Self::ensure_not_file(location_text)?;
         if !FilePath::new(location_text).is_dir() {
             return Err(BackupError::Input(format!("directory {location_text} does not exist")));
         }
@@ -127,11 +127,12 @@ impl Location {
     /// Reads up to `max_bytes` from the start of an existing object.
     pub(crate) async fn read_prefix(&self, name: &str, max_bytes: u64) -> Result<Bytes, BackupError> {
         let options = GetOptions { range: Some(GetRange::Bounded(0..max_bytes)), ..GetOptions::default() };
-        let read = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
-        read.await.map_err(self.store_error("read", name))
+        let read_future = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
+        read_future.await.map_err(self.store_error("read", name))
     }
 
-    /// Writes a content-addressed object, so writing it twice is harmless.
+    /// Writes an object, replacing any with the same name. Intended for content-addressed objects, for which a repeated
+    /// write is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
         let payload = PutPayload::from_iter(parts.into_iter().flat_map(split_into_chunks));
         self.store.put(&self.path(name), payload).await.map(drop).map_err(self.store_error("write", name))

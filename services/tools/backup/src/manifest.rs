@@ -35,9 +35,11 @@ pub(crate) struct Manifest {
     pub version: String,
     pub regions: BTreeMap<RegionId, String>,
     pub tenants: Vec<String>,
-    /// The service accounts and grants, or `None` if no backup so far had permission to read them.
+    /// The service accounts and grants, or `None` if neither this backup nor an earlier one had permission to read
+    /// them.
     pub access: Option<AccessControl>,
-    /// The number of the backup that `access` was carried over from, if this backup lacked permission to read it.
+    /// The number of the earlier backup from which `access` was copied. Set only if this backup lacked permission to
+    /// read the service accounts and grants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_as_of: Option<u64>,
     /// The billing configuration, or `None` if the cluster has none or an earlier release wrote the backup.
@@ -58,17 +60,17 @@ impl Manifest {
         self.streams.iter().any(|entry| entry.name == stream)
     }
 
-    /// Returns messages on everything that the backup omits, and why.
-    pub fn omissions(&self) -> Vec<String> {
+    /// Returns one message for each item that the backup omits, with the reason.
+    pub fn omission_messages(&self) -> Vec<String> {
         self.permission_omissions().chain(self.gap_messages()).collect()
     }
 
-    /// Returns messages on the events that the backup's streams lack, and why.
+    /// Returns one message, with the reason, for each range of events that is missing from the backup.
     pub fn gap_messages(&self) -> Vec<String> {
         self.streams.iter().flat_map(|entry| entry.omissions(0, &self.regions)).collect()
     }
 
-    /// Returns messages on what the backup omits because its credentials lacked permission.
+    /// Returns one message for each item that the backup omits because the credentials lacked permission to read it.
     pub fn permission_omissions(&self) -> impl Iterator<Item = String> {
         let access = match (&self.access, self.access_as_of) {
             (None, _) => Some(format!("service accounts and grants: {OWNER_ONLY_REASON}")),
@@ -84,7 +86,7 @@ impl Manifest {
                  could not access the stream"
             ))
         });
-        access.into_iter().chain(self.terms.as_ref().and_then(Terms::omission_message)).chain(streams)
+        access.into_iter().chain(self.terms.as_ref().and_then(Terms::omitted_data_message)).chain(streams)
     }
 }
 
@@ -96,11 +98,11 @@ pub(crate) struct AccessControl {
     pub grants: Vec<GrantEntry>,
     /// The home tenant of each principal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub home_tenants: BTreeMap<String, HomeEntry>,
+    pub home_tenants: BTreeMap<String, HomeRegionEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HomeEntry {
+pub(crate) struct HomeRegionEntry {
     pub tenant: String,
     pub automatic: bool,
 }
@@ -128,7 +130,8 @@ pub(crate) struct StreamEntry {
     /// The lane ranges that were not read because an open transaction blocked them. The next backup reads them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<LaneGap>,
-    /// The number of the last backup that read the stream, if this backup's credentials could not see it.
+    /// Set if this backup's credentials could not see the stream: the number of the last backup that did read the
+    /// stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<u64>,
     /// The stream's consumer groups and work queues in all regions.
@@ -187,7 +190,7 @@ impl StreamEntry {
         format!("{}/{}", self.tenant, self.name)
     }
 
-    pub fn is_usage(&self) -> bool {
+    pub fn is_usage_stream(&self) -> bool {
         self.tenant == TenantName::system().as_str() && self.name == USAGE_STREAM
     }
 
@@ -203,12 +206,14 @@ impl StreamEntry {
         self.lanes.iter().map(|entry| entry.reached.events).sum()
     }
 
-    /// Marks the entry as carried over from `backup`, because the next backup cannot see the stream.
-    pub fn carried_over_from(self, backup: u64) -> Self {
+    /// Marks the entry as copied from the earlier backup `backup`. This happens when the backup being created cannot
+    /// see the stream.
+    pub fn mark_carried_over_from(self, backup: u64) -> Self {
         Self { as_of: self.as_of.or(Some(backup)), ..self }
     }
 
-    /// Returns messages on the stream's gaps from `first_gap_index` on, and on the ranges left to the next backup.
+    /// Returns one message for each of the stream's gaps, starting at `first_gap_index`, and one for each range that is
+    /// deferred to the next backup.
     pub fn omissions<'a>(
         &'a self,
         first_gap_index: usize,
@@ -248,7 +253,7 @@ pub(crate) enum ManifestError {
     Damaged(String),
 }
 
-/// The field that manifest files of every format have.
+/// The format version of a manifest file, which is the one field that can be parsed before the format is known.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u32,
@@ -264,10 +269,10 @@ struct ManifestFile<'a> {
     backup: &'a RawValue,
 }
 
-/// Stores the stream `system/usage` in its own manifest field, because releases before 0.3.0 would try to restore it if
-/// it were listed with the other streams.
+/// The manifest field that holds the entry of the stream `system/usage`. The entry is kept out of the stream list,
+/// because releases before 0.3.0 would try to restore the stream.
 #[derive(Serialize, Deserialize)]
-struct UsageField {
+struct ManifestUsageField {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     usage: Option<StreamEntry>,
 }
@@ -277,14 +282,14 @@ struct ManifestBody {
     #[serde(flatten)]
     manifest: Manifest,
     #[serde(flatten)]
-    usage: UsageField,
+    usage: ManifestUsageField,
 }
 
 impl Manifest {
     pub fn to_bytes(&self) -> Bytes {
         let mut manifest = self.clone();
-        let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
-        let body = ManifestBody { manifest, usage: UsageField { usage } };
+        let usage = manifest.streams.extract_if(.., |entry| entry.is_usage_stream()).next();
+        let body = ManifestBody { manifest, usage: ManifestUsageField { usage } };
         let body_json = serde_json::to_string(&body).expect("a manifest serialises to JSON");
         let blake3 = blake3::hash(body_json.as_bytes()).to_hex().to_string();
         let backup = RawValue::from_string(body_json).expect("the text is valid JSON");
@@ -293,7 +298,7 @@ impl Manifest {
     }
 
     /// Parses a manifest file and verifies its checksum.
-    pub fn read(bytes: &[u8]) -> Result<Self, ManifestError> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, ManifestError> {
         let to_damaged_error = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
         // Check the version first, because a newer format may share no other field.
         let FormatHeader { format } = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
@@ -305,7 +310,8 @@ impl Manifest {
             return Err(ManifestError::Damaged("the file has changed since it was written".to_owned()));
         }
         let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
-        let UsageField { usage } = serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
+        let ManifestUsageField { usage } =
+            serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
         manifest.streams.extend(usage);
         Ok(manifest)
     }
@@ -367,49 +373,49 @@ mod tests {
     #[test]
     fn manifest_round_trips_and_detects_any_changed_byte() {
         let (manifest, bytes) = (manifest(), manifest().to_bytes());
-        assert_eq!(Manifest::read(&bytes), Ok(manifest));
+        assert_eq!(Manifest::from_bytes(&bytes), Ok(manifest));
         for index in 0..bytes.len() {
             let mut corrupted_bytes = bytes.to_vec();
             corrupted_bytes[index] ^= 1;
-            assert!(Manifest::read(&corrupted_bytes).is_err(), "byte {index}");
+            assert!(Manifest::from_bytes(&corrupted_bytes).is_err(), "byte {index}");
         }
     }
 
     #[test]
     fn groups_and_usage_are_fields_that_earlier_releases_ignore() {
         let mut manifest = manifest();
-        let text = |manifest: &Manifest| String::from_utf8(manifest.to_bytes().to_vec()).unwrap();
-        assert!(!text(&manifest).contains("groups"), "as release 0.2.0 wrote it");
+        let to_json_text = |manifest: &Manifest| String::from_utf8(manifest.to_bytes().to_vec()).unwrap();
+        assert!(!to_json_text(&manifest).contains("groups"), "as release 0.2.0 wrote it");
         let state = v1::GroupState { committed_partitions: vec![3], ..Default::default() };
         manifest.streams[0].groups.push(GroupEntry { name: "billing".into(), region: "eu".into(), state });
         (manifest.streams[0].tenant, manifest.streams[0].name) = ("system".into(), "usage".into());
-        assert!(text(&manifest).contains(r#""streams":[],"usage":{"#));
-        assert_eq!(Manifest::read(&manifest.to_bytes()), Ok(manifest));
+        assert!(to_json_text(&manifest).contains(r#""streams":[],"usage":{"#));
+        assert_eq!(Manifest::from_bytes(&manifest.to_bytes()), Ok(manifest));
     }
 
     #[test]
     fn describes_omissions() {
         let mut manifest = manifest();
         let gap_omission = "default/orders: offsets 4 to 13 of partition 3 from us: gone";
-        assert_eq!(manifest.omissions(), [gap_omission]);
+        assert_eq!(manifest.omission_messages(), [gap_omission]);
         manifest.access = None;
-        let access_omission = "service accounts and grants: only a cluster owner can list them";
-        assert_eq!(manifest.omissions(), [access_omission, gap_omission]);
+        let access_omission_message = "service accounts and grants: only a cluster owner can list them";
+        assert_eq!(manifest.omission_messages(), [access_omission_message, gap_omission]);
         (manifest.access, manifest.access_as_of) = (Some(AccessControl::default()), Some(1));
         let stream = manifest.streams.remove(0);
-        manifest.streams.push(stream.carried_over_from(2).carried_over_from(3));
+        manifest.streams.push(stream.mark_carried_over_from(2).mark_carried_over_from(3));
         let access_changes_omission =
             "changes to service accounts and grants since backup 1: only a cluster owner can list them";
         let stream_omission = "default/orders: events since backup 2: the credentials used for the backup could not access the stream";
-        assert_eq!(manifest.omissions(), [access_changes_omission, stream_omission, gap_omission]);
+        assert_eq!(manifest.omission_messages(), [access_changes_omission, stream_omission, gap_omission]);
     }
 
     #[test]
     fn detects_newer_format_regardless_of_other_fields() {
         let text = String::from_utf8(manifest().to_bytes().to_vec()).unwrap();
         let newer_format_text = text.replacen("\"format\":1", "\"format\":2", 1);
-        assert_eq!(Manifest::read(newer_format_text.as_bytes()), Err(ManifestError::NewerFormat(2)));
-        assert_eq!(Manifest::read(br#"{"format":3,"parts":[]}"#), Err(ManifestError::NewerFormat(3)));
-        assert!(matches!(Manifest::read(br#"{"format":1}"#), Err(ManifestError::Damaged(_))));
+        assert_eq!(Manifest::from_bytes(newer_format_text.as_bytes()), Err(ManifestError::NewerFormat(2)));
+        assert_eq!(Manifest::from_bytes(br#"{"format":3,"parts":[]}"#), Err(ManifestError::NewerFormat(3)));
+        assert!(matches!(Manifest::from_bytes(br#"{"format":1}"#), Err(ManifestError::Damaged(_))));
     }
 }

@@ -1,7 +1,8 @@
 //! Merges the lanes of a backed-up stream into the order in which their events were stored.
 //!
-//! Packs hold batches in the order in which they were read, so one lane can be far ahead of another. A restore gives every event a new time.
-//! It must therefore publish them in the order that latest-by-key uses: by hlc, then origin, then partition.
+//! A backup's packs hold batches in the order in which they were read, so one lane can be far ahead of another. A
+//! restore gives every event a new HLC timestamp, so it must publish the events in the order that latest-by-key uses:
+//! by original HLC, then origin, then partition.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fs::File;
@@ -55,7 +56,7 @@ impl<'a> MergedBatches<'a> {
 
 /// Decodes the events of a batch.
 pub(crate) fn decode_records(batch: PackedBatch) -> Result<impl Iterator<Item = Record>, BackupError> {
-    decode(batch.bytes, &Limits::STORED).map_err(|error| BackupError::Damaged(error.to_string()))
+    decode(batch.bytes, &Limits::FOR_STORED_BATCHES).map_err(|error| BackupError::Damaged(error.to_string()))
 }
 
 fn spill_error(error: io::Error) -> BackupError {
@@ -81,12 +82,13 @@ struct LaneQueue {
     unread_event_count: u64,
 }
 
-/// A k-way merge whose inputs arrive interleaved.
+/// Per-lane queues that merge batches into HLC order, although the batches of different lanes arrive interleaved.
 struct LaneQueues {
     lanes: HashMap<LaneKey, LaneQueue>,
     /// The first queued batch of each lane.
     queue_heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
-    /// Lanes with unread events and an empty queue. The next batch in order may belong to one of them.
+    /// Lanes that have events left to read but no batch queued. The next batch in merge order may belong to one of
+    /// these lanes.
     lanes_awaiting_input: BTreeSet<LaneKey>,
     free_memory_bytes: usize,
     spill_file: Option<File>,

@@ -30,22 +30,22 @@ pub(crate) struct TrimmedStream {
     pub name: String,
     /// The offset ranges that remain.
     pub retained_ranges: LaneRanges,
-    /// The end of each lane in the region that was read.
+    /// The end offset of each of the stream's lanes in the region that the backup read from.
     pub end_cursor: Cursor,
 }
 
 impl OtherRegion {
     pub fn list_from_topology(topology: &v1::GetTopologyResponse) -> Vec<Self> {
         let other_regions = topology.regions.iter().filter(|region| region.name != topology.region);
-        let region = |region: &v1::Region| {
+        let to_other_region = |region: &v1::Region| {
             let nodes = topology.nodes.iter().filter(|node| node.region == region.name);
             Self { name: region.name.clone(), nodes: nodes.map(|node| NodeId(node.id)).collect() }
         };
-        other_regions.map(region).collect()
+        other_regions.map(to_other_region).collect()
     }
 
-    /// Counts, per stream, the older events that this region still retains. Returns `None` if the region could not be
-    /// queried.
+    /// Counts, per stream, the events that this region still retains but that the client's region has already deleted.
+    /// Returns `None` if this region could not be queried.
     pub async fn count_older_events(
         &self,
         trimmed_streams: &[TrimmedStream],
@@ -74,7 +74,7 @@ async fn count_older_events(
     };
     let events = match response.map_err(BackupError::from) {
         Ok(response) if response.stream_id == end_cursor.stream.0 => {
-            retained_ranges.count_older_retained(&end_cursor, &response.lanes)
+            retained_ranges.count_older_retained_events(&end_cursor, &response.lanes)
         }
         Ok(_) => 0,
         // Give no warning if the stream is deleted or the client lacks permission.

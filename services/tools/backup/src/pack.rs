@@ -1,9 +1,9 @@
-//! The pack file format: batches of one stream as regions store them, in arrival order, which preserves each lane's
-//! order.
+//! The pack file format. A pack holds batches of one stream, exactly as the regions store them. The batches are in
+//! arrival order, which preserves each lane's order.
 //!
-//! A pack starts with `MERIDIAN PACK 1` and a newline, the length of its index as u32 LE, and the index as JSON. Each
-//! batch then has its lane's position in the index as u32 LE, its HLC as u64 LE, its length as u32 LE, and a Kafka
-//! RecordBatch v2.
+//! A pack starts with `MERIDIAN PACK 1` and a newline, the length of the pack's index as u32 LE, and the index as JSON.
+//! The batches follow. Each consists of the position of its lane in the index as u32 LE, its HLC as u64 LE, its length
+//! as u32 LE, and a Kafka RecordBatch v2.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,10 +13,11 @@ use meridian_sdk::{Gap, StoredBatch};
 use meridian_types::{Cursor, Hlc, Incarnation, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use serde::{Deserialize, Serialize};
 
-const MAGIC: &[u8; 16] = b"MERIDIAN PACK 1\n";
-const HEADER_BYTES: usize = MAGIC.len() + 4;
+const PACK_MAGIC: &[u8; 16] = b"MERIDIAN PACK 1\n";
+const HEADER_BYTES: usize = PACK_MAGIC.len() + 4;
 const BATCH_HEADER_BYTES: usize = 16;
-/// A pack is stored once it reaches this size. An interrupted backup loses at most two packs.
+/// A pack (a backup object that holds a stream's events) is stored once it reaches this size. An interrupted backup
+/// loses at most two packs.
 const TARGET_PACK_BYTES: usize = 32 * 1024 * 1024;
 
 /// Identifies a lane within its stream.
@@ -44,15 +45,15 @@ impl LaneKey {
     }
 }
 
-/// The offset range and event count that a pack has of one lane.
+/// The part of one lane that a pack (a backup data file) holds: its offset range and event count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LaneSegment {
     #[serde(flatten)]
     pub lane: LaneKey,
-    /// The lane's end offset in the previous packs, at which this segment starts.
+    /// The offset at which this segment starts, which is where the lane ended in the previous packs.
     pub from: Offset,
-    /// The lane's end offset in this pack. If `events` is less than `next - from`, the remaining offsets were
-    /// unavailable.
+    /// The lane's end offset in this pack. If `events` is less than `next - from`, some offsets in that range were
+    /// unavailable at backup time.
     pub next: Offset,
     pub events: u64,
 }
@@ -75,7 +76,7 @@ pub(crate) struct LanePosition {
     pub events: u64,
 }
 
-/// The position of each lane of a stream in a backup.
+/// How far each lane of a stream has been backed up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LanePositions(pub BTreeMap<LaneKey, LanePosition>);
 
@@ -121,13 +122,13 @@ pub(crate) struct PackBuilder {
 #[derive(Debug)]
 pub(crate) struct SealedPack {
     pub index: PackIndex,
-    pub blake3: blake3::Hash,
-    /// The header with the index, followed by the batches.
-    pub bytes: [Bytes; 2],
+    pub blake3_hash: blake3::Hash,
+    /// The pack's contents in two parts: the header, which includes the pack's index, and then the batches.
+    pub header_and_batches: [Bytes; 2],
 }
 
 impl PackBuilder {
-    /// Appends a batch. It must start at or after its lane's end in `positions` and in this pack.
+    /// Appends a batch. The batch must not start before its lane's end offset, whether in `positions` or in this pack.
     pub fn add_batch(&mut self, batch: &StoredBatch, positions: &LanePositions) {
         let segment_index = self.segment_index(batch.lane.into(), batch.base, positions);
         let segment = &mut self.segments[segment_index];
@@ -148,8 +149,8 @@ impl PackBuilder {
         self.gaps.push(LaneGap { lane: lane.into(), first, next, reason });
     }
 
-    /// Sets the start of lanes that have no position yet, so that events trimmed earlier are not reported as a gap
-    /// later.
+    /// Starts each lane that is not yet in `positions` at its offset in `cursor`. Otherwise, events that were trimmed
+    /// before the lane was first backed up would later be reported as a gap.
     pub fn set_lane_starts(&mut self, cursor: &Cursor, positions: &LanePositions) {
         for (lane, first) in cursor.lanes() {
             if first > Offset::ZERO && !positions.0.contains_key(&LaneKey::from(lane)) {
@@ -158,8 +159,9 @@ impl PackBuilder {
         }
     }
 
-    /// Advances each lane to its offset in `cursor`, up to which all events were delivered. This skips trailing
-    /// transaction markers and aborted events, which would otherwise be reported as a gap once they are trimmed.
+    /// Advances each lane to its offset in `cursor`. All events before `cursor` must have been delivered, so only
+    /// transaction markers and aborted events are skipped. Those offsets would otherwise be reported as a gap once they
+    /// are trimmed.
     pub fn advance_to(&mut self, cursor: &Cursor, positions: &LanePositions) {
         for (lane, next) in cursor.lanes() {
             let lane = LaneKey::from(lane);
@@ -191,11 +193,11 @@ impl PackBuilder {
         let index = PackIndex { stream, after: previous_hash, lanes: self.segments, lacking: self.gaps };
         let index_json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
         let mut header = Vec::with_capacity(HEADER_BYTES + index_json.len());
-        header.extend_from_slice(MAGIC);
+        header.extend_from_slice(PACK_MAGIC);
         header.extend_from_slice(&(index_json.len() as u32).to_le_bytes());
         header.extend_from_slice(&index_json);
-        let blake3 = blake3::Hasher::new().update(&header).update(&self.batches).finalize();
-        SealedPack { index, blake3, bytes: [header.into(), self.batches.into()] }
+        let pack_hash = blake3::Hasher::new().update(&header).update(&self.batches).finalize();
+        SealedPack { index, blake3_hash: pack_hash, header_and_batches: [header.into(), self.batches.into()] }
     }
 }
 
@@ -224,8 +226,9 @@ impl PackedBatch {
 
 /// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
 pub(crate) fn index_end_byte(prefix: &[u8]) -> Result<usize, String> {
-    let bytes_after_magic =
-        prefix.strip_prefix(MAGIC).ok_or("the file is not in a backup format that this release can read")?;
+    let bytes_after_magic = prefix
+        .strip_prefix(PACK_MAGIC)
+        .ok_or("the file is not in a backup format that this release can read")?;
     let index_length_bytes = bytes_after_magic.first_chunk().ok_or("the backup file is truncated")?;
     Ok(HEADER_BYTES + u32::from_le_bytes(*index_length_bytes) as usize)
 }
@@ -257,8 +260,8 @@ impl Pack {
             }
             let batch = match batches.is_empty() {
                 true => {
-                    let lacks_events = lane_progress.iter().any(|(segment, _)| segment.events > 0);
-                    lacks_events
+                    let has_missing_events = lane_progress.iter().any(|(segment, _)| segment.events > 0);
+                    has_missing_events
                         .then(|| Err("the backup file contains fewer events than its index lists".to_owned()))
                 }
                 false => Some(next_batch(&mut batches, &mut lane_progress)),
@@ -269,7 +272,8 @@ impl Pack {
     }
 }
 
-/// Parses the next batch. `lane_progress` has each lane's outstanding event count and its next offset.
+/// Parses the next batch of a pack. For each lane, `lane_progress` has the number of events still to be parsed and the
+/// next expected offset.
 fn next_batch(
     batches: &mut Bytes,
     lane_progress: &mut [(LaneSegment, Offset)],
@@ -324,7 +328,7 @@ pub(crate) mod tests {
     }
 
     fn pack_bytes(sealed: &SealedPack) -> Bytes {
-        sealed.bytes.concat().into()
+        sealed.header_and_batches.concat().into()
     }
 
     proptest! {
@@ -335,10 +339,10 @@ pub(crate) mod tests {
         fn batches_round_trip_through_packs(steps in prop::collection::vec((0u32..3, 1u32..5, 0u64..3, any::<bool>()), 1..40)) {
             let (mut ends, mut positions, mut builder) = ([0u64; 3], LanePositions::default(), PackBuilder::default());
             let (mut written, mut read) = (Vec::new(), Vec::new());
-            let mut store = |builder: &mut PackBuilder, positions: &mut LanePositions| {
-                let sealed = std::mem::take(builder).seal(STREAM, None);
-                let pack = Pack::read(&pack_bytes(&sealed)).unwrap();
-                assert_eq!(pack.index, sealed.index);
+            let mut seal_and_read_pack = |builder: &mut PackBuilder, positions: &mut LanePositions| {
+                let sealed_pack = std::mem::take(builder).seal(STREAM, None);
+                let pack = Pack::read(&pack_bytes(&sealed_pack)).unwrap();
+                assert_eq!(pack.index, sealed_pack.index);
                 for segment in &pack.index.lanes {
                     assert!(positions.0.get(&segment.lane).is_none_or(|position| position.next == segment.from));
                 }
@@ -353,10 +357,10 @@ pub(crate) mod tests {
                 builder.add_batch(&batch, &positions);
                 written.push(batch);
                 if is_last {
-                    store(&mut builder, &mut positions);
+                    seal_and_read_pack(&mut builder, &mut positions);
                 }
             }
-            store(&mut builder, &mut positions);
+            seal_and_read_pack(&mut builder, &mut positions);
             prop_assert_eq!(written.len(), read.len());
             for (written, read) in written.iter().zip(&read) {
                 prop_assert_eq!((written.base, written.events, written.hlc), (read.base_offset, read.event_count, read.hlc));
@@ -374,8 +378,8 @@ pub(crate) mod tests {
         builder.add_batch(&batch(1, 5, 3), &LanePositions::default());
         let bytes = pack_bytes(&builder.seal(STREAM, None));
         for length in 0..bytes.len() {
-            let read = Pack::read(&bytes.slice(..length));
-            let is_valid = read.is_ok_and(|pack| pack.batches().all(|batch| batch.is_ok()));
+            let read_result = Pack::read(&bytes.slice(..length));
+            let is_valid = read_result.is_ok_and(|pack| pack.batches().all(|batch| batch.is_ok()));
             assert!(!is_valid, "{length} of {} bytes", bytes.len());
         }
     }

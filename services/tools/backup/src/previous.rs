@@ -1,7 +1,9 @@
-//! The previous backup, which the next one builds on and copies inaccessible entries from.
+//! The previous backup. The next backup builds on it, and copies from it the entries that the current credentials
+//! cannot access.
 //!
-//! Credentials that cannot see a stream cannot tell whether it was deleted, and [`prune`](crate::prune) removes data
-//! that no retained backup refers to. A stream is therefore left out only if it was certainly deleted.
+//! A stream that the credentials cannot see may still exist, and [`prune`](crate::prune) would remove its data once no
+//! retained backup refers to that data. A stream is therefore left out of the next backup only if it was certainly
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +22,7 @@ pub(crate) struct PreviousBackup {
     pub number: u64,
     pub tenants: Vec<String>,
     /// The access control entries, and the number of the backup that read them.
-    pub access: Option<(AccessControl, u64)>,
+    pub access_and_backup_number: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
     pub billing_config: Option<Terms>,
     /// The Kafka share group settings, by tenant.
@@ -29,14 +31,15 @@ pub(crate) struct PreviousBackup {
 }
 
 impl PreviousBackup {
-    /// Creates the state from the latest manifest, if there is one.
+    /// Loads what the previous backup contained from `latest_manifest`. The result is empty if there is no previous
+    /// backup.
     pub fn new(latest_manifest: Option<Manifest>) -> Self {
         let Some(latest_manifest) = latest_manifest else { return Self::default() };
-        let access_as_of = latest_manifest.access_as_of.unwrap_or(latest_manifest.number);
+        let access_backup_number = latest_manifest.access_as_of.unwrap_or(latest_manifest.number);
         Self {
             number: latest_manifest.number,
             tenants: latest_manifest.tenants,
-            access: latest_manifest.access.map(|access| (access, access_as_of)),
+            access_and_backup_number: latest_manifest.access.map(|access| (access, access_backup_number)),
             billing_config: latest_manifest.terms,
             share_groups: latest_manifest.share_groups,
             streams: latest_manifest.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
@@ -44,21 +47,22 @@ impl PreviousBackup {
     }
 
     /// Removes and returns the streams that the cluster did not list.
-    pub fn take_unlisted(&mut self, listed_ids: &BTreeSet<StreamId>) -> Vec<StreamEntry> {
+    pub fn take_unlisted_streams(&mut self, listed_ids: &BTreeSet<StreamId>) -> Vec<StreamEntry> {
         self.streams.extract_if(.., |id, _| !listed_ids.contains(id)).map(|(_, entry)| entry).collect()
     }
 
-    /// Returns the next backup's entry for an unlisted stream, or `None` if `lookup` shows that it was deleted.
-    pub fn carry_forward(
+    /// Carries a stream that is missing from the cluster's listing over into the next backup. Returns the stream's new
+    /// entry, or `None` if `lookup` shows that the stream was deleted.
+    pub fn carry_forward_stream(
         previous_number: u64,
         entry: StreamEntry,
         lookup: Result<v1::Stream, BackupError>,
     ) -> Result<Option<StreamEntry>, BackupError> {
-        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.carried_over_from(previous_number)))
+        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.mark_carried_over_from(previous_number)))
     }
 }
 
-/// Returns whether a stream was deleted, given the result of looking up its name.
+/// Returns whether stream `id` was deleted. `lookup` is the result of looking up that stream's name in the cluster.
 fn is_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
     match lookup {
         // Ids increase, so a higher id means that a newer stream has taken the name.
@@ -77,14 +81,22 @@ mod tests {
 
     #[test]
     fn stream_is_deleted_only_if_cluster_confirms_it() {
-        let rejected = |reason| Err(SdkError::Refused(ApiError::new(reason, "no")).into());
-        let with_id = |id| Ok(v1::Stream { id, ..v1::Stream::default() });
-        let deleted = |lookup| is_deleted(StreamId(7), lookup).ok();
-        assert_eq!(deleted(rejected(Reason::StreamNotFound)), Some(true));
-        assert_eq!(deleted(rejected(Reason::TenantNotFound)), Some(true));
-        assert_eq!(deleted(with_id(8)), Some(true), "its name is another's");
-        assert_eq!(deleted(rejected(Reason::PermissionDenied)), Some(false), "deletion cannot be confirmed");
-        assert_eq!(deleted(with_id(7)), Some(false), "the stream has just become visible");
-        assert_eq!(deleted(rejected(Reason::NotReady)), None, "the error is inconclusive");
+        let rejected_lookup = |reason| Err(SdkError::Refused(ApiError::new(reason, "no")).into());
+        let found_stream_with_id = |id| Ok(v1::Stream { id, ..v1::Stream::default() });
+        let classify_as_deleted = |lookup| is_deleted(StreamId(7), lookup).ok();
+        assert_eq!(classify_as_deleted(rejected_lookup(Reason::StreamNotFound)), Some(true));
+        assert_eq!(classify_as_deleted(rejected_lookup(Reason::TenantNotFound)), Some(true));
+        assert_eq!(classify_as_deleted(found_stream_with_id(8)), Some(true), "its name is another's");
+        assert_eq!(
+            classify_as_deleted(rejected_lookup(Reason::PermissionDenied)),
+            Some(false),
+            "deletion cannot be confirmed"
+        );
+        assert_eq!(
+            classify_as_deleted(found_stream_with_id(7)),
+            Some(false),
+            "the stream has just become visible"
+        );
+        assert_eq!(classify_as_deleted(rejected_lookup(Reason::NotReady)), None, "the error is inconclusive");
     }
 }

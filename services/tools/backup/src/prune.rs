@@ -1,7 +1,7 @@
-//! Removes old backups, and the packs that only they need.
+//! Removes old backups, and the packs (files of backed-up events) that no remaining backup needs.
 //!
-//! Pruning is safe during a `create`; see the crate documentation. Manifests are removed before packs, so an
-//! interrupted run leaves no incomplete backup, and the next run removes the rest.
+//! Pruning is safe while a backup is being created, as the crate documentation explains. Manifests are removed before
+//! packs, so an interrupted run leaves no incomplete backup, and the next run removes the remaining packs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -13,7 +13,7 @@ use meridian_types::StreamId;
 use crate::archive::Archive;
 use crate::extents::LaneRanges;
 use crate::manifest::{Manifest, PackEntry, StreamEntry};
-use crate::{BackupError, Location, StreamEventCount};
+use crate::{BackupError, BackupLocation, StreamEventCount};
 
 /// Selects the backups to keep: those that match any rule, and always the latest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,13 +40,13 @@ pub struct BackupInfo {
     /// Whether all the backup's files exist with the right sizes. Their content is not checked.
     pub is_complete: bool,
     /// Whether the policy keeps the backup.
-    pub is_kept: bool,
+    pub is_kept_by_policy: bool,
 }
 
 /// The backups and packs that [`prune`] would remove.
 pub struct PrunePlan {
     /// All existing backups, oldest first.
-    pub backups: Vec<BackupInfo>,
+    pub all_backups: Vec<BackupInfo>,
     /// The bytes that would be freed, including packs left behind by interrupted runs.
     pub freed_bytes: u64,
     /// The events that would be lost permanently, because no kept backup has them intact.
@@ -58,7 +58,11 @@ pub struct PrunePlan {
 impl PrunePlan {
     /// Returns the numbers of the backups to remove.
     pub(crate) fn removed_backups(&self) -> Vec<u64> {
-        self.backups.iter().filter(|backup| !backup.is_kept).map(|backup| backup.number).collect()
+        self.all_backups
+            .iter()
+            .filter(|backup| !backup.is_kept_by_policy)
+            .map(|backup| backup.number)
+            .collect()
     }
 
     /// Returns whether there is nothing to remove.
@@ -67,7 +71,7 @@ impl PrunePlan {
     }
 }
 
-/// Counts the events that no kept backup has.
+/// Counts the events that pruning would lose, because they are in none of the remaining backups.
 #[derive(Default)]
 struct LossTracker {
     /// The offset ranges of each stream in the kept backups. Ranges that a newer backup already covers are left out.
@@ -76,7 +80,7 @@ struct LossTracker {
 }
 
 impl LossTracker {
-    fn add_retained(&mut self, entry: &StreamEntry) {
+    fn record_retained_ranges(&mut self, entry: &StreamEntry) {
         let (extents, retained) =
             (LaneRanges::from_entry(entry), self.retained_ranges.entry(entry.id).or_default());
         if retained.iter().all(|retained| extents.count_offsets_not_in(retained) > 0) {
@@ -84,10 +88,13 @@ impl LossTracker {
         }
     }
 
-    fn add_removed(&mut self, entry: &StreamEntry) {
+    fn add_removed_entry(&mut self, entry: &StreamEntry) {
         let removed_ranges = LaneRanges::from_entry(entry);
-        let retained = self.retained_ranges.get(&entry.id).into_iter().flatten();
-        let events = match retained.map(|retained| removed_ranges.count_offsets_not_in(retained)).min() {
+        let retained_lane_ranges = self.retained_ranges.get(&entry.id).into_iter().flatten();
+        let events = match retained_lane_ranges
+            .map(|retained_lane_ranges| removed_ranges.count_offsets_not_in(retained_lane_ranges))
+            .min()
+        {
             Some(0) => return,
             Some(offsets) => offsets.min(entry.events()),
             // Report the stream even if it has no events, because its settings are lost.
@@ -101,55 +108,56 @@ impl LossTracker {
     }
 }
 
-/// Determines what can be removed, without changing anything.
+/// Determines what pruning can remove, without changing anything.
 ///
 /// # Errors
-/// [`BackupError`]. It is an error if any manifest is unreadable, because its packs are then unknown. It is also an
-/// error if the latest backup is incomplete, because pruning could remove the last complete one.
-pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<PrunePlan, BackupError> {
+/// [`BackupError`] if any manifest is unreadable, because the packs that the manifest uses are then unknown. Also fails
+/// if the latest backup is incomplete, because pruning could then remove the last complete backup.
+pub async fn plan_prune(location: &BackupLocation, policy: KeepPolicy) -> Result<PrunePlan, BackupError> {
     let archive = Archive::open(location).await?;
     let backup_numbers = archive.backup_numbers().await?;
     // List packs after manifests, so that every pack of a listed backup is seen.
     let stored_packs = archive.list_packs().await?;
-    let mut backups = Vec::new();
+    let mut all_backups = Vec::new();
     let mut complete_backup_count = 0;
     let mut loss_tracker = LossTracker::default();
     let mut manifests = std::pin::pin!(archive.manifests(backup_numbers.into_iter().rev()));
-    // Match packs by hash and not by size, because a pack that is still being copied into the backup location is
-    // shorter than its recorded size.
+    // Identify the needed packs by hash rather than by size. A needed pack that is still being copied into the backup
+    // location is shorter than its recorded size, and must not be removed.
     let mut needed_packs: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
     let mut latest_backup: Option<(u64, u64)> = None;
     while let Some(Manifest { number, region, begun_at_ms, streams, .. }) = manifests.try_next().await? {
         let (_, last_begun_at_ms) = *latest_backup.get_or_insert((number, begun_at_ms));
-        let is_kept = policy.should_keep(complete_backup_count, last_begun_at_ms.saturating_sub(begun_at_ms));
+        let is_kept_by_policy =
+            policy.should_keep(complete_backup_count, last_begun_at_ms.saturating_sub(begun_at_ms));
         let mut is_complete = true;
         for entry in &streams {
             let missing_pack = archive.find_missing_pack(entry, &stored_packs);
-            match (is_kept, &missing_pack) {
-                (true, Some(missing_pack)) if backups.is_empty() => {
+            match (is_kept_by_policy, &missing_pack) {
+                (true, Some(missing_pack)) if all_backups.is_empty() => {
                     return Err(BackupError::Damaged(format!(
                         "cannot prune: the latest backup ({number}) is damaged, because {missing_pack}. Run \
                          `meridian backup create --full`, then prune again; nothing was deleted"
                     )));
                 }
                 (true, Some(_)) => {}
-                (true, None) => loss_tracker.add_retained(entry),
-                (false, _) => loss_tracker.add_removed(entry),
+                (true, None) => loss_tracker.record_retained_ranges(entry),
+                (false, _) => loss_tracker.add_removed_entry(entry),
             }
             is_complete &= missing_pack.is_none();
         }
         complete_backup_count += usize::from(is_complete);
         let event_count = streams.iter().map(StreamEntry::events).sum();
-        backups.push(BackupInfo {
+        all_backups.push(BackupInfo {
             number,
             begun_at_ms,
             region,
             stream_count: streams.len(),
             event_count,
             is_complete,
-            is_kept,
+            is_kept_by_policy,
         });
-        if is_kept {
+        if is_kept_by_policy {
             let packs_to_remove =
                 streams.into_iter().flat_map(|StreamEntry { id, packs: packs_to_remove, .. }| {
                     packs_to_remove.into_iter().map(move |pack| (id, pack.backup, pack.blake3))
@@ -157,8 +165,9 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
             needed_packs.extend(packs_to_remove);
         }
     }
-    backups.reverse();
-    // Keep packs written for a backup that is newer than the latest complete one, because it may still be running.
+    all_backups.reverse();
+    // Keep the packs of any backup that is newer than the latest complete backup, because the newer backup may still
+    // be running.
     let is_from_finished_backup =
         |pack: &PackEntry| latest_backup.is_some_and(|(latest_backup, _)| pack.backup <= latest_backup);
     let packs_to_remove: Vec<_> = stored_packs
@@ -171,11 +180,11 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
         .collect();
     let freed_bytes = packs_to_remove.iter().map(|(_, pack)| pack.bytes).sum();
     let lost_events = loss_tracker.lost_events.into_values().collect();
-    Ok(PrunePlan { backups, freed_bytes, lost_events, archive, packs_to_remove })
+    Ok(PrunePlan { all_backups, freed_bytes, lost_events, archive, packs_to_remove })
 }
 
 impl KeepPolicy {
-    /// Returns whether to keep a backup, given the number of newer complete backups and its age relative to the latest.
+    /// Returns whether to keep a backup. `older_by_ms` is how long before the latest backup this backup began.
     fn should_keep(self, newer_complete_backups: usize, older_by_ms: u64) -> bool {
         newer_complete_backups == 0
             || self.latest_backup_count.is_some_and(|last| newer_complete_backups < last.get())

@@ -23,7 +23,7 @@ use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::{MergedBatches, decode_records};
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
+use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback};
 
 /// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct RestoreOptions {
     /// A new name for the selected stream.
     pub new_stream_name: Option<String>,
     /// Restore only missing streams, and leave existing streams and permissions unchanged.
-    pub is_missing_only: bool,
+    pub restores_only_missing_streams: bool,
 }
 
 /// The changes that a restore would make.
@@ -56,7 +56,7 @@ pub struct RestorePlan {
     pub billing_counts: TermsBack,
     /// The number of consumer groups and work queues in the selected streams.
     pub group_count: usize,
-    /// Messages on the events of the selected streams that the backup lacks, and why.
+    /// Messages that describe which events of the selected streams are missing from the backup, and why.
     pub gap_messages: Vec<String>,
     /// The regions that the groups belong to.
     pub group_regions: BTreeSet<String>,
@@ -65,7 +65,8 @@ pub struct RestorePlan {
     archive: Archive,
     /// The manifest, filtered to the selected entries.
     manifest: Manifest,
-    /// The stream system/usage, if invoice numbers are to continue in another cluster.
+    /// The backup's entry for the stream `system/usage`. Set if the restore is into another cluster that must continue
+    /// the invoice numbering.
     usage_stream: Option<StreamEntry>,
 }
 
@@ -93,12 +94,12 @@ pub struct StreamPlan {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ExistingEvents {
     /// The number of events in each partition.
-    counts_by_partition: EventCounts,
+    counts_by_partition: EventCountByPartition,
     /// The number of earlier events that were deleted.
     deleted_events: u64,
 }
 
-type EventCounts = BTreeMap<Partition, u64>;
+type EventCountByPartition = BTreeMap<Partition, u64>;
 
 /// The state of a restore's target stream, compared with the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,11 +119,14 @@ pub enum StreamState {
 }
 
 impl StreamState {
-    /// Replaces a restorable state with an error if something blocks the restore. `is_emptied` means that retention or
-    /// a trim deleted events and the stream was not selected by name. `missing_pack` describes a missing file.
-    fn with_blockers(self, is_emptied: bool, missing_pack: Option<String>) -> Self {
+    /// Changes a restorable state to `Conflict` if `is_emptied` is set, or else to `Damaged` if a pack is missing.
+    ///
+    /// `is_emptied` means that retention or a trim deleted the stream's events and the user did not select the stream
+    /// by name. `missing_pack` describes the missing file.
+    fn apply_restore_obstacles(self, is_emptied: bool, missing_pack: Option<String>) -> Self {
         match (self, missing_pack) {
-            // The user probably meant to delete the events, and the stream's readers do not expect them to reappear.
+            // Do not restore deleted events by default. The deletion was probably intentional, and the stream's
+            // readers do not expect the events to reappear.
             (Self::New | Self::Empty | Self::Partial(_), _) if is_emptied => Self::Conflict(
                 "retention or a trim deleted this stream's events from the cluster; to restore the \
                  events anyway, select the stream with --stream NAME"
@@ -145,13 +149,15 @@ pub struct RestoreSummary {
     pub skipped_streams: Vec<Finding>,
     /// The streams that were not fully restored because the backup is damaged.
     pub damaged_streams: Vec<Finding>,
-    /// The streams that were not fully restored because their size limit could not be raised for an event.
+    /// The streams that were not fully restored because an event exceeded the stream's size limit and the limit could
+    /// not be raised.
     pub oversized_event_streams: Vec<Finding>,
-    /// Messages on the organisations, quotas, budgets and rate cards that the cluster rejected.
+    /// One message for each organisation, quota, budget or rate card that the cluster refused to restore.
     pub rejection_messages: Vec<String>,
     /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
-    /// The invoice numbers after which the cluster now continues, if the restore set them.
+    /// The last used invoice numbers, from which the cluster continues numbering. `None` if the restore did not set
+    /// them.
     pub invoice_numbers: Option<InvoiceNumbers>,
     /// The last month that the backed-up cluster invoiced, by organisation.
     pub invoiced_through: BTreeMap<String, LastInvoicedMonth>,
@@ -166,9 +172,9 @@ enum StreamFailure {
 /// Compares the backup with the cluster and plans the restore, without changing anything.
 ///
 /// # Errors
-/// [`BackupError`]
+/// [`BackupError`], for example if the backup or the cluster cannot be read.
 pub async fn plan_restore(
-    location: &Location,
+    location: &BackupLocation,
     client: &Client,
     options: &RestoreOptions,
     idle_timeout: Duration,
@@ -176,28 +182,34 @@ pub async fn plan_restore(
 ) -> Result<RestorePlan, BackupError> {
     let archive = Archive::open(location).await?;
     let mut manifest = archive.require_backup(options.backup_number).await?;
-    let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
-    let is_full_restore = options.tenant.is_none() && options.stream.is_none() && !options.is_missing_only;
+    let usage_entry = manifest.streams.extract_if(.., |stream_entry| stream_entry.is_usage_stream()).next();
+    let is_full_restore =
+        options.tenant.is_none() && options.stream.is_none() && !options.restores_only_missing_streams;
     let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
-    // Treat an empty stream as absent, unless the user chose the backup explicitly.
+    // Treat a stream that has no events in the backup as missing from the backup, unless the user chose that backup by
+    // number.
     let has_stream = |manifest: &Manifest, name: &str| {
-        let is_restore_candidate =
-            |entry: &StreamEntry| options.backup_number.is_some() || !events_by_partition(entry).is_empty();
-        manifest.streams.iter().any(|entry| entry.name == name && is_restore_candidate(entry))
+        let is_restore_candidate = |stream_entry: &StreamEntry| {
+            options.backup_number.is_some() || !events_by_partition(stream_entry).is_empty()
+        };
+        manifest
+            .streams
+            .iter()
+            .any(|stream_entry| stream_entry.name == name && is_restore_candidate(stream_entry))
     };
     if let Some(name) = options.stream.as_ref().filter(|name| !has_stream(&manifest, name)) {
         // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
         // has it.
-        let missing_description = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
+        let missing_item_phrase = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
         let earlier_backup_numbers =
             archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
-        let mut earlier_manifest = std::pin::pin!(archive.manifests(earlier_backup_numbers));
-        while let Some(earlier_manifest) = earlier_manifest.next().await {
+        let mut earlier_manifests = std::pin::pin!(archive.manifests(earlier_backup_numbers));
+        while let Some(earlier_manifests) = earlier_manifests.next().await {
             if let Some(Manifest { number, .. }) =
-                earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name))
+                earlier_manifests.ok().filter(|earlier_manifests| has_stream(earlier_manifests, name))
             {
                 return Err(BackupError::Input(format!(
-                    "backup {} in {} has {missing_description} {name}; to restore the stream from backup {number}, add \
+                    "backup {} in {} has {missing_item_phrase} {name}; to restore the stream from backup {number}, add \
                      --backup {number}",
                     manifest.number,
                     location.name()
@@ -208,34 +220,36 @@ pub async fn plan_restore(
     filter_manifest(&mut manifest, options, location.name())?;
     let stored_packs = archive.list_packs().await?;
     let mut streams = Vec::with_capacity(manifest.streams.len());
-    let mut progress = Progress { total_streams: manifest.streams.len(), ..Progress::default() };
+    let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
     let mut dead_letter_streams = BTreeSet::new();
-    for entry in &manifest.streams {
-        let queues = entry.groups.iter().filter_map(|group| group.settings().queue);
-        dead_letter_streams.extend(queues.map(|queue| (entry.tenant.clone(), queue.dead_letters)));
+    for stream_entry in &manifest.streams {
+        let queues = stream_entry.groups.iter().filter_map(|group| group.settings().queue);
+        dead_letter_streams.extend(queues.map(|queue| (stream_entry.tenant.clone(), queue.dead_letters)));
     }
-    for entry in &manifest.streams {
-        let client = tenant_client(client, &entry.tenant, idle_timeout)?;
-        let name = options.new_stream_name.clone().unwrap_or_else(|| entry.name.clone());
-        let target = RestoreTarget { archive: &archive, entry, client: &client, name: &name, idle_timeout };
+    for stream_entry in &manifest.streams {
+        let client = tenant_client(client, &stream_entry.tenant, idle_timeout)?;
+        let name = options.new_stream_name.clone().unwrap_or_else(|| stream_entry.name.clone());
+        let target =
+            RestoreTarget { archive: &archive, stream_entry, client: &client, name: &name, idle_timeout };
         let (mut state, existing_settings, existing_events) =
             target.inspect(&mut progress, on_progress).await?;
-        let mut restored_end = None;
-        // A dead-letter stream that starts with the backup's events counts as complete, because restored queues append
-        // to it and must not block a second run.
+        let mut restored_end_cursor = None;
+        // Restored queues append to their dead-letter streams, and those new events must not block a second run of the
+        // restore. A dead-letter stream therefore counts as complete if it starts with the backup's events.
         if matches!(state, StreamState::Conflict(_))
-            && dead_letter_streams.contains(&(entry.tenant.clone(), name.clone()))
+            && dead_letter_streams.contains(&(stream_entry.tenant.clone(), name.clone()))
             && let Some(end) = Box::pin(target.find_restored_end(&mut progress, on_progress)).await?
         {
-            (state, restored_end) = (StreamState::Complete, Some(end));
+            (state, restored_end_cursor) = (StreamState::Complete, Some(end));
         }
         let is_emptied = existing_events.deleted_events > 0 && options.stream.is_none();
-        let state = state.with_blockers(is_emptied, archive.find_missing_pack(entry, &stored_packs));
+        let state =
+            state.apply_restore_obstacles(is_emptied, archive.find_missing_pack(stream_entry, &stored_packs));
         progress.completed_streams += 1;
-        let settings = entry.settings().map_err(|reason| {
-            BackupError::Damaged(format!("cannot read the settings of {}: {reason}", entry.name))
+        let settings = stream_entry.settings().map_err(|reason| {
+            BackupError::Damaged(format!("cannot read the settings of {}: {reason}", stream_entry.name))
         })?;
-        let (tenant, event_count) = (entry.tenant.clone(), entry.events());
+        let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.events());
         streams.push(StreamPlan {
             tenant,
             name,
@@ -244,26 +258,26 @@ pub async fn plan_restore(
             state,
             existing_settings,
             existing_events,
-            restored_end,
+            restored_end: restored_end_cursor,
         });
     }
     if let Some(terms) = manifest.terms.take() {
         manifest.terms = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
     }
     let access = manifest.access.as_ref();
-    let groups = || manifest.streams.iter().flat_map(|entry| &entry.groups);
+    let iter_groups = || manifest.streams.iter().flat_map(|stream_entry| &stream_entry.groups);
     Ok(RestorePlan {
         streams,
-        group_count: groups().count(),
+        group_count: iter_groups().count(),
         gap_messages: manifest.gap_messages(),
-        group_regions: groups().map(|group| group.region.clone()).collect(),
-        usage_stream: usage.filter(|_| is_full_restore && is_other_cluster),
+        group_regions: iter_groups().map(|group| group.region.clone()).collect(),
+        usage_stream: usage_entry.filter(|_| is_full_restore && is_other_cluster),
         backup_number: manifest.number,
         cluster_uuid: manifest.cluster.clone(),
         service_account_count: access.map_or(0, |access| access.service_accounts.len()),
         grant_count: access.map_or(0, |access| access.grants.len()),
         billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
-        skips_conflicts: options.is_missing_only,
+        skips_conflicts: options.restores_only_missing_streams,
         archive,
         manifest,
     })
@@ -310,7 +324,7 @@ fn filter_manifest(
         return input_error("only a single stream can be renamed: select it with --stream".to_owned());
     }
     manifest.streams.retain(matches_stream);
-    if options.stream.is_some() || options.is_missing_only {
+    if options.stream.is_some() || options.restores_only_missing_streams {
         // Do not restore permissions or billing in a partial restore, because they apply to a whole tenant and could
         // bring back entries that were removed since.
         manifest.access = None;
@@ -335,23 +349,23 @@ fn filter_manifest(
 /// A stream in the cluster, and the backed-up stream to restore into it.
 struct RestoreTarget<'a> {
     archive: &'a Archive,
-    entry: &'a StreamEntry,
+    stream_entry: &'a StreamEntry,
     client: &'a Client,
     name: &'a str,
     idle_timeout: Duration,
 }
 
 /// Counts a backup's events in each partition, over all regions.
-fn events_by_partition(entry: &StreamEntry) -> EventCounts {
-    let mut events = EventCounts::new();
+fn events_by_partition(entry: &StreamEntry) -> EventCountByPartition {
+    let mut events = EventCountByPartition::new();
     for lane in entry.lanes.iter().filter(|lane| lane.reached.events > 0) {
         *events.entry(lane.lane.partition).or_default() += lane.reached.events;
     }
     events
 }
 
-/// Returns the conflict message for a stream with events from other regions. `has_local` means that it also has events
-/// from this region.
+/// Returns the conflict message for a stream that has events from other regions. `has_local_events` is set if the
+/// stream also has events from this region.
 fn foreign_events_message(has_local_events: bool, other_regions: &BTreeSet<&str>) -> String {
     let mut other_regions = other_regions.iter();
     match (has_local_events, other_regions.next(), other_regions.next()) {
@@ -376,12 +390,13 @@ fn conflict_message(conflicts: &[String], has_several_streams: bool) -> String {
     )
 }
 
-/// Executes the plan. A repeated call resumes an interrupted restore. `regions` has a client for each region of the
-/// cluster that is among [`RestorePlan::group_regions`].
+/// Executes the restore plan. Calling this again resumes an interrupted restore. `regions` must have a client for each
+/// of the [`RestorePlan::group_regions`] that exists in the cluster.
 ///
 /// # Errors
-/// [`BackupError`]. Nothing is changed if there is a conflict that is not to be skipped. A stream that is damaged in
-/// the backup, or that rejects a large event, is reported in the summary while the others are restored.
+/// [`BackupError`]. If a stream has a conflict and the plan does not skip conflicts, the call fails without changing
+/// anything. A stream that is damaged in the backup, or that rejects a large event, is not an error: it is reported in
+/// the summary, and the other streams are restored.
 pub async fn restore(
     plan: &RestorePlan,
     client: &Client,
@@ -420,7 +435,8 @@ pub async fn restore(
             if access.home_tenants.is_empty() { vec![] } else { admin.list_home_tenants().await? };
         let has_home_tenant =
             |stream_name: &str| home_tenants.iter().any(|home| home.principal == stream_name);
-        // Set home tenants before grants, whose order would otherwise choose an automatic home tenant.
+        // Restore home tenants before grants. Otherwise the order of the grants would determine each principal's
+        // automatic home tenant.
         for (principal, home) in
             access.home_tenants.iter().filter(|(stream_name, _)| !has_home_tenant(stream_name))
         {
@@ -434,7 +450,7 @@ pub async fn restore(
         }
     }
     let (mut summary, mut streams_with_groups) = (RestoreSummary::default(), Vec::new());
-    for (stream, entry) in plan.streams.iter().zip(&plan.manifest.streams) {
+    for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
         let new_finding = |reason: &String| Finding {
             stream: format!("{}/{}", stream.tenant, stream.name),
             message: reason.clone(),
@@ -447,7 +463,7 @@ pub async fn restore(
             StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 let total_streams = plan.streams.len();
-                let mut progress = Progress {
+                let mut progress = BackupProgress {
                     completed_streams: summary.stream_count,
                     total_streams,
                     events: summary.published_event_count,
@@ -455,26 +471,26 @@ pub async fn restore(
                 };
                 let target = RestoreTarget {
                     archive: &plan.archive,
-                    entry,
+                    stream_entry,
                     client: &client,
                     name: &stream.name,
                     idle_timeout,
                 };
-                let mut size_limit =
+                let mut size_limit_override =
                     SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
-                let failure = Box::pin(publish_missing_events(
+                let publish_result = Box::pin(publish_missing_events(
                     &target,
                     stream,
-                    &mut size_limit,
+                    &mut size_limit_override,
                     &mut progress,
                     on_progress,
                 ))
                 .await;
-                // Reset the event size limit even after a failure. Otherwise the next run would mistake the raised
-                // limit for the original one.
-                Box::pin(size_limit.reset()).await?;
+                // Restore the stream's original event size limit even after a failure. Otherwise the next run would
+                // mistake the temporarily raised limit for the original one.
+                Box::pin(size_limit_override.restore_original_limit()).await?;
                 summary.published_event_count = progress.events;
-                match failure? {
+                match publish_result? {
                     Some(StreamFailure::Damaged(reason)) => {
                         summary.damaged_streams.push(new_finding(&reason))
                     }
@@ -485,16 +501,16 @@ pub async fn restore(
                 }
             }
         }
-        if summary.stream_count > stream_count_before && !entry.groups.is_empty() {
+        if summary.stream_count > stream_count_before && !stream_entry.groups.is_empty() {
             let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
             if let Some(cursor) = &stream.restored_end {
                 end.cursor = cursor.clone();
             }
-            streams_with_groups.push((stream, entry, end));
+            streams_with_groups.push((stream, stream_entry, end));
         }
     }
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
-    for (stream, entry, end) in streams_with_groups {
+    for (stream, stream_entry, end) in streams_with_groups {
         let to_tenant_client = |client| tenant_client(client, &stream.tenant, idle_timeout);
         let mut clients = BTreeMap::from([(plan.manifest.region.clone(), to_tenant_client(client)?)]);
         for (region, client) in regions {
@@ -509,27 +525,27 @@ pub async fn restore(
         };
         let (archive, stream_name, client) =
             (&plan.archive, stream.name.as_str(), &to_tenant_client(client)?);
-        let groups = GroupRestore {
+        let group_restore = GroupRestore {
             archive,
-            entry,
+            stream_entry,
             stream_name,
             client,
             region_clients: &clients,
             existing_group_policy,
             timeout: idle_timeout,
         };
-        Box::pin(groups.run(end, &mut summary.groups)).await?;
+        Box::pin(group_restore.run(end, &mut summary.groups)).await?;
     }
     // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
     // avoids billing the restored events a second time.
     if let Some(terms) = &plan.manifest.terms {
         summary.rejection_messages = Box::pin(terms.put(&admin)).await?;
     }
-    for (tenant, groups) in &plan.manifest.share_groups {
+    for (tenant, group_restore) in &plan.manifest.share_groups {
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();
         summary
             .rejection_messages
-            .extend(Box::pin(crate::share_groups::restore_missing_settings(&admin, groups)).await?);
+            .extend(Box::pin(crate::share_groups::restore_missing_settings(&admin, group_restore)).await?);
     }
     if let Some(usage) = &plan.usage_stream {
         let mut invoice_history = InvoiceHistory::default();
@@ -544,16 +560,17 @@ pub async fn restore(
     Ok(summary)
 }
 
-/// Publishes the events that a stream does not have yet. Returns the failure if not all could be restored.
+/// Publishes the backup's events that the target stream does not have yet. Returns `None` on success, or the reason why
+/// some events could not be restored.
 async fn publish_missing_events(
-    target: &RestoreTarget<'_>,
+    events_to_skip: &RestoreTarget<'_>,
     stream: &StreamPlan,
     size_limit: &mut SizeLimitOverride<'_>,
-    progress: &mut Progress,
+    progress: &mut BackupProgress,
     on_progress: ProgressCallback<'_>,
 ) -> Result<Option<StreamFailure>, BackupError> {
-    let RestoreTarget { archive, entry, client, idle_timeout, .. } = *target;
-    let mut batches = MergedBatches::new(archive, entry);
+    let RestoreTarget { archive, stream_entry, client, idle_timeout, .. } = *events_to_skip;
+    let mut batches = MergedBatches::new(archive, stream_entry);
     let mut next_batch = batches.next().await;
     if let Err(BackupError::Damaged(reason)) = &next_batch {
         // Fail before creating the stream, because an empty stream would look as if it had been restored.
@@ -562,7 +579,8 @@ async fn publish_missing_events(
         ))));
     }
     if stream.state == StreamState::New {
-        // Leave retention to the operator, because it could delete restored events immediately.
+        // Create the stream without retention limits, which could delete the restored events immediately. The operator
+        // sets the limits afterwards.
         let settings = v1::StreamSettings {
             retention_ms: None,
             retention_bytes: None,
@@ -573,8 +591,8 @@ async fn publish_missing_events(
     }
     let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
     let publisher = client.publisher(&stream.name, options).await?;
-    let mut target = stream.existing_events.counts_by_partition.clone();
-    let mut restored_count: u64 = target.values().sum();
+    let mut events_to_skip = stream.existing_events.counts_by_partition.clone();
+    let mut restored_count: u64 = events_to_skip.values().sum();
     let format_partial_restore = |reason: &str, restored_count: u64| {
         format!("{reason}; only the first {restored_count} of {} events were restored", stream.event_count)
     };
@@ -590,11 +608,11 @@ async fn publish_missing_events(
             Err(error) => return Err(error),
         };
         for event in events {
-            if let Some(remaining) = target.get_mut(&partition).filter(|remaining| **remaining > 0) {
+            if let Some(remaining) = events_to_skip.get_mut(&partition).filter(|remaining| **remaining > 0) {
                 *remaining -= 1;
                 continue;
             }
-            let event_bytes = event.bytes();
+            let event_bytes = event.payload_bytes();
             progress.bytes += event_bytes as u64;
             let BatchEvent { key, value, headers, timestamp } = event;
             let (timestamp, partition) = (Some(timestamp), Some(partition));

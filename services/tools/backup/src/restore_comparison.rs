@@ -8,12 +8,13 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    EventCounts, ExistingEvents, RestoreTarget, StreamState, events_by_partition, foreign_events_message,
+    EventCountByPartition, ExistingEvents, RestoreTarget, StreamState, events_by_partition,
+    foreign_events_message,
 };
 use crate::merge::{MergedBatches, decode_records};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneKey;
-use crate::{BackupError, Progress, ProgressCallback};
+use crate::{BackupError, BackupProgress, ProgressCallback};
 
 /// A target stream's state, settings and existing events.
 type TargetInspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
@@ -21,7 +22,7 @@ type TargetInspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents
 impl RestoreTarget<'_> {
     pub(super) async fn inspect(
         &self,
-        progress: &mut Progress,
+        progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<TargetInspection, BackupError> {
         let stream_info = match self.client.admin().get_stream(self.name).await {
@@ -36,7 +37,7 @@ impl RestoreTarget<'_> {
             }
         };
         let settings = stream_info.settings.unwrap_or_default();
-        let (cluster_partitions, backup_partitions) = (settings.partitions, self.entry.partitions);
+        let (cluster_partitions, backup_partitions) = (settings.partitions, self.stream_entry.partitions);
         let (state, event_counts) = match cluster_partitions == backup_partitions {
             true => self.compare(progress, on_progress).await?,
             false => {
@@ -49,11 +50,11 @@ impl RestoreTarget<'_> {
         Ok((state, Some(settings), event_counts))
     }
 
-    /// Compares the stream's retained events with the backup. Deleted events are ignored, because retention or a trim
-    /// may have removed them by mistake.
+    /// Compares the stream's retained events with the backup. Events that the stream has deleted count as missing, so
+    /// that a restore can undo a mistaken trim or retention setting.
     async fn compare(
         &self,
-        progress: &mut Progress,
+        progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<(StreamState, ExistingEvents), BackupError> {
         let conflict_result = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
@@ -61,7 +62,8 @@ impl RestoreTarget<'_> {
         if stream_end.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
             return Ok((StreamState::Empty, ExistingEvents::default()));
         }
-        // Use the retention state, because events that are about to be deleted may still be on disk.
+        // Take each lane's start offset from its retention status, not from what is stored, because events that are
+        // about to be deleted may still be on disk.
         let lane_retention = self.client.admin().retention(self.name, None).await?.lanes;
         let lane_retention = lane_retention
             .into_iter()
@@ -74,15 +76,16 @@ impl RestoreTarget<'_> {
             .lanes()
             .map(|(lane, next)| (lane, first_retained_offset(&lane).min(next), next))
             .collect();
-        let is_remote = |lane: Lane| lane.origin != stream_end.confirmed;
-        if lanes.iter().any(|(lane, first, next)| first < next && is_remote(*lane)) {
-            let has_local_events = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
-            let other_regions = lane_retention.iter().filter(|(lane, retention)| {
+        let has_other_origin = |lane: Lane| lane.origin != stream_end.confirmed;
+        if lanes.iter().any(|(lane, first, next)| first < next && has_other_origin(*lane)) {
+            let has_local_events =
+                lanes.iter().any(|(lane, first, next)| first < next && !has_other_origin(*lane));
+            let remote_lanes_with_events = lane_retention.iter().filter(|(lane, retention)| {
                 retention.kept_from < retention.next && lane.origin.region != stream_end.confirmed.region
             });
-            let other_regions: BTreeSet<&str> =
-                other_regions.map(|(_, retention)| retention.origin_region.as_str()).collect();
-            return conflict_result(foreign_events_message(has_local_events, &other_regions));
+            let remote_lanes_with_events: BTreeSet<&str> =
+                remote_lanes_with_events.map(|(_, retention)| retention.origin_region.as_str()).collect();
+            return conflict_result(foreign_events_message(has_local_events, &remote_lanes_with_events));
         }
         let deleted_events: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
         if deleted_events > 0
@@ -91,24 +94,30 @@ impl RestoreTarget<'_> {
             return conflict_result(reason);
         }
         let existing_counts = lanes.iter().filter(|(_, first, next)| first < next);
-        let existing_counts: EventCounts =
+        let existing_counts: EventCountByPartition =
             existing_counts.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
-        let backup_counts = events_by_partition(self.entry);
+        let backup_event_counts = events_by_partition(self.stream_entry);
         if existing_counts.is_empty() {
-            let state = if backup_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
-            return Ok((state, ExistingEvents { counts_by_partition: existing_counts, deleted_events }));
+            let stream_state =
+                if backup_event_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
+            return Ok((
+                stream_state,
+                ExistingEvents { counts_by_partition: existing_counts, deleted_events },
+            ));
         }
         let has_more_than_backup = existing_counts.iter().any(|(partition, events)| {
-            backup_counts.get(partition).is_none_or(|backup_count| events > backup_count)
+            backup_event_counts.get(partition).is_none_or(|backup_count| events > backup_count)
         });
         if has_more_than_backup {
             return conflict_result("the stream already contains other events".to_owned());
         }
         let mut from = Cursor::start(stream_end.cursor.stream);
         lanes.iter().for_each(|(lane, first, _)| from.set(lane.origin, lane.partition, *first));
-        // Compare each partition's first event first, which usually finds a conflict without reading everything.
-        let first_events: EventCounts = existing_counts.keys().map(|partition| (*partition, 1)).collect();
-        for events in [&first_events, &existing_counts] {
+        // Start by comparing only the first event of each partition, which usually finds a conflict without reading
+        // everything.
+        let first_event_only_counts: EventCountByPartition =
+            existing_counts.keys().map(|partition| (*partition, 1)).collect();
+        for events in [&first_event_only_counts, &existing_counts] {
             let lane_retention = match self.backup_digests(events, progress, on_progress).await {
                 Err(BackupError::Damaged(reason)) => {
                     return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
@@ -119,23 +128,23 @@ impl RestoreTarget<'_> {
                 return conflict_result("the stream already contains other events".to_owned());
             }
         }
-        let state = if existing_counts == backup_counts {
+        let stream_state = if existing_counts == backup_event_counts {
             StreamState::Complete
         } else {
             StreamState::Partial(existing_counts.values().sum())
         };
-        Ok((state, ExistingEvents { counts_by_partition: existing_counts, deleted_events }))
+        Ok((stream_state, ExistingEvents { counts_by_partition: existing_counts, deleted_events }))
     }
 
     /// Returns the cursor just after the restored events, or `None` unless this region's lanes begin with all events of
     /// the backup.
     pub(super) async fn find_restored_end(
         &self,
-        progress: &mut Progress,
+        progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Option<Cursor>, BackupError> {
         let (stream_end, backup_counts) =
-            (self.client.latest(self.name).await?, events_by_partition(self.entry));
+            (self.client.latest(self.name).await?, events_by_partition(self.stream_entry));
         let (local_origin, mut from) = (stream_end.confirmed, stream_end.cursor);
         let lane_retention = self.client.admin().retention(self.name, None).await?.lanes;
         let lacks_events =
@@ -143,20 +152,20 @@ impl RestoreTarget<'_> {
         if lacks_events || lane_retention.iter().any(|lane| lane.kept_from > 0) {
             return Ok(None);
         }
-        let mut end = Cursor::start(from.stream);
+        let mut end_cursor = Cursor::start(from.stream);
         for (&partition, &events) in &backup_counts {
             from.set(local_origin, partition, Offset::ZERO);
-            end.set(local_origin, partition, Offset(events));
+            end_cursor.set(local_origin, partition, Offset(events));
         }
         let backup_digests = match self.backup_digests(&backup_counts, progress, on_progress).await {
             Err(BackupError::Damaged(_)) => return Ok(None),
             digests => digests?,
         };
-        Ok((self.cluster_digests(&backup_counts, &from).await? == backup_digests).then_some(end))
+        Ok((self.cluster_digests(&backup_counts, &from).await? == backup_digests).then_some(end_cursor))
     }
 
-    /// Returns a conflict message if another region may still have events that this region deleted, because the restore
-    /// would duplicate them there.
+    /// Checks that the restore would not duplicate events in another region. Returns a conflict message if another
+    /// region may still have events that this region deleted.
     async fn check_other_regions(
         &self,
         end: &Cursor,
@@ -166,7 +175,7 @@ impl RestoreTarget<'_> {
             lanes.iter().map(|(lane, first, next)| (LaneKey::from(*lane), (*first, *next))).collect();
         let trimmed_streams = [TrimmedStream {
             client: self.client.clone(),
-            tenant: self.entry.tenant.clone(),
+            tenant: self.stream_entry.tenant.clone(),
             name: self.name.to_owned(),
             retained_ranges,
             end_cursor: end.clone(),
@@ -198,7 +207,7 @@ impl RestoreTarget<'_> {
     /// the number of events to hash in each partition.
     async fn cluster_digests(
         &self,
-        event_counts: &EventCounts,
+        event_counts: &EventCountByPartition,
         from: &Cursor,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
         let from = StartFrom::Cursor(from.clone());
@@ -208,35 +217,37 @@ impl RestoreTarget<'_> {
         let mut last_progress_at = Instant::now();
         while !prefix_hasher.is_complete() {
             let Ok(item) = timeout_at(last_progress_at + self.idle_timeout, consumer.next()).await else {
-                // A timeout means that events were deleted in the meantime, so return no digests, which match no
-                // backup.
+                // A timeout means that some of the events were deleted during the read. Return an empty list of
+                // digests, so that the comparison with the backup fails.
                 return Ok(Vec::new());
             };
             if let Item::Event(event) = item? {
                 last_progress_at = Instant::now();
                 let (key, value, headers) = (event.key, event.value, event.headers);
                 let timestamp = event.timestamp;
-                prefix_hasher.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
+                prefix_hasher
+                    .hash_if_in_prefix(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
             }
         }
         Ok(prefix_hasher.digests())
     }
 
-    /// Returns a digest per partition of the first `existing` events in the backup.
+    /// Returns one digest per partition, over the partition's first events in the backup. `event_counts` gives the
+    /// number of events to hash in each partition.
     async fn backup_digests(
         &self,
-        event_counts: &EventCounts,
-        progress: &mut Progress,
+        event_counts: &EventCountByPartition,
+        progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
         let mut prefix_hasher = PrefixHasher::new(event_counts);
-        let mut batches = MergedBatches::new(self.archive, self.entry);
+        let mut batches = MergedBatches::new(self.archive, self.stream_entry);
         while !prefix_hasher.is_complete()
             && let Some(batch) = batches.next().await?
         {
             let partition = batch.lane.partition;
             for record in decode_records(batch)? {
-                progress.events += u64::from(prefix_hasher.add(partition, &record.event));
+                progress.events += u64::from(prefix_hasher.hash_if_in_prefix(partition, &record.event));
             }
             on_progress(*progress);
         }
@@ -250,7 +261,7 @@ struct PrefixHasher {
 }
 
 impl PrefixHasher {
-    fn new(event_counts: &EventCounts) -> Self {
+    fn new(event_counts: &EventCountByPartition) -> Self {
         let partition_hashers =
             event_counts.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
         Self { partition_hashers: partition_hashers.collect() }
@@ -260,8 +271,9 @@ impl PrefixHasher {
         self.partition_hashers.values().all(|(remaining, _)| *remaining == 0)
     }
 
-    /// Hashes an event. Returns `false` if it lies beyond the prefix.
-    fn add(&mut self, partition: Partition, event: &BatchEvent) -> bool {
+    /// Adds an event to its partition's hash. Returns `false`, without hashing the event, if all events of that
+    /// partition's prefix are already hashed.
+    fn hash_if_in_prefix(&mut self, partition: Partition, event: &BatchEvent) -> bool {
         let Some((remaining, hasher)) =
             self.partition_hashers.get_mut(&partition).filter(|(remaining, _)| *remaining > 0)
         else {

@@ -12,13 +12,16 @@ fn conflict_advice_deletes_no_data() {
 
 #[test]
 fn restores_into_emptied_stream_only_if_named() {
-    assert_eq!(StreamState::Empty.with_blockers(false, None), StreamState::Empty);
+    assert_eq!(StreamState::Empty.apply_restore_obstacles(false, None), StreamState::Empty);
     assert!(
-        matches!(StreamState::Empty.with_blockers(true, None), StreamState::Conflict(reason) if reason.contains("--stream"))
+        matches!(StreamState::Empty.apply_restore_obstacles(true, None), StreamState::Conflict(reason) if reason.contains("--stream"))
     );
-    assert_eq!(StreamState::Complete.with_blockers(true, Some("a file".to_owned())), StreamState::Complete);
     assert_eq!(
-        StreamState::New.with_blockers(false, Some("a file".to_owned())),
+        StreamState::Complete.apply_restore_obstacles(true, Some("a file".to_owned())),
+        StreamState::Complete
+    );
+    assert_eq!(
+        StreamState::New.apply_restore_obstacles(false, Some("a file".to_owned())),
         StreamState::Damaged("a file".to_owned())
     );
 }

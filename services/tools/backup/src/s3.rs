@@ -8,11 +8,11 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 
 use crate::http::StoreHttpConnector;
 
-/// The non-empty `AWS_…` variables.
+/// The S3 settings: the non-empty `AWS_…` environment variables, by name.
 pub(crate) struct S3Settings(BTreeMap<String, String>);
 
-/// Each of these sets of variables names a source of credentials. With none of them complete, the library would query the default instance
-/// metadata address.
+/// The supported sources of credentials, each given as the environment variables that it requires. If no source has all
+/// its variables set, the S3 library would query the default instance metadata address.
 const CREDENTIAL_SOURCES: [&[&str]; 5] = [
     &["AWS_ACCESS_KEY_ID"],
     &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
@@ -23,8 +23,8 @@ const CREDENTIAL_SOURCES: [&[&str]; 5] = [
 
 impl S3Settings {
     pub fn from_env() -> Self {
-        let variables = std::env::vars_os();
-        Self::new(variables.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())))
+        let env_vars = std::env::vars_os();
+        Self::new(env_vars.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())))
     }
 
     fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
@@ -45,8 +45,8 @@ impl S3Settings {
             ));
         }
         let mut builder = AmazonS3Builder::new();
-        // A bucket with Object Lock rejects uploads without a checksum. The opt-out variable is the same as in the AWS
-        // SDKs.
+        // Send checksums by default, because a bucket with Object Lock rejects uploads without one. As in the AWS
+        // SDKs, setting this variable to `when_required` turns them off.
         let checksum_mode = self.0.get("AWS_REQUEST_CHECKSUM_CALCULATION");
         if !checksum_mode.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required")) {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
@@ -56,8 +56,8 @@ impl S3Settings {
                 builder = builder.with_config(key, value);
             }
         }
-        let endpoints = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-        let endpoint = endpoints.into_iter().find_map(|name| self.0.get(name));
+        let endpoint_env_vars = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+        let endpoint = endpoint_env_vars.into_iter().find_map(|name| self.0.get(name));
         let needs_tls = !endpoint.is_some_and(|url| url.starts_with("http://"));
         let connector =
             StoreHttpConnector::new(needs_tls, self.0.get("AWS_CA_BUNDLE").map(Into::into), timeout)?;
@@ -132,17 +132,17 @@ mod tests {
         let (token, ca) = (dir.path().join("token"), dir.path().join("ca.crt"));
         std::fs::write(&token, "pod-token").unwrap();
         let authority =
-            CertificateAuthority::new("test", Validity::lasting(Duration::from_secs(3600))).unwrap();
+            CertificateAuthority::new("test", Validity::from_now_for(Duration::from_secs(3600))).unwrap();
         std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
         let (tls_url, pod_url) = (url.replace("http:", "https:"), format!("{url}/pod"));
         let store_variables =
             [("AWS_ENDPOINT_URL", tls_url.as_str()), ("AWS_CA_BUNDLE", ca.to_str().unwrap())];
-        let pod_variables = [
+        let pod_env_vars = [
             ("AWS_CONTAINER_CREDENTIALS_FULL_URI", pod_url.as_str()),
             ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.to_str().unwrap()),
         ];
         for (role, header) in
-            [(&[][..], "x-aws-ec2-metadata-token: session"), (&pod_variables[..], "authorization: pod-token")]
+            [(&[][..], "x-aws-ec2-metadata-token: session"), (&pod_env_vars[..], "authorization: pod-token")]
         {
             let client = client(&url, &[&store_variables[..], role].concat());
             assert_eq!(client.credentials().get_credential().await.unwrap().key_id, "ROLE");
@@ -170,7 +170,7 @@ mod tests {
 
     /// This test builds no client, so a failure cannot cause a network request.
     #[test]
-    fn incomplete_role_is_not_a_credential_source() {
+    fn partial_iam_role_settings_do_not_count_as_credentials() {
         for name in ["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_REGION"] {
             assert!(!settings(&[(name, "x"), ("AWS_METADATA_ENDPOINT", "")]).has_credentials(), "{name}");
         }

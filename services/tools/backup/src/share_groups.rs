@@ -15,7 +15,8 @@ pub(crate) struct ShareGroupEntry {
     max_tries: u32,
 }
 
-/// Reads the settings of the client's tenant. Nodes of older releases have none.
+/// Reads the share group settings of the client's tenant. The result is empty if the node runs an older release that
+/// lacks the call.
 pub(crate) async fn read_settings(admin: &Admin) -> Result<ShareGroups, SdkError> {
     let group_settings = match admin.list_share_group_settings().await {
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),

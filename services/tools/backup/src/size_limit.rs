@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::BackupError;
 
-/// The delay between attempts while the new limit propagates to the nodes.
+/// Delay between attempts to publish an oversized event while the raised size limit propagates to the nodes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Raises and resets the event size limit of a stream that is being restored.
@@ -18,23 +18,24 @@ pub(crate) struct SizeLimitOverride<'a> {
     tenant: &'a str,
     stream_name: &'a str,
     timeout: Duration,
-    is_raised: bool,
-    /// The value of the size label before the limit was raised.
+    is_limit_raised: bool,
+    /// The value of the stream label that sets the event size limit, before the limit was raised.
     original_label: Option<String>,
 }
 
 impl<'a> SizeLimitOverride<'a> {
     pub fn new(client: &'a Client, tenant: &'a str, stream_name: &'a str, timeout: Duration) -> Self {
-        Self { client, tenant, stream_name, timeout, is_raised: false, original_label: None }
+        Self { client, tenant, stream_name, timeout, is_limit_raised: false, original_label: None }
     }
 
     /// Raises the stream's size limit and publishes an oversized event. No other event may be in flight, because it
-    /// could overtake a retry of this event. The inner error explains why the stream rejects the event and how to fix
-    /// that.
+    /// could overtake a retry of this event.
+    ///
+    /// If the stream rejects the event, returns `Ok(Err(message))`, where the message gives the reason and the remedy.
     pub async fn publish(&mut self, event: &Event) -> Result<Result<Ack, String>, BackupError> {
-        if !self.is_raised {
+        if !self.is_limit_raised {
             match self.set_size_label(Some(LARGE_EVENT_BYTES.to_string())).await {
-                Ok(original_label) => (self.is_raised, self.original_label) = (true, original_label),
+                Ok(original_label) => (self.is_limit_raised, self.original_label) = (true, original_label),
                 Err(SdkError::Refused(error)) => return Ok(Err(self.too_large_message(&error.to_string()))),
                 Err(error) => return Err(error.into()),
             }
@@ -53,8 +54,8 @@ impl<'a> SizeLimitOverride<'a> {
     }
 
     /// Restores the original limit, if it was raised.
-    pub async fn reset(&self) -> Result<(), BackupError> {
-        if !self.is_raised {
+    pub async fn restore_original_limit(&self) -> Result<(), BackupError> {
+        if !self.is_limit_raised {
             return Ok(());
         }
         self.set_size_label(self.original_label.clone()).await.map(drop).map_err(|error| {
@@ -62,7 +63,7 @@ impl<'a> SizeLimitOverride<'a> {
             BackupError::Input(format!(
                 "cannot reset the event size limit of {tenant}/{name}: {error}. The restore had raised \
                  the limit temporarily. Run `{}`, then run the restore again to resume",
-                label_command(tenant, name, self.original_label.as_deref())
+                size_label_command(tenant, name, self.original_label.as_deref())
             ))
         })
     }
@@ -97,7 +98,7 @@ impl<'a> SizeLimitOverride<'a> {
 
     fn too_large_message(&self, reason: &str) -> String {
         let raise_command =
-            label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
+            size_label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
         format!(
             "an event exceeds the stream's size limit, and the limit could not be raised ({reason}). Run \
              `{raise_command}`, then run the restore again to resume"
@@ -114,7 +115,7 @@ fn is_too_large(error: &PublishError) -> bool {
 }
 
 /// Returns the CLI command that sets or removes a stream's size label.
-fn label_command(tenant: &str, stream_name: &str, label: Option<&str>) -> String {
+fn size_label_command(tenant: &str, stream_name: &str, label: Option<&str>) -> String {
     let label_flag = match label {
         Some(bytes) => format!("--label {MESSAGE_BYTES_LABEL}={bytes}"),
         None => format!("--remove-label {MESSAGE_BYTES_LABEL}"),
@@ -130,26 +131,26 @@ mod tests {
 
     #[test]
     fn retries_only_size_errors() {
-        let rejected =
+        let make_rejection =
             |reason| PublishError::Refused { error: ApiError::new(reason, "no"), stored: Stored::No };
-        assert!(is_too_large(&rejected(Reason::EventTooLarge)));
+        assert!(is_too_large(&make_rejection(Reason::EventTooLarge)));
         assert!(is_too_large(&PublishError::Event(BatchError::EventTooLarge {
             index: 0,
             bytes: 2,
             limit: 1
         })));
-        assert!(!is_too_large(&rejected(Reason::PermissionDenied)));
+        assert!(!is_too_large(&make_rejection(Reason::PermissionDenied)));
     }
 
     #[test]
     fn command_sets_or_removes_size_label() {
         let command_prefix = "meridian stream update big --tenant shop";
         assert_eq!(
-            label_command("shop", "big", Some("9")),
+            size_label_command("shop", "big", Some("9")),
             format!("{command_prefix} --label kafka.max.message.bytes=9")
         );
         assert_eq!(
-            label_command("shop", "big", None),
+            size_label_command("shop", "big", None),
             format!("{command_prefix} --remove-label kafka.max.message.bytes")
         );
     }

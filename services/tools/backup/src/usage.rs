@@ -12,24 +12,24 @@ use v1::billing_fact::Fact;
 use crate::archive::Archive;
 use crate::manifest::StreamEntry;
 use crate::merge::decode_records;
-use crate::{BackupError, Location};
+use crate::{BackupError, BackupLocation};
 
 /// Receives usage frames: the lane's origin, the offset and the value.
 pub type FrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
 
-/// Visits the usage frames of a backup, by default the latest, in the order that the ledger needs. Returns the backup's
-/// start time.
+/// Visits the usage frames of a backup, in the order that the ledger needs. Reads the latest backup if `backup_number`
+/// is `None`. Returns the backup's start time.
 ///
 /// # Errors
-/// [`BackupError`], including if the backup has no usage or only a part of it.
+/// [`BackupError`] if the backup cannot be read, or if its usage data is missing or incomplete.
 pub async fn read_usage(
-    location: &Location,
+    location: &BackupLocation,
     backup_number: Option<u64>,
     visit_frame: FrameVisitor<'_>,
 ) -> Result<Timestamp, BackupError> {
     let archive = Archive::open(location).await?;
     let manifest = archive.require_backup(backup_number).await?;
-    let entry = manifest.streams.iter().find(|entry| entry.is_usage()).ok_or_else(|| {
+    let entry = manifest.streams.iter().find(|entry| entry.is_usage_stream()).ok_or_else(|| {
         BackupError::Input(format!(
             "backup {} in {} contains no usage. Possible causes: metering was not enabled, the \
              credentials could not read system/usage, or a release before 0.3.0 wrote the backup",
@@ -104,7 +104,8 @@ pub(crate) struct InvoiceHistory {
 
 impl InvoiceHistory {
     /// Reads the invoice history from a backup, and sets the cluster's invoice numbers and opening balances. Returns
-    /// the numbers, unless there are none or the cluster has already issued invoices.
+    /// the last invoice and credit note numbers, or `None` if the backup has no invoices or the cluster has already
+    /// issued invoices.
     pub(crate) async fn restore(
         &mut self,
         archive: &Archive,
@@ -132,7 +133,8 @@ impl InvoiceHistory {
         Ok(are_numbers_restored.then_some(self.highest_numbers))
     }
 
-    /// Returns the balance of each existing organisation that was ever invoiced, by name.
+    /// Returns the balances of the organisations that have been invoiced and are not deleted, keyed by organisation
+    /// name.
     fn opening_balances(&self) -> Result<BTreeMap<String, v1::OpeningBalance>, BackupError> {
         let InvoiceNumbers { last_invoice, last_credit_note } = self.highest_numbers;
         let mut balances = BTreeMap::new();
@@ -161,14 +163,14 @@ impl InvoiceHistory {
         let InvoiceNumbers { last_invoice, last_credit_note } = &mut self.highest_numbers;
         match fact {
             Fact::Invoice(invoice) => {
-                let number: Option<u64> =
+                let sequence_number: Option<u64> =
                     invoice.number.split_once('-').and_then(|(_, digits)| digits.parse().ok());
                 let highest_number = if invoice.kind() == v1::invoice::Kind::CreditNote {
                     last_credit_note
                 } else {
                     last_invoice
                 };
-                *highest_number = number.unwrap_or(0).max(*highest_number);
+                *highest_number = sequence_number.unwrap_or(0).max(*highest_number);
                 self.invoices
                     .entry(invoice.organisation_id)
                     .or_default()
@@ -224,9 +226,9 @@ mod tests {
         }
         assert_eq!(history.highest_numbers, InvoiceNumbers { last_invoice: 4, last_credit_note: 1 });
         let mut balances = history.opening_balances().unwrap();
-        let months: Vec<_> =
+        let invoiced_through_months: Vec<_> =
             balances.iter().map(|(name, row)| (&name[..], &row.invoiced_through[..])).collect();
-        assert_eq!(months, [("acme", "2026-03"), ("beta", "2026-02")]);
+        assert_eq!(invoiced_through_months, [("acme", "2026-03"), ("beta", "2026-02")]);
 
         let mut restored_history = InvoiceHistory::default();
         restored_history.add_fact(organisation(1, "acme", balances.remove("acme")));

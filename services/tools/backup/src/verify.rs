@@ -11,7 +11,7 @@ use crate::archive::Archive;
 use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::pack::{LaneKey, LanePositions, PackedBatch};
-use crate::{BackupError, Location, Progress, ProgressCallback};
+use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback};
 
 /// The result of verifying a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct VerifyReport {
     /// The size of the batches read, in bytes.
     pub bytes: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
-    pub matched_events: Option<u64>,
+    pub matched_event_count: Option<u64>,
     /// Messages on what the backup omits, because it was unavailable or the credentials could not read it.
     pub omissions: Vec<String>,
     /// Whether any file of the backup is missing or corrupt.
@@ -50,14 +50,14 @@ pub struct Finding {
 /// # Errors
 /// [`BackupError`]. Damage is reported as a finding, not as an error.
 pub async fn verify(
-    location: &Location,
-    number: Option<u64>,
+    location: &BackupLocation,
+    backup_number: Option<u64>,
     comparison_client: Option<&Client>,
     idle_timeout: Duration,
     on_progress: ProgressCallback<'_>,
 ) -> Result<VerifyReport, BackupError> {
     let archive = Archive::open(location).await?;
-    let manifest = archive.require_backup(number).await?;
+    let manifest = archive.require_backup(backup_number).await?;
     let mut cluster = match comparison_client {
         Some(client) => Some(LiveCluster::connect(client, &manifest, location, idle_timeout).await?),
         None => None,
@@ -66,8 +66,8 @@ pub async fn verify(
         backup_number: manifest.number,
         cluster_uuid: manifest.cluster.clone(),
         stream_count: manifest.streams.len(),
-        matched_events: comparison_client.map(|_| 0),
-        omissions: manifest.omissions(),
+        matched_event_count: comparison_client.map(|_| 0),
+        omissions: manifest.omission_messages(),
         ..VerifyReport::default()
     };
     for (index, entry) in manifest.streams.iter().enumerate() {
@@ -78,7 +78,7 @@ pub async fn verify(
         let mut findings = Vec::new();
         let mut positions = LanePositions::default();
         let mut packs = std::pin::pin!(archive.read_packs(entry).enumerate());
-        while let Some((number, pack)) = packs.next().await {
+        while let Some((backup_number, pack)) = packs.next().await {
             let pack = match pack? {
                 Ok(pack) => pack,
                 Err(reason) => {
@@ -94,11 +94,11 @@ pub async fn verify(
                         report.bytes += batch.bytes.len() as u64;
                         range_hasher.add(&batch);
                     }
-                    Err(reason) => findings.push(format!("backup file {}: {reason}", number + 1)),
+                    Err(reason) => findings.push(format!("backup file {}: {reason}", backup_number + 1)),
                 }
             }
             let (events, bytes) = (report.event_count, report.bytes);
-            on_progress(Progress {
+            on_progress(BackupProgress {
                 completed_streams: index,
                 total_streams: manifest.streams.len(),
                 events,
@@ -112,8 +112,8 @@ pub async fn verify(
             );
         }
         report.is_damaged |= !findings.is_empty();
-        if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_events) {
-            *matched_events += cluster.compare(entry, range_hasher, &mut findings).await?;
+        if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_event_count) {
+            *matched_events += cluster.compare_range_digests(entry, range_hasher, &mut findings).await?;
         }
         let stream = format!("{}/{}", entry.tenant, entry.name);
         report
@@ -134,7 +134,7 @@ impl LiveCluster {
     async fn connect(
         client: &Client,
         manifest: &Manifest,
-        location: &Location,
+        location: &BackupLocation,
         idle_timeout: Duration,
     ) -> Result<Self, BackupError> {
         let cluster = client.admin().topology().await?.cluster_uuid;
@@ -185,8 +185,9 @@ impl LiveCluster {
         })
     }
 
-    /// Compares the hashed ranges with the region's disks, and returns the number of matching events.
-    async fn compare(
+    /// Compares the hashes of the backup's offset ranges with the live region's digests of the same ranges. Returns the
+    /// number of events in the ranges that match.
+    async fn compare_range_digests(
         &self,
         entry: &StreamEntry,
         range_hasher: RangeHasher,
@@ -246,7 +247,7 @@ impl LiveCluster {
     }
 }
 
-/// Hashes the backup's batches in the ranges that the region also stores.
+/// Hashes those batches of a backup whose offsets the region still stores, for comparison with the region.
 #[derive(Default)]
 struct RangeHasher {
     /// The offset range that the region stores of each lane.

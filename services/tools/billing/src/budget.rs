@@ -10,8 +10,8 @@ use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
 use super::common::{
-    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, check_organisation_exists, not_found, to_failure,
-    with_suggestions,
+    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions, check_organisation_exists,
+    not_found_error, to_failure,
 };
 use super::text::{self, unknown_item_error};
 
@@ -114,7 +114,7 @@ impl Set {
                     name,
                     organisation_budgets.iter().map(|budget| budget.name.as_str()),
                 );
-                return Err(Failure::input(format!(
+                return Err(Failure::bad_input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
                     self.budget_ref.display_name()
                 )));
@@ -155,7 +155,7 @@ pub async fn run(command: Command) -> Outcome {
             let admin = args.connection.admin()?;
             let budget = args.build_budget(args.budget_ref.list_organisation_budgets(&admin).await?)?;
             let response = admin.put_budget(budget.clone()).await;
-            let response = with_suggestions(
+            let response = add_name_suggestions(
                 &admin,
                 [ResourceName::Organisation(&args.budget_ref.organisation)],
                 response,
@@ -175,15 +175,15 @@ pub async fn run(command: Command) -> Outcome {
                     organisation.name,
                     text::format_labels(&budget.labels)
                 );
-                eprintln!("meridian: {}", human::escape(&warning));
+                eprintln!("meridian: {}", human::escape_control_chars(&warning));
             }
         }
         Command::List(List { organisation, json, connection }) => {
             let budgets =
                 fetch_budgets(&connection.admin()?, &organisation.unwrap_or_default(), false).await?;
             match json {
-                true => budgets.iter().try_for_each(|row| output::json(&to_json(row)))?,
-                false => output::text(render_list(&budgets).text())?,
+                true => budgets.iter().try_for_each(|row| output::print_json(&to_json(row)))?,
+                false => output::print_text(render_list(&budgets).print_text())?,
             }
             if !json && budgets.iter().any(|row| !row.spent.is_empty() && row.forecast.is_empty()) {
                 eprintln!("a forecast is available once a full day of the month has been metered");
@@ -196,7 +196,7 @@ pub async fn run(command: Command) -> Outcome {
                     budget_ref.list_organisation_budgets(&admin).await.unwrap_or_default();
                 let budget_names: Vec<String> =
                     organisation_budgets.into_iter().map(|budget| budget.name).collect();
-                return ignore_not_found.handle_missing(not_found(
+                return ignore_not_found.handle_missing(not_found_error(
                     &budget_ref.display_name(),
                     &budget_ref.budget,
                     &budget_names,
@@ -209,7 +209,8 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Returns whether `labels` is non-empty and no tenant has all of them.
+/// Returns whether `labels` is non-empty and no tenant of `organisation` has all of the labels. A tenant inherits the
+/// organisation's labels, and its `project` label defaults to its name.
 fn matches_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> bool {
     let has_all_labels = |tenant: &v1::OrganisationTenant| {
         labels.iter().all(|(key, value)| {
@@ -238,7 +239,7 @@ fn render_list(budgets: &[v1::BudgetStanding]) -> Page {
     });
     let amount_columns =
         [Number("amount"), Number("spent"), Number("forecast"), Text("currency"), Number("reached")];
-    table::page(
+    table::table_page(
         &[&[Text("organisation"), Text("budget")], &amount_columns[..], &[Text("labels")]].concat(),
         rows,
     )
@@ -272,30 +273,37 @@ mod tests {
 
     #[test]
     fn set_preserves_omitted_fields() {
-        let existing =
+        let existing_budgets =
             [build_from_args("monthly --amount 100 --label team=web --thresholds 100%,50", &[]).unwrap()];
-        assert_eq!(existing[0].thresholds, [50, 100]);
+        assert_eq!(existing_budgets[0].thresholds, [50, 100]);
         assert_eq!(
-            build_from_args("monthly --amount 200", &existing),
-            Ok(v1::Budget { amount: "200".into(), ..existing[0].clone() })
+            build_from_args("monthly --amount 200", &existing_budgets),
+            Ok(v1::Budget { amount: "200".into(), ..existing_budgets[0].clone() })
         );
-        assert!(build_from_args("monthly --remove-label team", &existing).unwrap().labels.is_empty());
-        let message = build_from_args("montly --thresholds 90", &existing).unwrap_err();
+        assert!(build_from_args("monthly --remove-label team", &existing_budgets).unwrap().labels.is_empty());
+        let message = build_from_args("montly --thresholds 90", &existing_budgets).unwrap_err();
         assert!(message.contains("did you mean monthly?") && message.contains("--amount"), "{message}");
     }
 
     #[test]
     fn detects_labels_that_match_no_tenant() {
-        let labels = |key: &str, value: &str| text::Labels::from([(key.to_owned(), value.to_owned())]);
-        let shop = v1::OrganisationTenant {
+        let make_labels = |key: &str, value: &str| text::Labels::from([(key.to_owned(), value.to_owned())]);
+        let shop_tenant = v1::OrganisationTenant {
             name: "shop".into(),
-            labels: labels("team", "web"),
+            labels: make_labels("team", "web"),
             ..Default::default()
         };
-        let acme =
-            v1::Organisation { tenants: vec![shop], labels: labels("team", "all"), ..Default::default() };
-        let filters =
-            [labels("team", "web"), labels("project", "shop"), text::Labels::new(), labels("team", "all")];
+        let acme = v1::Organisation {
+            tenants: vec![shop_tenant],
+            labels: make_labels("team", "all"),
+            ..Default::default()
+        };
+        let filters = [
+            make_labels("team", "web"),
+            make_labels("project", "shop"),
+            text::Labels::new(),
+            make_labels("team", "all"),
+        ];
         assert_eq!(filters.map(|filters| matches_no_tenant(&filters, &acme)), [false, false, false, true]);
     }
 
@@ -303,7 +311,7 @@ mod tests {
     fn shows_no_spend_without_rate_card() {
         let budget = build_from_args("monthly --amount 100", &[]).ok();
         let page = render_list(&[v1::BudgetStanding { budget, ..Default::default() }]);
-        let row: Vec<&str> = page.text().lines().nth(1).unwrap().split_whitespace().collect();
+        let row: Vec<&str> = page.print_text().lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["acme", "monthly", "100", "-", "-", "-", "-", "-"]);
     }
 }

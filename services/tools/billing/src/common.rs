@@ -13,7 +13,7 @@ use meridian_types::TenantName;
 #[derive(Debug, clap::Args)]
 pub struct ConnectionArgs {
     /// Fail if no node responds within this time.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: ClusterTarget,
@@ -30,7 +30,7 @@ impl ConnectionArgs {
         Ok(self.target.region_client(Some(region), self.timeout)?.admin())
     }
 
-    /// Returns a client for the system tenant, whose streams the cluster writes itself.
+    /// Returns a client for the system tenant, which holds the cluster's internal streams.
     pub fn client(&self) -> Result<Client, Failure> {
         self.target.tenant_client(TenantName::system(), self.timeout)
     }
@@ -57,7 +57,7 @@ impl ConfirmArgs {
     pub fn confirm(&self, question: &str) -> Result<(), Failure> {
         match self.yes {
             true => Ok(()),
-            false if prompt::is_interactive() => prompt::confirm(&human::escape(question)),
+            false if prompt::is_interactive() => prompt::confirm(&human::escape_control_chars(question)),
             false => prompt::abort_on_piped_no(),
         }
     }
@@ -118,18 +118,18 @@ impl<'a> ResourceName<'a> {
         if !self.as_str().is_empty()
             && !self.existing_names(admin).await.iter().any(|existing_name| existing_name == self.as_str())
         {
-            eprintln!("meridian: {}", self.not_found(admin).await.message);
+            eprintln!("meridian: {}", self.build_not_found_error(admin).await.message);
         }
     }
 
     /// Builds a not-found error that suggests similar names.
-    pub async fn not_found(self, admin: &Admin) -> Failure {
+    pub async fn build_not_found_error(self, admin: &Admin) -> Failure {
         let (kind, command) = match self {
             Self::Organisation(_) => ("organisation", "organisation"),
             Self::Tenant(_) => ("tenant", "tenant"),
             Self::RateCard(_) => ("rate card", "rate-card"),
         };
-        not_found(
+        not_found_error(
             &format!("{kind} {}", self.as_str()),
             self.as_str(),
             &self.existing_names(admin).await,
@@ -138,28 +138,29 @@ impl<'a> ResourceName<'a> {
     }
 }
 
-/// Fails if `items` is empty because the organisation does not exist, which suggests a misspelt name.
+/// Fails if `items` is empty and the named organisation does not exist, so that a misspelt name produces an error
+/// instead of an empty list.
 pub async fn check_organisation_exists<T>(
     admin: &Admin,
     organisation: &str,
-    items: &[T],
+    listed_items: &[T],
 ) -> Result<(), Failure> {
-    if items.is_empty()
+    if listed_items.is_empty()
         && !organisation.is_empty()
         && admin.organisation(organisation).await.map_err(to_failure)?.is_none()
     {
-        return Err(ResourceName::Organisation(organisation).not_found(admin).await);
+        return Err(ResourceName::Organisation(organisation).build_not_found_error(admin).await);
     }
     Ok(())
 }
 
 /// Builds a not-found error for `name` that suggests similar `existing_names` and points to `meridian <command> list`.
-pub fn not_found(description: &str, name: &str, existing_names: &[String], command: &str) -> Failure {
+pub fn not_found_error(description: &str, name: &str, existing_names: &[String], command: &str) -> Failure {
     let suggestion = suggest::among(name, existing_names.iter().map(String::as_str));
     let message = format!(
         "{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access"
     );
-    Failure { exit: Exit::Rejected, message: human::escape(&message) }
+    Failure { exit_code: Exit::Rejected, message: human::escape_control_chars(&message) }
 }
 
 /// Converts an SDK error to a `Failure`. The message is escaped, because it may quote untrusted text.
@@ -171,15 +172,15 @@ pub fn to_failure(error: SdkError) -> Failure {
             "{endpoints}: the node runs a release that does not support quotas and billing; upgrade all \
              nodes of the cluster first"
         );
-        return Failure { exit: Exit::Rejected, message };
+        return Failure { exit_code: Exit::Rejected, message };
     }
-    let Failure { exit, message } = error.into();
-    Failure { exit, message: human::escape_lines(&message) }
+    let Failure { exit_code, message } = error.into();
+    Failure { exit_code, message: human::escape_lines(&message) }
 }
 
 /// Converts the result of a request that refers to `names`. If one of them was not found, the error suggests similar
 /// names.
-pub async fn with_suggestions<T>(
+pub async fn add_name_suggestions<T>(
     admin: &Admin,
     names: impl IntoIterator<Item = ResourceName<'_>>,
     result: Result<T, SdkError>,
@@ -220,7 +221,7 @@ mod tests {
         let unimplemented_error =
             SdkError::Foreign { endpoints: "a:1".into(), code: "Unimplemented".into(), message: "no".into() };
         let failure = to_failure(unimplemented_error);
-        assert_eq!(failure.exit, Exit::Rejected);
+        assert_eq!(failure.exit_code, Exit::Rejected);
         assert!(
             failure.message.starts_with("a:1: ") && failure.message.contains("upgrade all nodes"),
             "{failure:?}"
@@ -231,7 +232,7 @@ mod tests {
     fn escapes_control_characters_in_errors() {
         let error = ApiError::new(Reason::BadRateCard, "line 1: \u{1b}[2J").with("request_id", "7f");
         let failure = to_failure(error.into());
-        assert_eq!(failure.exit, Exit::BadInput);
+        assert_eq!(failure.exit_code, Exit::BadInput);
         assert_eq!(failure.message, "BAD_RATE_CARD: line 1: \\u{1b}[2J\nrequest id: 7f");
     }
 }

@@ -8,7 +8,7 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
-use super::common::{ConnectionArgs, ResourceName, with_suggestions};
+use super::common::{ConnectionArgs, ResourceName, add_name_suggestions};
 use super::text;
 
 /// Arguments for `meridian cost`.
@@ -41,17 +41,19 @@ pub async fn run(args: Args) -> Outcome {
         page_token: String::new(),
     };
     let admin = args.connection.admin()?;
-    let cost = with_suggestions(
+    let cost = add_name_suggestions(
         &admin,
         [ResourceName::Organisation(&request.organisation)],
         admin.cost(request.clone()).await,
     )
     .await?;
     if args.json {
-        output::json(&to_json(dimension, &cost))?;
+        output::print_json(&to_json(dimension, &cost))?;
     } else {
-        output::text(render_cost(dimension, &cost).text())?;
-        cost_notes(dimension, &cost).iter().for_each(|note| eprintln!("{}", human::escape(note)));
+        output::print_text(render_cost(dimension, &cost).print_text())?;
+        cost_notes(dimension, &cost)
+            .iter()
+            .for_each(|note| eprintln!("{}", human::escape_control_chars(note)));
     }
     Ok(Exit::Ok)
 }
@@ -62,7 +64,7 @@ fn render_cost(dimension: &str, cost: &v1::GetCostResponse) -> Page {
         .totals
         .iter()
         .map(|(currency, total)| vec!["(total)".to_owned(), total.clone(), currency.clone()]);
-    table::page(&[Text(dimension), Number("cost"), Text("currency")], rows.chain(totals))
+    table::table_page(&[Text(dimension), Number("cost"), Text("currency")], rows.chain(totals))
 }
 
 fn cost_notes(dimension: &str, cost: &v1::GetCostResponse) -> Vec<String> {
@@ -112,14 +114,14 @@ mod tests {
 
     #[test]
     fn totals_per_currency_and_explains_unattributed_cost() {
-        let row = |key: &str, amount: &str, currency: &str| v1::CostRow {
+        let cost_row = |key: &str, amount: &str, currency: &str| v1::CostRow {
             key: key.into(),
             currency: currency.into(),
             amount: amount.into(),
         };
         let mut cost = v1::GetCostResponse {
             month: "2024-03".into(),
-            rows: vec![row("web", "10.50", "EUR"), row("", "300", "JPY")],
+            rows: vec![cost_row("web", "10.50", "EUR"), cost_row("", "300", "JPY")],
             totals: [("EUR".to_owned(), "10.50".to_owned()), ("JPY".to_owned(), "300".to_owned())].into(),
             ..Default::default()
         };
@@ -130,7 +132,7 @@ web      10.50  EUR
 (total)  10.50  EUR
 (total)    300  JPY
 ";
-        assert_eq!(render_cost("team", &cost).text(), expected_output);
+        assert_eq!(render_cost("team", &cost).print_text(), expected_output);
         assert_eq!(cost_notes("team", &cost).len(), 1);
         cost.rows.remove(0);
         assert!(cost_notes("taem", &cost)[1].contains("cannot group the cost by taem"));

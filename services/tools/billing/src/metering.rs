@@ -32,7 +32,7 @@ pub enum Command {
 pub struct Start {
     /// Length of a metering window. Must be a whole number of seconds that divides evenly into one hour. Cannot be
     /// changed later. Default: 1h.
-    #[arg(long, value_name = "TIME", value_parser = parse_window)]
+    #[arg(long, value_name = "TIME", value_parser = parse_window_length)]
     window: Option<Duration>,
     #[command(flatten)]
     confirmation: ConfirmArgs,
@@ -65,8 +65,8 @@ pub struct Reconcile {
 
 /// Parses a metering window length of at least one second. Zero is rejected because the node would treat it as the
 /// default length.
-fn parse_window(text: &str) -> Result<Duration, String> {
-    let window = human::parse_time(text)?;
+fn parse_window_length(text: &str) -> Result<Duration, String> {
+    let window = human::parse_duration(text)?;
     if window < Duration::from_secs(1) {
         Err("the window must be at least 1s".to_owned())
     } else {
@@ -80,9 +80,9 @@ pub async fn run(command: Command) -> Outcome {
         Command::Status(Status { json, connection }) => {
             let status = connection.admin()?.metering().await.map_err(to_failure)?;
             if json {
-                output::json(&status_json(&status))
+                output::print_json(&status_json(&status))
             } else {
-                output::text(render_status(&status).text())
+                output::print_text(render_status(&status).print_text())
             }?;
             Ok(Exit::Ok)
         }
@@ -93,9 +93,9 @@ pub async fn run(command: Command) -> Outcome {
                 .await
                 .map_err(to_failure)?;
             if json {
-                output::json(&reconciliation_json(&report))
+                output::print_json(&reconciliation_json(&report))
             } else {
-                output::text(render_reconciliation(&report).text())
+                output::print_text(render_reconciliation(&report).print_text())
             }?;
             Ok(if alarm_count(&report) == 0 { Exit::Ok } else { Exit::CheckFailed })
         }
@@ -117,7 +117,7 @@ async fn start(args: &Start) -> Outcome {
     };
     if args.window.is_some_and(|window| window != Duration::from_millis(metering.window_ms)) {
         let message = format!("{}; the window length cannot be changed", describe_metering(&metering));
-        return Err(Failure { exit: Exit::Rejected, message });
+        return Err(Failure { exit_code: Exit::Rejected, message });
     }
     eprintln!("{}{}", if is_new { "" } else { "no change: " }, describe_metering(&metering));
     Ok(Exit::Ok)
@@ -139,12 +139,12 @@ fn format_time(unix_ms: u64) -> String {
 fn render_status(status: &v1::GetMeteringResponse) -> Page {
     let mut page = Page::default();
     let Some(metering) = &status.metering else {
-        page.line("usage is not metered; run `meridian billing start` to enable metering");
+        page.print_line("usage is not metered; run `meridian billing start` to enable metering");
         return page;
     };
-    page.line(describe_metering(metering));
-    let rows = status.regions.iter().map(|row| vec![row.region.clone(), format_time(row.through_ms)]);
-    table::append(&mut page, &[Text("region"), Text("sealed through")], rows);
+    page.print_line(describe_metering(metering));
+    let table_rows = status.regions.iter().map(|row| vec![row.region.clone(), format_time(row.through_ms)]);
+    table::append_table(&mut page, &[Text("region"), Text("sealed through")], table_rows);
     page
 }
 
@@ -184,7 +184,7 @@ fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
         Text("compared with"),
         Number("value"),
     ];
-    let mut page = table::page(&columns, sum_rows);
+    let mut page = table::table_page(&columns, sum_rows);
     if !report.differences.is_empty() {
         let rows = report.differences.iter().map(|row| {
             let status_label = if row.alarm { "ALARM" } else { "explained" };
@@ -196,17 +196,17 @@ fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
                 row.message.clone(),
             ]
         });
-        page.line("");
-        table::append(
+        page.print_line("");
+        table::append_table(
             &mut page,
             &[Text("state"), Text("check"), Text("window"), Text("location"), Text("difference")],
             rows,
         );
     }
-    let (month, alarms) = (human::escape(&report.month), alarm_count(report));
-    let explained_text = human::pluralise(report.differences.len() as u64 - alarms, "difference");
-    page.line(format_args!(
-        "\n{month}: {}; {explained_text} with a known cause",
+    let (month, alarms) = (human::escape_control_chars(&report.month), alarm_count(report));
+    let explained_differences_text = human::pluralise(report.differences.len() as u64 - alarms, "difference");
+    page.print_line(format_args!(
+        "\n{month}: {}; {explained_differences_text} with a known cause",
         human::pluralise(alarms, "alarm")
     ));
     page
@@ -263,15 +263,15 @@ ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
 2024-03: 1 alarm; 1 difference with a known cause
 ";
         let page = render_reconciliation(&report);
-        assert!(page.text().ends_with(expected_output), "{}", page.text());
+        assert!(page.print_text().ends_with(expected_output), "{}", page.print_text());
         assert_eq!(reconciliation_json(&report)["alarms"], 1);
     }
 
     #[test]
     fn status_explains_how_to_enable_metering() {
         let status = v1::GetMeteringResponse::default();
-        assert!(render_status(&status).text().contains("meridian billing start"));
+        assert!(render_status(&status).print_text().contains("meridian billing start"));
         assert_eq!(status_json(&status)["metered"], false);
-        assert!(parse_window("0s").is_err(), "it would be taken for an hour");
+        assert!(parse_window_length("0s").is_err(), "it would be taken for an hour");
     }
 }

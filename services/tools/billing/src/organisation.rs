@@ -10,7 +10,7 @@ use meridian_terminal::{human, table, timestamp};
 use serde_json::{Value, json};
 
 use super::common::{
-    ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure, with_suggestions,
+    ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions, to_failure,
 };
 use super::text::{self, unknown_item_error};
 
@@ -241,16 +241,16 @@ pub async fn run(command: Command) -> Outcome {
         Command::List(List { json, connection }) => {
             let organisations = connection.admin()?.list_organisations().await.map_err(to_failure)?;
             match json {
-                true => organisations.iter().try_for_each(|row| output::json(&to_json(row)))?,
-                false => output::text(render_list(&organisations).text())?,
+                true => organisations.iter().try_for_each(|row| output::print_json(&to_json(row)))?,
+                false => output::print_text(render_list(&organisations).print_text())?,
             }
         }
         Command::Describe(Describe { organisation, json, connection }) => {
             let details = fetch_organisation(&connection.admin()?, &organisation).await?;
             if json {
-                output::json(&to_json(&details))
+                output::print_json(&to_json(&details))
             } else {
-                output::text(render_details(&details).text())
+                output::print_text(render_details(&details).print_text())
             }?;
         }
     }
@@ -260,7 +260,7 @@ pub async fn run(command: Command) -> Outcome {
 async fn fetch_organisation(admin: &Admin, name: &str) -> Result<v1::Organisation, Failure> {
     match admin.organisation(name).await.map_err(to_failure)? {
         Some(organisation) => Ok(organisation),
-        None => Err(ResourceName::Organisation(name).not_found(admin).await),
+        None => Err(ResourceName::Organisation(name).build_not_found_error(admin).await),
     }
 }
 
@@ -275,11 +275,11 @@ async fn create(Create { organisation: name, updates, connection }: &Create) -> 
                     "organisation {name} already exists with different settings; use `meridian \
                      organisation update` to change it"
                 );
-                return Err(Failure { exit: Exit::Rejected, message });
+                return Err(Failure { exit_code: Exit::Rejected, message });
             }
             false
         }
-        result => with_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
+        result => add_name_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
     };
     match is_new {
         true => eprintln!("created organisation {name}"),
@@ -306,7 +306,9 @@ async fn update(
             {
                 attempts += 1
             }
-            result => break with_suggestions(&admin, updates.referenced_resources(), result).await?.changed,
+            result => {
+                break add_name_suggestions(&admin, updates.referenced_resources(), result).await?.changed;
+            }
         }
         existing_organisation = fetch_organisation(&admin, name).await?;
     };
@@ -319,7 +321,8 @@ async fn delete(
 ) -> Outcome {
     let admin = connection.admin()?;
     if admin.organisation(name).await.map_err(to_failure)?.is_none() {
-        return ignore_not_found.handle_missing(ResourceName::Organisation(name).not_found(&admin).await);
+        return ignore_not_found
+            .handle_missing(ResourceName::Organisation(name).build_not_found_error(&admin).await);
     }
     let unbilled_warning = if *force { " Its unbilled usage will never be billed." } else { "" };
     confirmation.confirm(&format!(
@@ -333,7 +336,7 @@ async fn delete(
 
 fn render_list(organisations: &[v1::Organisation]) -> Page {
     let rows = organisations.iter().map(|row| {
-        let tenant_count_text = human::count(row.tenants.len() as u64);
+        let tenant_count_text = human::format_count(row.tenants.len() as u64);
         vec![
             row.name.clone(),
             tenant_count_text,
@@ -342,7 +345,7 @@ fn render_list(organisations: &[v1::Organisation]) -> Page {
             row.display_name.clone(),
         ]
     });
-    table::page(
+    table::table_page(
         &[Text("organisation"), Number("tenants"), Text("rate card"), Text("labels"), Text("display name")],
         rows,
     )
@@ -359,17 +362,17 @@ fn render_details(organisation: &v1::Organisation) -> Page {
         ("owners:", organisation.owners.join(", ")),
         ("labels:", text::format_labels(&organisation.labels)),
     ] {
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{name:<13} {}",
-            if value.is_empty() { "-".to_owned() } else { human::escape(&value) }
+            if value.is_empty() { "-".to_owned() } else { human::escape_control_chars(&value) }
         ));
     }
-    page.line("");
+    page.print_line("");
     let rows = organisation
         .tenants
         .iter()
         .map(|tenant| vec![tenant.name.clone(), text::format_labels(&tenant.labels)]);
-    table::append(&mut page, &[Text("tenant"), Text("labels")], rows);
+    table::append_table(&mut page, &[Text("tenant"), Text("labels")], rows);
     page
 }
 
@@ -459,7 +462,7 @@ mod tests {
         let organisation =
             v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..sample_organisation() };
         for page in [render_details(&organisation), render_list(std::slice::from_ref(&organisation))] {
-            assert!(page.text().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.text());
+            assert!(page.print_text().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.print_text());
         }
     }
 }

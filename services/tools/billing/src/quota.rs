@@ -10,7 +10,7 @@ use meridian_terminal::{human, table};
 use serde_json::{Map, Value, json};
 
 use super::common::{
-    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, not_found, to_failure, with_suggestions,
+    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions, not_found_error, to_failure,
 };
 
 /// Subcommands of `meridian quota`.
@@ -39,37 +39,37 @@ struct SubjectArgs {
 
 /// A limit from the command line. `None` removes the limit.
 #[derive(Clone, Copy, Debug)]
-struct Limit(Option<u64>);
+struct QuotaLimitArg(Option<u64>);
 
 /// The limits to change. At least one is required.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-struct Limits {
+struct QuotaLimitArgs {
     /// Maximum bytes published per second in each region, such as 10MiB.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second(text)))]
-    ingress: Option<Limit>,
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second_suffix(text)))]
+    ingress: Option<QuotaLimitArg>,
     /// Maximum bytes read per second in each region.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second(text)))]
-    egress: Option<Limit>,
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second_suffix(text)))]
+    egress: Option<QuotaLimitArg>,
     /// Maximum requests per second in each region.
-    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_number(strip_per_second(text)))]
-    requests: Option<Limit>,
+    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_number(strip_per_second_suffix(text)))]
+    requests: Option<QuotaLimitArg>,
     /// Maximum number of connections in each region.
     #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
-    connections: Option<Limit>,
+    connections: Option<QuotaLimitArg>,
     /// Maximum number of streams in the tenant.
     #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
-    streams: Option<Limit>,
+    streams: Option<QuotaLimitArg>,
     /// Maximum number of partitions across all of the tenant's streams.
     #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
-    partitions: Option<Limit>,
+    partitions: Option<QuotaLimitArg>,
     /// Maximum bytes stored for the tenant in each region. Setting this limit enables metering permanently.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    stored: Option<Limit>,
+    stored: Option<QuotaLimitArg>,
     /// Maximum bytes that the tenant can mirror between regions per month. Setting this limit enables metering
     /// permanently.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    mirrored: Option<Limit>,
+    mirrored: Option<QuotaLimitArg>,
 }
 
 /// Arguments for `quota set`.
@@ -78,7 +78,7 @@ pub struct Set {
     #[command(flatten)]
     subject: SubjectArgs,
     #[command(flatten)]
-    limits: Limits,
+    limits: QuotaLimitArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
@@ -113,29 +113,29 @@ pub struct Delete {
     connection: ConnectionArgs,
 }
 
-fn strip_per_second(text: &str) -> &str {
+fn strip_per_second_suffix(text: &str) -> &str {
     text.strip_suffix("/s").unwrap_or(text)
 }
 
-fn parse_size(text: &str) -> Result<Limit, String> {
+fn parse_size(text: &str) -> Result<QuotaLimitArg, String> {
     if text == "none" {
-        return Ok(Limit(None));
+        return Ok(QuotaLimitArg(None));
     }
     human::parse_bytes(text)
-        .map(|bytes| Limit(Some(bytes)))
+        .map(|bytes| QuotaLimitArg(Some(bytes)))
         .map_err(|error| format!("{error}; use none to remove the limit"))
 }
 
-fn parse_number(text: &str) -> Result<Limit, String> {
+fn parse_number(text: &str) -> Result<QuotaLimitArg, String> {
     if text == "none" {
-        return Ok(Limit(None));
+        return Ok(QuotaLimitArg(None));
     }
     text.parse()
-        .map(|number| Limit(Some(number)))
+        .map(|number| QuotaLimitArg(Some(number)))
         .map_err(|_| format!("invalid limit {text:?}: expected a whole number, such as 100, or none"))
 }
 
-/// One limit of a quota, with its names and display format.
+/// One limit of a quota, with its API field name, its command-line flag and its display format.
 pub struct QuotaField {
     /// Field name in the gRPC API and in Terraform.
     pub api_name: &'static str,
@@ -158,11 +158,11 @@ pub fn quota_fields(quota: &v1::Quota) -> [QuotaField; 8] {
         new_field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", format_byte_rate),
         new_field("egress_bytes_per_second", quota.egress_bytes_per_second, "egress", format_byte_rate),
         new_field("requests_per_second", quota.requests_per_second, "requests", |count| {
-            format!("{}/s", human::count(count))
+            format!("{}/s", human::format_count(count))
         }),
-        new_field("connections", quota.connections, "connections", human::count),
-        new_field("streams", quota.streams, "streams", human::count),
-        new_field("partitions", quota.partitions, "partitions", human::count),
+        new_field("connections", quota.connections, "connections", human::format_count),
+        new_field("streams", quota.streams, "streams", human::format_count),
+        new_field("partitions", quota.partitions, "partitions", human::format_count),
         new_field("stored_bytes", quota.stored_bytes, "stored", human::bytes),
         new_field("mirrored_bytes", quota.mirrored_bytes, "mirrored", human::bytes),
     ]
@@ -181,9 +181,10 @@ impl SubjectArgs {
     }
 }
 
-impl Limits {
+impl QuotaLimitArgs {
     fn apply_to(&self, quota: v1::Quota) -> v1::Quota {
-        let apply_limit_update = |update: Option<Limit>, old_limit| update.map_or(old_limit, |limit| limit.0);
+        let apply_limit_update =
+            |update: Option<QuotaLimitArg>, old_limit| update.map_or(old_limit, |limit| limit.0);
         v1::Quota {
             ingress_bytes_per_second: apply_limit_update(self.ingress, quota.ingress_bytes_per_second),
             egress_bytes_per_second: apply_limit_update(self.egress, quota.egress_bytes_per_second),
@@ -209,8 +210,8 @@ pub async fn run(command: Command) -> Outcome {
                 true => response
                     .quotas
                     .iter()
-                    .try_for_each(|row| output::json(&to_json(row, &response.region)))?,
-                false => output::text(render_list(&response).text())?,
+                    .try_for_each(|row| output::print_json(&to_json(row, &response.region)))?,
+                false => output::print_text(render_list(&response).print_text())?,
             }
         }
         Command::Delete(Delete { subject, ignore_not_found, connection }) => {
@@ -223,7 +224,7 @@ pub async fn run(command: Command) -> Outcome {
                     .unwrap_or_default();
                 let subject_names: Vec<String> =
                     quotas.iter().filter_map(|row| row.quota.as_ref().map(subject_name)).collect();
-                return ignore_not_found.handle_missing(not_found(
+                return ignore_not_found.handle_missing(not_found_error(
                     &format!("quota of {subject}"),
                     &subject,
                     &subject_names,
@@ -243,7 +244,8 @@ async fn fetch_quotas(admin: &Admin, subject: &v1::Quota) -> Result<v1::ListQuot
         principal: subject.principal.clone(),
         ..Default::default()
     };
-    with_suggestions(admin, [ResourceName::Tenant(&subject.tenant)], admin.list_quotas(request).await).await
+    add_name_suggestions(admin, [ResourceName::Tenant(&subject.tenant)], admin.list_quotas(request).await)
+        .await
 }
 
 async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failure> {
@@ -260,7 +262,7 @@ async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
     let is_changed = match quota == unlimited_quota {
         true => delete_quota(&admin, &quota).await?,
         false => {
-            with_suggestions(
+            add_name_suggestions(
                 &admin,
                 [ResourceName::Tenant(&quota.tenant)],
                 admin.put_quota(quota.clone()).await,
@@ -276,7 +278,7 @@ fn describe_limits(quota: &v1::Quota) -> String {
     let format_limit =
         |field: QuotaField| Some(format!("{} {}", field.cli_flag, (field.formatter)(field.limit?)));
     let limits: Vec<String> = quota_fields(quota).into_iter().filter_map(format_limit).collect();
-    let subject = human::escape(&subject_name(quota));
+    let subject = human::escape_control_chars(&subject_name(quota));
     if limits.is_empty() {
         format!("{subject} has no limits")
     } else {
@@ -288,24 +290,27 @@ fn render_list(response: &v1::ListQuotasResponse) -> Page {
     let mut rows = Vec::new();
     for status in &response.quotas {
         let Some(quota) = &status.quota else { continue };
-        for (field, used) in
+        for (field, usage_text) in
             quota_fields(quota).into_iter().zip(quota_fields(&status.used.clone().unwrap_or_default()))
         {
             let Some(limit) = field.limit.map(field.formatter) else { continue };
             let status_label =
                 if status.reached.iter().any(|name| name == field.api_name) { "reached" } else { "" };
-            let used = used.limit.map(field.formatter).unwrap_or_default();
+            let usage_text = usage_text.limit.map(field.formatter).unwrap_or_default();
             rows.push(vec![
                 subject_name(quota),
                 field.cli_flag.to_owned(),
                 limit,
-                used,
+                usage_text,
                 status_label.to_owned(),
             ]);
         }
     }
-    let used = format!("used in {}", response.region);
-    table::page(&[Text("subject"), Text("quota"), Number("limit"), Number(&used), Text("state")], rows)
+    let usage_text = format!("used in {}", response.region);
+    table::table_page(
+        &[Text("subject"), Text("quota"), Number("limit"), Number(&usage_text), Text("state")],
+        rows,
+    )
 }
 
 fn to_json(status: &v1::QuotaStanding, region: &str) -> Value {
@@ -375,10 +380,10 @@ mod tests {
             connections: Some(5),
             ..Default::default()
         };
-        let used = v1::Quota { egress_bytes_per_second: Some(2000), ..Default::default() };
+        let quota_usage = v1::Quota { egress_bytes_per_second: Some(2000), ..Default::default() };
         let status = v1::QuotaStanding {
             quota: Some(quota),
-            used: Some(used),
+            used: Some(quota_usage),
             reached: vec!["egress_bytes_per_second".into()],
         };
         assert_eq!(
@@ -392,6 +397,6 @@ SUBJECT      QUOTA            LIMIT  USED IN US  STATE
 service:etl  egress       2.0 KiB/s   2.0 KiB/s  reached
 service:etl  connections          5           -  -
 ";
-        assert_eq!(render_list(&response).text(), expected_output);
+        assert_eq!(render_list(&response).print_text(), expected_output);
     }
 }

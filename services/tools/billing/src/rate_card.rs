@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use meridian_rating::Card;
+use meridian_rating::RateCard;
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::table::Column::{Number, Text};
@@ -102,7 +102,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::List(List { json, connection }) => {
             let cards = connection.admin()?.list_rate_cards().await.map_err(to_failure)?;
             if json {
-                cards.iter().try_for_each(|card| output::json(&to_json(card)))?;
+                cards.iter().try_for_each(|card| output::print_json(&to_json(card)))?;
             } else {
                 let to_row = |card: v1::RateCard| {
                     vec![
@@ -113,14 +113,14 @@ pub async fn run(command: Command) -> Outcome {
                     ]
                 };
                 let columns = [Text("rate card"), Number("version"), Text("currency"), Text("changed")];
-                output::text(table::page(&columns, cards.into_iter().map(to_row)).text())?;
+                output::print_text(table::table_page(&columns, cards.into_iter().map(to_row)).print_text())?;
             }
         }
         Command::Delete(Delete { card, ignore_not_found, confirmation, connection }) => {
             let admin = connection.admin()?;
             if admin.rate_card(&card, 0).await.map_err(to_failure)?.is_none() {
                 return ignore_not_found
-                    .handle_missing(ResourceName::RateCard(&card).not_found(&admin).await);
+                    .handle_missing(ResourceName::RateCard(&card).build_not_found_error(&admin).await);
             }
             confirmation.confirm(&format!("delete rate card {card}?"))?;
             admin.delete_rate_card(&card).await.map_err(to_failure)?;
@@ -131,13 +131,13 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 /// Reads a rate card file and returns its text and the parsed card.
-fn read_card(file: &Path) -> Result<(String, Card), Failure> {
+fn read_card(file: &Path) -> Result<(String, RateCard), Failure> {
     let card_source =
         if file == Path::new("-") { read_text(io::stdin()) } else { File::open(file).and_then(read_text) };
     let input_error =
-        |reason: String| Failure::input(human::escape_lines(&format!("{}: {reason}", file.display())));
+        |reason: String| Failure::bad_input(human::escape_lines(&format!("{}: {reason}", file.display())));
     let card_source = card_source.map_err(|error| input_error(error.to_string()))?;
-    let card = Card::parse(&card_source).map_err(|error| input_error(error.to_string()))?;
+    let card = RateCard::parse(&card_source).map_err(|error| input_error(error.to_string()))?;
     Ok((card_source, card))
 }
 
@@ -153,12 +153,14 @@ fn validate_files(files: &[PathBuf]) -> Outcome {
     let mut exit_code = Exit::Ok;
     for file in files {
         match read_card(file) {
-            Ok((_, card)) => {
-                output::line(format_args!("{}: valid rate card in {}", file.display(), card.currency()))?
-            }
+            Ok((_, card)) => output::print_line(format_args!(
+                "{}: valid rate card in {}",
+                file.display(),
+                card.currency()
+            ))?,
             Err(error) => {
                 eprintln!("meridian: {}", error.message);
-                exit_code = error.exit;
+                exit_code = error.exit_code;
             }
         }
     }
@@ -180,15 +182,15 @@ async fn apply(Apply { card: name, file, dry_run, connection }: &Apply) -> Resul
 async fn show(Show { card: name, version, json, connection }: &Show) -> Result<(), Failure> {
     let admin = connection.admin()?;
     match (admin.rate_card(name, version.unwrap_or(0)).await.map_err(to_failure)?, version) {
-        (Some(card), _) if *json => output::json(&to_json(&card)),
+        (Some(card), _) if *json => output::print_json(&to_json(&card)),
         (Some(card), _) => output::file(card.text.as_bytes()),
-        (None, None) => Err(ResourceName::RateCard(name).not_found(&admin).await),
+        (None, None) => Err(ResourceName::RateCard(name).build_not_found_error(&admin).await),
         (None, Some(version)) => {
             let message = format!(
                 "version {version} of rate card {name} does not exist; run `meridian rate-card list` to \
                  see the latest versions"
             );
-            Err(Failure { exit: Exit::Rejected, message })
+            Err(Failure { exit_code: Exit::Rejected, message })
         }
     }
 }

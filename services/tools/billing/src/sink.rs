@@ -7,7 +7,7 @@ use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
 use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus, UsageSource as _};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::human::{self, escape};
+use meridian_terminal::human::{self, escape_control_chars};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{output, table, timestamp};
@@ -24,7 +24,7 @@ pub enum Command {
         /// or 4 if a sink kept failing until --timeout expired.
         #[arg(long)]
         once: bool,
-        /// The sinks and their cluster.
+        /// Options that select the sink configuration and the cluster.
         #[command(flatten)]
         sinks: SinkArgs,
     },
@@ -50,7 +50,7 @@ pub struct SinkArgs {
     config: PathBuf,
     /// Fail if no node responds within this time. After startup, `sink run` retries indefinitely unless you pass
     /// --once.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: ClusterTarget,
@@ -77,18 +77,19 @@ async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
     let sink_failures = tokio::select! {
         sink_failures = Box::pin(meridian_sinks::run(&config, &client, run_options, &log_sink_event)) => sink_failures.map_err(to_failure)?,
         // Without `--once`, a signal is the normal way to stop and is not a failure.
-        exit = signals.wait() => return Ok(if once { exit } else { Exit::Ok }),
+        exit_status = signals.wait() => return Ok(if once { exit_status } else { Exit::Ok }),
     };
-    let mut exit = print_status(&meridian_sinks::read_statuses(&config, None).map_err(to_failure)?, false)?;
+    let mut exit_status =
+        print_status(&meridian_sinks::read_statuses(&config, None).map_err(to_failure)?, false)?;
     for (sink, error) in sink_failures {
         let failure = to_failure(error);
         eprintln!(
             "meridian: sink {sink} did not finish (the next run resumes from the same position): {}",
             failure.message
         );
-        exit = failure.exit;
+        exit_status = failure.exit_code;
     }
-    Ok(exit)
+    Ok(exit_status)
 }
 
 fn log_sink_event(sink: &str, event: SinkEvent) {
@@ -106,19 +107,19 @@ fn log_sink_event(sink: &str, event: SinkEvent) {
         }
         SinkEvent::Notice(note) => note,
     };
-    eprintln!("meridian: sink {sink}: {}", escape(&event_description));
+    eprintln!("meridian: sink {sink}: {}", escape_control_chars(&event_description));
 }
 
 async fn test_sinks(sinks: &SinkArgs) -> Outcome {
     let check_result =
-        meridian_sinks::check(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
+        meridian_sinks::check_sinks(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
             .await
             .map_err(to_failure)?;
     let rows = check_result.iter().map(|check_result| match &check_result.result {
         Ok(details) => vec![check_result.sink.clone(), "yes".to_owned(), details.clone()],
         Err(reason) => vec![check_result.sink.clone(), "NO".to_owned(), reason.clone()],
     });
-    output::text(table::page(&[Text("sink"), Text("ok"), Text("details")], rows).text())?;
+    output::print_text(table::table_page(&[Text("sink"), Text("ok"), Text("details")], rows).print_text())?;
     Ok(if check_result.iter().all(|check_result| check_result.result.is_ok()) {
         Exit::Ok
     } else {
@@ -143,7 +144,7 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
     let is_healthy = statuses.iter().all(|sink| sink.trouble.is_none() && sink.set_aside == 0);
     let exit = if is_healthy { Exit::Ok } else { Exit::CheckFailed };
     if json {
-        return output::json(&json!({ "sinks": statuses })).map(|()| exit);
+        return output::print_json(&json!({ "sinks": statuses })).map(|()| exit);
     }
     let columns = [
         Text("sink"),
@@ -159,31 +160,31 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
             .through
             .map(|exported_through| timestamp::format_utc(exported_through.0))
             .unwrap_or_default();
-        let frames_behind_text = sink.frames_behind.map(human::count).unwrap_or_default();
-        let record_count_cells = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
+        let frames_behind_text = sink.frames_behind.map(human::format_count).unwrap_or_default();
+        let record_count_cells = [sink.sent, sink.passed_over, sink.set_aside].map(human::format_count);
         [sink.name.clone(), sink.kind.clone(), exported_through, frames_behind_text]
             .into_iter()
             .chain(record_count_cells)
             .collect()
     });
-    let mut page = table::page(&columns, rows);
+    let mut page = table::table_page(&columns, rows);
     for SinkStatus { name, trouble: error, set_aside, refused_file, .. } in statuses {
         if let Some(error) = error {
-            page.line(format_args!(
+            page.print_line(format_args!(
                 "{name} has been failing since {}: {}",
                 timestamp::format_utc(error.since.0),
-                escape(&error.why)
+                escape_control_chars(&error.why)
             ));
         }
         if *set_aside > 0 {
             let file = refused_file.display();
-            page.line(format_args!(
+            page.print_line(format_args!(
                 "{name}: see {file} for the rejected records and the reasons; each run retries these \
                  records first"
             ));
         }
     }
-    output::text(page.text()).map(|()| exit)
+    output::print_text(page.print_text()).map(|()| exit)
 }
 
 /// Chooses the exit code and the message for `error`.
@@ -191,8 +192,10 @@ pub(crate) fn to_failure(error: SinkError) -> Failure {
     match error {
         SinkError::Client(error) => error.into(),
         SinkError::Consume(error) => error.into(),
-        SinkError::Input(message) => Failure::input(escape(&message)),
-        SinkError::MissingFrames(message) => Failure { exit: Exit::Rejected, message },
-        SinkError::DeliveryFailed(message) => Failure { exit: Exit::Unreachable, message: escape(&message) },
+        SinkError::Input(message) => Failure::bad_input(escape_control_chars(&message)),
+        SinkError::MissingFrames(message) => Failure { exit_code: Exit::Rejected, message },
+        SinkError::DeliveryFailed(message) => {
+            Failure { exit_code: Exit::Unreachable, message: escape_control_chars(&message) }
+        }
     }
 }

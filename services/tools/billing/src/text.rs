@@ -17,10 +17,10 @@ pub fn current_month() -> Month {
 
 /// Parses a month such as `2026-03`, `this` or `last`.
 pub fn parse_month(text: &str) -> Result<Month, String> {
-    parse_month_relative(text, current_month())
+    parse_month_or_keyword(text, current_month())
 }
 
-fn parse_month_relative(text: &str, this_month: Month) -> Result<Month, String> {
+fn parse_month_or_keyword(text: &str, this_month: Month) -> Result<Month, String> {
     match text.trim() {
         "this" => Ok(this_month),
         "last" => Ok(this_month.previous()),
@@ -54,7 +54,7 @@ pub fn unknown_item_error<'a>(
     known_names: impl IntoIterator<Item = &'a String>,
 ) -> Failure {
     let suggestion = suggest::among(name, known_names.into_iter().map(String::as_str));
-    Failure::input(meridian_terminal::human::escape(&format!(
+    Failure::bad_input(meridian_terminal::human::escape_control_chars(&format!(
         "cannot change or remove {item_kind} {name}: not found{suggestion}; nothing was changed"
     )))
 }
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn last_month_crosses_year_boundary() {
         let parse =
-            |text| parse_month_relative(text, "2027-01".parse().unwrap()).map(|month| month.to_string());
+            |text| parse_month_or_keyword(text, "2027-01".parse().unwrap()).map(|month| month.to_string());
         assert_eq!(
             [parse("last"), parse("this"), parse("2026-03")].map(Result::unwrap),
             ["2026-12", "2027-01", "2026-03"]

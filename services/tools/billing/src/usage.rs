@@ -32,7 +32,7 @@ pub struct UsageQuery {
         value_delimiter = ',',
         default_value = "tenant"
     )]
-    by: Vec<Dimension>,
+    by: Vec<UsageDimension>,
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
     #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
@@ -55,7 +55,7 @@ pub struct UsageQuery {
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Dimension {
+enum UsageDimension {
     #[value(alias = "org", alias = "organization")]
     Organisation,
     Tenant,
@@ -65,7 +65,7 @@ enum Dimension {
     Day,
 }
 
-impl Dimension {
+impl UsageDimension {
     fn as_str(self) -> &'static str {
         match self {
             Self::Organisation => "organisation",
@@ -111,10 +111,10 @@ impl UsageQuery {
     fn print(&self, usage: &v1::GetUsageResponse) -> Outcome {
         let dimensions: Vec<&str> = self.by.iter().map(|dimensions| dimensions.as_str()).collect();
         if self.json {
-            output::json(&to_json(&dimensions, usage))?;
+            output::print_json(&to_json(&dimensions, usage))?;
         } else {
-            output::text(render_usage(&dimensions, usage).text())?;
-            eprintln!("{}", finality_note(usage));
+            output::print_text(render_usage(&dimensions, usage).print_text())?;
+            eprintln!("{}", provisional_or_final_note(usage));
         }
         Ok(Exit::Ok)
     }
@@ -146,9 +146,9 @@ fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Page {
             Meter::ALL.map(|meter| text::format_quantity(meter.as_str(), meter_quantity(row, meter)));
         row.keys.iter().cloned().chain(quantities).collect()
     });
-    let mut page = table::page(&columns, rows);
+    let mut page = table::table_page(&columns, rows);
     if !usage.adjustments.is_empty() {
-        page.line("\nAdjustments included above (usage recorded after its window was sealed):");
+        page.print_line("\nAdjustments included above (usage recorded after its window was sealed):");
         let rows = usage.adjustments.iter().cloned().map(|row| {
             let quantity = text::format_quantity(&row.meter, &row.counted);
             vec![
@@ -168,13 +168,13 @@ fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Page {
             Number("adjustment"),
             Text("reason"),
         ];
-        table::append(&mut page, &columns, rows);
+        table::append_table(&mut page, &columns, rows);
     }
     page
 }
 
-fn finality_note(usage: &v1::GetUsageResponse) -> String {
-    let month = human::escape(&usage.month);
+fn provisional_or_final_note(usage: &v1::GetUsageResponse) -> String {
+    let month = human::escape_control_chars(&usage.month);
     match usage.sealed_through_ms {
         0 => format!(
             "{month}: all figures are provisional and may still increase, because no usage window is \
@@ -232,8 +232,16 @@ mod tests {
     fn table_uses_units_and_json_is_exact() {
         let dimensions = ["tenant", "principal"];
         let page = render_usage(&dimensions, &sample_usage());
-        assert!(page.text().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"), "{}", page.text());
-        assert!(page.text().contains("\nshop    -          1.5 KiB     0 B       0 B"), "{}", page.text());
+        assert!(
+            page.print_text().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"),
+            "{}",
+            page.print_text()
+        );
+        assert!(
+            page.print_text().contains("\nshop    -          1.5 KiB     0 B       0 B"),
+            "{}",
+            page.print_text()
+        );
         let row = &to_json(&dimensions, &sample_usage())["rows"][0];
         assert_eq!([&row["tenant"], &row["ingress"], &row["egress"]], ["shop", "1536", "0"]);
         assert_eq!(row["requests"], u128::MAX.to_string());
@@ -241,8 +249,9 @@ mod tests {
 
     #[test]
     fn notes_which_usage_may_still_increase() {
-        let note_when_sealed_through =
-            |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..sample_usage() });
+        let note_when_sealed_through = |sealed_through_ms| {
+            provisional_or_final_note(&v1::GetUsageResponse { sealed_through_ms, ..sample_usage() })
+        };
         assert!(note_when_sealed_through(0).contains("no usage window"));
         assert!(note_when_sealed_through(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
         assert!(note_when_sealed_through(1_711_929_600_000).contains("all usage windows"));

@@ -55,7 +55,7 @@ pub enum Verdict {
 pub struct Finding {
     pub check: Check,
     pub verdict: Verdict,
-    /// `None` if the finding applies to the whole cluster.
+    /// The region that the finding is about, or `None` if the finding applies to the whole cluster.
     pub region: Option<String>,
     /// `None` if the finding is not specific to a node.
     pub node: Option<u32>,
@@ -124,7 +124,11 @@ impl Finding {
 }
 
 /// Returns the verdict for a measured value that should stay below both thresholds.
-pub fn threshold_verdict<T: PartialOrd>(value: T, warning_threshold: T, problem_threshold: T) -> Verdict {
+pub fn verdict_from_thresholds<T: PartialOrd>(
+    value: T,
+    warning_threshold: T,
+    problem_threshold: T,
+) -> Verdict {
     if value >= problem_threshold {
         Verdict::Problem
     } else if value >= warning_threshold {

@@ -1,5 +1,5 @@
-//! Collects the facts about a cluster. One node provides the overview of all regions and forwards the requests to other
-//! nodes. Each region and each node then reports on itself.
+//! Collects the facts that the readiness rules check. The overview of all regions comes from one node, which also
+//! forwards the requests for each region's and each node's own report.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use meridian_types::{Clock as _, NodeId, SystemClock};
 use super::facts::{ClockReading, ClusterFacts, NoReportReason, NodeFacts, NodeReport, RegionFacts};
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `MAX_CLOCK_UNCERTAINTY_MS`.
-const MAX_CLOCK_RETRIES: usize = 2;
+const MAX_CLOCK_READ_RETRIES: usize = 2;
 const MAX_CLOCK_UNCERTAINTY_MS: u64 = 100;
 /// How far back to look for the peak publish rate.
 const PEAK_RATE_LOOKBACK: Duration = Duration::from_secs(3600);
@@ -27,7 +27,11 @@ const PEAK_RATE_LOOKBACK: Duration = Duration::from_secs(3600);
 ///
 /// # Errors
 /// Fails if no node responds or the caller lacks permission.
-pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Result<ClusterFacts, Failure> {
+pub async fn gather_cluster_facts(
+    target: &Target,
+    timeout: Duration,
+    log_lines: u32,
+) -> Result<ClusterFacts, Failure> {
     let admin = target.any_region_client(timeout)?.admin();
     let topology = admin.topology().await?;
     let node_names = target.node_names(&topology)?;
@@ -99,9 +103,9 @@ async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeRepo
             true => NoReportReason::OldVersion,
             false => NoReportReason::RequestFailed(error.to_string()),
         })?;
-    // Measure the clock again if needed, because the first request may have waited for a connection, which inflates
-    // the uncertainty.
-    for _ in 0..MAX_CLOCK_RETRIES {
+    // Measure the node's clock offset again if the reading is too uncertain. The first request may have waited for a
+    // connection, which inflates the uncertainty.
+    for _ in 0..MAX_CLOCK_READ_RETRIES {
         if clock_reading.is_none_or(|clock_reading| clock_reading.uncertainty_ms <= MAX_CLOCK_UNCERTAINTY_MS)
         {
             break;
@@ -127,12 +131,17 @@ async fn fetch_diagnostics(
     admin: &Admin,
     request: GetNodeRequest,
 ) -> Result<(GetNodeResponse, Option<ClockReading>), SdkError> {
-    let sent_ms = SystemClock.now().0;
+    let sent_at_ms = SystemClock.now().0;
     let response = admin.examine(request).await?;
-    let returned_ms = SystemClock.now().0;
-    let condition = response.condition.as_ref();
-    let clock = condition.map(|condition| {
-        ClockReading::new(sent_ms, condition.asked_at_ms, condition.answered_at_ms, returned_ms)
+    let response_received_ms = SystemClock.now().0;
+    let node_condition = response.condition.as_ref();
+    let clock = node_condition.map(|node_condition| {
+        ClockReading::new(
+            sent_at_ms,
+            node_condition.asked_at_ms,
+            node_condition.answered_at_ms,
+            response_received_ms,
+        )
     });
     Ok((response, clock))
 }

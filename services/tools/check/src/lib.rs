@@ -20,7 +20,7 @@ use serde::Serialize;
 use self::finding::{Check, Finding, Verdict};
 
 pub use self::facts::{ClusterFacts, NodeFacts};
-pub use self::gather::gather;
+pub use self::gather::gather_cluster_facts;
 
 /// Arguments for `meridian check`.
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ pub struct Args {
     #[arg(long)]
     json: bool,
     /// How long to wait for a node before reporting it as unreachable.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -66,12 +66,12 @@ impl Report {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let facts = gather(&args.target, args.timeout, 0).await?;
+    let facts = gather_cluster_facts(&args.target, args.timeout, 0).await?;
     let report = Report::new(&facts, &args.skip);
     if args.json {
-        output::json(&report)?;
+        output::print_json(&report)?;
     } else {
-        output::text(&report.render_text(&facts.node_names, args.all))?;
+        output::print_text(&report.render_text(&facts.node_names, args.all))?;
     }
     Ok(if report.verdict == Verdict::Problem { Exit::CheckFailed } else { Exit::Ok })
 }

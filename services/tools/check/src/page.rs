@@ -55,11 +55,11 @@ fn passed_checks(findings: &[Finding]) -> Vec<String> {
         findings_of_check(*check).next().is_some()
             && findings_of_check(*check).all(|finding| finding.verdict == Verdict::Ok)
     };
-    Check::value_variants().iter().copied().filter(has_passed).map(check_name).collect()
+    Check::value_variants().iter().copied().filter(has_passed).map(name_of_check).collect()
 }
 
 /// Returns the name of a check as `--skip` accepts it.
-fn check_name(check: Check) -> String {
+fn name_of_check(check: Check) -> String {
     check.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -87,9 +87,9 @@ mod tests {
             Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at_node("us", 3);
         let slow_disk = slow_disk.with_advice("Take a local disk", "docs/operate/nodes.md");
         let quorum_warning = Finding::new(Check::Quorum, Verdict::Warning, "two nodes").in_region("eu");
-        let quorum_ok = Finding::new(Check::Quorum, Verdict::Ok, "three nodes").in_region("us");
+        let quorum_ok_finding = Finding::new(Check::Quorum, Verdict::Ok, "three nodes").in_region("us");
         let second_slow_disk = Finding { node: Some(4), ..slow_disk.clone() };
-        let findings = [slow_disk, second_slow_disk, quorum_warning, clocks_ok, quorum_ok];
+        let findings = [slow_disk, second_slow_disk, quorum_warning, clocks_ok, quorum_ok_finding];
         assert_eq!(
             render(&findings, &NodeNames::default(), false),
             "PROBLEM  node 3: a sync takes 200 ms\nPROBLEM  node 4: a sync takes 200 ms\n         Take a local disk (docs/operate/nodes.md)\n\

@@ -25,22 +25,22 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
 }
 
 /// Loads the user's contexts, changes them with `apply` and saves them. A lock serialises concurrent commands.
-pub fn update<T>(
+pub fn update_contexts<T>(
     env_var: &dyn Fn(&str) -> Option<String>,
-    apply: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,
+    apply_change: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,
 ) -> Result<T, Failure> {
     let path = path(env_var)
-        .ok_or_else(|| Failure::input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
+        .ok_or_else(|| Failure::bad_input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
     private_file::create_parent_dir(&path)?;
     let to_file_error =
-        |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
+        |error: &dyn std::fmt::Display| Failure::bad_input(format!("{}: {error}", path.display()));
     // Lock the configuration directory until this function returns.
     let config_dir_lock =
         File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| to_file_error(&error))?;
     config_dir_lock.lock().map_err(|error| to_file_error(&error))?;
     let (original_contexts, file_text) = load_from(&path)?;
     let mut contexts = original_contexts.clone();
-    let result = apply(&mut contexts)?;
+    let result = apply_change(&mut contexts)?;
     if contexts != original_contexts {
         let edited_text = edit::apply_changes(&file_text, &original_contexts, &contexts)
             .map_err(|error| to_file_error(&error))?;
@@ -77,10 +77,10 @@ mod tests {
         private_file::create_parent_dir(&link).unwrap();
         std::os::unix::fs::symlink("../../dotfiles/m.toml", &link).unwrap();
         let home = home.path().to_str().unwrap().to_owned();
-        let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
+        let env_var = |name: &str| (name == "HOME").then(|| home.clone());
         // The link's target does not exist in the first iteration.
         for context in ["prod", "lab"] {
-            update(&env_var, |contexts| {
+            update_contexts(&env_var, |contexts| {
                 contexts.add(context_name(context), context_with_endpoint("a:1"), false)
             })
             .unwrap();
@@ -93,12 +93,13 @@ mod tests {
     fn persists_contexts_in_config_directory() {
         let home = tempfile::tempdir().unwrap();
         let home = home.path().to_str().unwrap().to_owned();
-        let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
+        let env_var = |variable: &str| (variable == "HOME").then(|| home.clone());
         assert_eq!(load(&env_var).unwrap(), Contexts::default());
         let mut context = context_with_endpoint("https://a.example:7401");
         context.credentials.tls_ca = Some("/etc/ca.pem".into());
         context.tenant = Some(TenantName::new("shop").unwrap());
-        update(&env_var, |contexts| contexts.add(context_name("ada@prod"), context.clone(), false)).unwrap();
+        update_contexts(&env_var, |contexts| contexts.add(context_name("ada@prod"), context.clone(), false))
+            .unwrap();
         let loaded_contexts = load(&env_var).unwrap();
         assert_eq!(loaded_contexts.current().unwrap(), Some(&context_name("ada@prod")));
         assert_eq!(loaded_contexts.get(&context_name("ada@prod")).unwrap(), &context);
@@ -109,11 +110,11 @@ mod tests {
         let message = load(&env_var).unwrap_err().to_string();
         assert!(message.contains("contexts.toml: unknown key curent in this file"), "{message}");
         assert!(message.contains("(did you mean current?)"), "{message}");
-        assert!(update(&env_var, |_| Ok(())).is_err(), "an unreadable file is not overwritten");
+        assert!(update_contexts(&env_var, |_| Ok(())).is_err(), "an unreadable file is not overwritten");
 
-        let xdg_env =
+        let env_var_with_xdg =
             |name: &str| (name == "XDG_CONFIG_HOME").then(|| "/x".to_owned()).or_else(|| env_var(name));
-        assert_eq!(path(&xdg_env), Some("/x/meridian/contexts.toml".into()));
+        assert_eq!(path(&env_var_with_xdg), Some("/x/meridian/contexts.toml".into()));
         assert_eq!(path(&|_| None), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Selects the cluster and the credentials of a command.
+//! Selects the cluster that a CLI command connects to, and the credentials that the command uses.
 
 pub mod contexts;
 pub mod names;

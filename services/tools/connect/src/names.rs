@@ -61,7 +61,7 @@ impl NodeNames {
     }
 
     /// Formats several nodes as a comma-separated list.
-    pub fn labels(&self, nodes: &[u32]) -> String {
+    pub fn format_node_list(&self, nodes: &[u32]) -> String {
         if nodes.is_empty() {
             return "none".to_owned();
         }
@@ -69,8 +69,8 @@ impl NodeNames {
     }
 
     /// Formats all nodes as a comma-separated list.
-    pub fn all_labels(&self) -> String {
-        self.labels(&self.0.keys().copied().collect::<Vec<_>>())
+    pub fn format_all_nodes(&self) -> String {
+        self.format_node_list(&self.0.keys().copied().collect::<Vec<_>>())
     }
 
     /// Resolves a command-line argument to a node ID.
@@ -82,15 +82,15 @@ impl NodeNames {
         let mut matching_nodes = self.0.iter().filter(|(_, candidate)| candidate.as_ref() == Some(name));
         match (matching_nodes.next(), matching_nodes.next()) {
             (Some((id, _)), None) => Ok(NodeId(*id)),
-            (Some(_), Some(_)) => Err(Failure::input(format!(
+            (Some(_), Some(_)) => Err(Failure::bad_input(format!(
                 "several nodes are named {name:?}; specify one by its ID: {}",
-                self.all_labels()
+                self.format_all_nodes()
             ))),
             (None, _) => {
                 let suggestion = suggest::among(name, self.0.values().flatten().map(String::as_str));
-                Err(Failure::input(format!(
+                Err(Failure::bad_input(format!(
                     "node {name:?} does not exist{suggestion}; available nodes: {}",
-                    self.all_labels()
+                    self.format_all_nodes()
                 )))
             }
         }
@@ -160,7 +160,7 @@ mod tests {
         .unwrap();
         let nodes = [node(4, "http://127.0.0.1:1"), node(5, "http://127.0.0.1:2")];
         let names = NodeNames::new(Some(&file), &nodes);
-        assert_eq!(names.all_labels(), "eu-1 (4), 5");
+        assert_eq!(names.format_all_nodes(), "eu-1 (4), 5");
         assert_eq!((resolve_id(&names, "eu-1"), resolve_id(&names, "4")), (Ok(NodeId(4)), Ok(NodeId(4))));
         assert_eq!(resolve_id(&names, "9"), Ok(NodeId(9)), "the cluster says what it thinks of that");
         assert!(resolve_id(&names, "eu-4").unwrap_err().contains("available nodes: eu-1 (4), 5"));

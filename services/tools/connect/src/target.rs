@@ -23,7 +23,7 @@ const FAILED_POLLS_BEFORE_NOTICE: u32 = 4;
 /// Environment variable that suppresses the warning about sending an API key without TLS.
 const ALLOW_PLAIN_KEY_VAR: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
 /// Ensures that the warning about sending an API key without TLS is printed at most once.
-static UNENCRYPTED_KEY_WARNING: Once = Once::new();
+static UNENCRYPTED_KEY_WARNING_ONCE: Once = Once::new();
 
 /// Connection options that select a cluster, and optionally a region and a tenant.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -52,12 +52,16 @@ pub struct ClusterTarget {
 
 impl ClusterTarget {
     /// Returns a client for the nodes that the user specified, or for `fallback_endpoints` if there are none.
-    pub fn client(&self, fallback_endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn client(
+        &self,
+        fallback_endpoints: Vec<String>,
+        retry_timeout: Duration,
+    ) -> Result<Client, Failure> {
         let mut target = self.target();
         if target.resolve_settings()?.destination == Destination::Unspecified {
             target.options.endpoint = fallback_endpoints;
         }
-        target.any_region_client(retry_for)
+        target.any_region_client(retry_timeout)
     }
 
     /// Returns a client for the streams of `tenant`.
@@ -78,7 +82,8 @@ impl ClusterTarget {
         target.all_region_clients(retry_for).await
     }
 
-    /// Returns a client for one region in the default tenant, for commands that iterate over all tenants.
+    /// Returns a client for `region` that uses the default tenant instead of the selected one. Used by commands that
+    /// iterate over all tenants.
     pub fn region_client(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.region = region;
@@ -151,7 +156,7 @@ impl Target {
     /// Extracts the connection options from an incomplete command line, for shell completion.
     pub fn from_partial_args(command_words: &[String]) -> Self {
         // Suppress the warning about an unencrypted API key during shell completion.
-        UNENCRYPTED_KEY_WARNING.call_once(|| {});
+        UNENCRYPTED_KEY_WARNING_ONCE.call_once(|| {});
         let find_option_value = |option: &str| {
             let option_index = command_words.iter().rposition(|word| {
                 word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
@@ -262,10 +267,10 @@ impl Target {
         }
         let settings = self.resolve_settings()?;
         if matches!(settings.destination, Destination::Cluster(_)) && settings.region.is_none() {
-            return Err(Failure::input(format!(
+            return Err(Failure::bad_input(format!(
                 "node {id} does not exist in this cluster; available nodes: {}. If the node was removed, \
                  specify its region with --region",
-                names.all_labels()
+                names.format_all_nodes()
             )));
         }
         let admin = self.region_client(retry_for)?.admin();
@@ -273,7 +278,8 @@ impl Target {
         Ok(ResolvedNode { id, region: RegionClient { name, admin }, names })
     }
 
-    /// Returns a client for every region: directly with a cluster file, or else routed through the given endpoint.
+    /// Returns a client for every region. With a cluster file, each client connects directly to its region. Otherwise,
+    /// calls are routed through the endpoints that the user gave.
     pub async fn all_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let settings = self.resolve_settings()?;
         let file = match &settings.destination {
@@ -281,15 +287,15 @@ impl Target {
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
                 let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
-                let region = |(name, nodes)| RegionClient { name, admin: admin.at(nodes) };
-                return Ok(regions.into_iter().map(region).collect());
+                let to_region_client = |(name, nodes)| RegionClient { name, admin: admin.at(nodes) };
+                return Ok(regions.into_iter().map(to_region_client).collect());
             }
         };
-        let region = |region: &RegionEntry| {
+        let to_region_client = |region: &RegionEntry| {
             let admin = client(&settings, region.endpoints(), retry_for)?.admin();
             Ok(RegionClient { name: region.name.clone(), admin })
         };
-        file.regions.iter().map(region).collect()
+        file.regions.iter().map(to_region_client).collect()
     }
 
     /// Returns one client per node, grouped by region.
@@ -300,21 +306,24 @@ impl Target {
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
                 let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
-                let connect_to_node =
+                let connect_to_nodes =
                     |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
-                return Ok(regions.into_iter().map(|(name, nodes)| (name, connect_to_node(nodes))).collect());
+                return Ok(regions
+                    .into_iter()
+                    .map(|(name, nodes)| (name, connect_to_nodes(nodes)))
+                    .collect());
             }
         };
-        let connect_to_node = |endpoint| {
+        let connect_to_nodes = |endpoint| {
             let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
             Ok(connect(&settings, vec![endpoint], options)?.admin())
         };
-        let region = |region: &RegionEntry| {
+        let connect_to_region = |region: &RegionEntry| {
             let nodes =
-                region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
+                region.endpoints().into_iter().map(connect_to_nodes).collect::<Result<_, Failure>>()?;
             Ok((region.name.clone(), nodes))
         };
-        file.regions.iter().map(region).collect()
+        file.regions.iter().map(connect_to_region).collect()
     }
 }
 
@@ -331,7 +340,7 @@ async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<Nod
     });
     let regions: Vec<_> = regions.collect();
     match regions.iter().find(|(_, nodes)| nodes.is_empty()) {
-        Some((name, _)) => Err(Failure::input(format!(
+        Some((name, _)) => Err(Failure::bad_input(format!(
             "cannot connect to region {name}: the cluster reports no nodes in that region; use --cluster"
         ))),
         None => Ok((admin, regions)),
@@ -341,9 +350,9 @@ async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<Nod
 fn client(
     settings: &ResolvedSettings,
     endpoints: Vec<String>,
-    retry_for: Duration,
+    retry_timeout: Duration,
 ) -> Result<Client, Failure> {
-    connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
+    connect(settings, endpoints, ClientOptions { retry_for: retry_timeout, ..ClientOptions::default() })
 }
 
 /// Creates a client that prints a notice on stderr when its nodes stop responding, so that users notice a wrong address
@@ -359,7 +368,7 @@ fn connect(
              directly. To use them with this cluster, add --context {name}"
         ));
     }
-    let retry_for = human::format_duration(options.retry_for);
+    let retry_timeout_text = human::format_duration(options.retry_for);
     let client = settings.connect(endpoints, options)?;
     warn_if_key_unencrypted(&client);
     let monitored_client = client.clone();
@@ -377,10 +386,9 @@ fn connect(
                     Some(reason) => format!("request not completed yet ({reason})"),
                     None => format!("no response from {} yet ({error})", monitored_client.endpoints()),
                 };
-                // Print a notice only if it differs from the previous one, even if a node served other requests in
-                // between.
+                // Do not repeat the previous notice, even if a node has served other requests since it was printed.
                 if notice != last_notice {
-                    eprintln!("meridian: {notice}; retrying for up to {retry_for} in total");
+                    eprintln!("meridian: {notice}; retrying for up to {retry_timeout_text} in total");
                     last_notice = notice;
                 }
             }
@@ -395,7 +403,7 @@ fn warn_if_key_unencrypted(client: &Client) {
     else {
         return;
     };
-    UNENCRYPTED_KEY_WARNING.call_once(|| {
+    UNENCRYPTED_KEY_WARNING_ONCE.call_once(|| {
         eprintln!(
             "meridian: warning: your API key is sent to {endpoint} unencrypted and can be intercepted; \
              use https://, or set {ALLOW_PLAIN_KEY_VAR}=1 if the network is trusted"
@@ -409,14 +417,20 @@ mod tests {
 
     #[test]
     fn reads_target_from_partial_command_line() {
-        let parse = |line: &str| {
+        let parse_cluster_and_endpoints = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
             let ConnectionOptions { cluster, endpoint, .. } = Target::from_partial_args(&words).options;
             (cluster, endpoint)
         };
-        assert_eq!(parse("meridian consume --cluster c.json --region"), (Some("c.json".into()), vec![]));
-        assert_eq!(parse("meridian consume --endpoint=a:1,b:1 x"), (None, vec!["a:1".into(), "b:1".into()]));
-        assert_eq!(parse("meridian consume --cluster "), (None, vec![]));
-        assert_eq!(parse("meridian node list"), (None, vec![]));
+        assert_eq!(
+            parse_cluster_and_endpoints("meridian consume --cluster c.json --region"),
+            (Some("c.json".into()), vec![])
+        );
+        assert_eq!(
+            parse_cluster_and_endpoints("meridian consume --endpoint=a:1,b:1 x"),
+            (None, vec!["a:1".into(), "b:1".into()])
+        );
+        assert_eq!(parse_cluster_and_endpoints("meridian consume --cluster "), (None, vec![]));
+        assert_eq!(parse_cluster_and_endpoints("meridian node list"), (None, vec![]));
     }
 }

@@ -111,7 +111,7 @@ pub enum DevError {
     #[error("{node} was not ready after {:.0} s{}", after.as_secs_f64(), format_log_tail(log_tail))]
     NotReady {
         node: String,
-        /// The timeout that expired.
+        /// How long the node was given to become ready.
         after: Duration,
         /// The last lines of the node's log.
         log_tail: String,

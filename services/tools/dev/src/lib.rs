@@ -21,7 +21,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_node::config::{NodeConfig, WanTable};
+use meridian_node::config::{NodeConfig, WanRoundTripTable};
 use meridian_types::RegionName;
 use tokio_util::sync::CancellationToken;
 
@@ -42,11 +42,11 @@ pub struct DevOptions {
     /// The first client port. Peer ports are 100 higher, admin ports 200 and Kafka ports 300. Default: free ports.
     pub base_port: Option<u16>,
     /// Simulated round-trip times between regions. Default: none.
-    pub wan: Option<WanTable>,
+    pub wan_round_trips: Option<WanRoundTripTable>,
     /// Enables TLS and API key authentication. Later runs in the same cluster directory keep both enabled.
     pub secure: bool,
     /// Enables the Kafka listeners. Later runs in the same cluster directory keep them enabled.
-    pub kafka: bool,
+    pub enable_kafka: bool,
     /// Whether to restart a node that dies.
     pub respawn: bool,
     /// Maximum time for a node to become ready.
@@ -61,9 +61,9 @@ impl DevOptions {
             nodes_per_region: None,
             cluster_dir: cluster_dir.into(),
             base_port: None,
-            wan: None,
+            wan_round_trips: None,
             secure: false,
-            kafka: false,
+            enable_kafka: false,
             respawn: false,
             ready_timeout: Duration::from_secs(60),
         }

@@ -60,13 +60,13 @@ impl LocalCluster {
         let dir = options.cluster_dir.canonicalize().map_err(io_error(&options.cluster_dir))?;
         let dir_lock = DirLock::acquire(&dir, LOCK_FILE)?;
         let options = DevOptions { cluster_dir: dir.clone(), ..options };
-        let PreparedCluster { plan, configs, recreated_ca_path } =
+        let PreparedCluster { plan, configs, recreated_ca_path: ca_recreated_event } =
             ClusterPlan::load_or_create(&options)?.prepare(&dir)?;
 
         let warnings =
             plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
-        let recreated_ca_path = recreated_ca_path.map(|certificate| DevEvent::CaRecreated { certificate });
-        for event in warnings.chain(recreated_ca_path) {
+        let ca_recreated_event = ca_recreated_event.map(|certificate| DevEvent::CaRecreated { certificate });
+        for event in warnings.chain(ca_recreated_event) {
             // Ignore send errors, because the receiver may have been dropped.
             let _ = events.send(event);
         }
@@ -80,8 +80,8 @@ impl LocalCluster {
         let file = build_cluster_file(&plan, &dir);
         let cluster_file = Arc::new(ClusterFileWriter::new(path, file, events.clone()));
 
-        let owner_key_node =
-            configs.iter().find(|config| plan.secure && owner_key::is_pending(config)).cloned();
+        let node_awaiting_owner_key =
+            configs.iter().find(|config| plan.secure && owner_key::has_pending_key(config)).cloned();
         let mut node_handles = Vec::with_capacity(plan.nodes.len());
         for (node, config) in plan.nodes.iter().zip(configs) {
             let is_founder = config.is_founder();
@@ -92,7 +92,7 @@ impl LocalCluster {
                 cluster_dir: dir.clone(),
                 config,
                 launcher: launcher.clone(),
-                respawn: options.respawn,
+                should_respawn: options.respawn,
                 ready_timeout: options.ready_timeout,
                 cluster_file: Arc::clone(&cluster_file),
                 events: events.clone(),
@@ -109,7 +109,7 @@ impl LocalCluster {
         }
         let cluster = Self { dir, plan, node_handles, cluster_file, _lock: dir_lock };
         let ready_result = cluster.wait_for_founders(&options).await;
-        if let (Ok(()), Some(node)) = (&ready_result, owner_key_node) {
+        if let (Ok(()), Some(node)) = (&ready_result, node_awaiting_owner_key) {
             wait_for_owner_key(&node, options.ready_timeout).await;
         }
         match ready_result.and_then(|()| cluster.cluster_file.publish()) {
@@ -227,7 +227,7 @@ impl LocalCluster {
 /// Waits until the catalog has registered the owner key, which the user's first command needs.
 async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
     let wait_for_registration = async {
-        while owner_key::is_pending(node) {
+        while owner_key::has_pending_key(node) {
             tokio::time::sleep(OWNER_KEY_POLL_INTERVAL).await;
         }
     };

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use meridian_files::{ReadAccess, replace_atomically};
 use meridian_node::config::{
     AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MAX_FOUNDERS, NodeConfig, NodeEntry,
-    NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection, WanTable,
+    NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection,
+    WanRoundTripTable,
 };
 use meridian_node::data_dir;
 use meridian_node::ports;
@@ -17,7 +18,8 @@ use super::error::io_error;
 use super::{DevError, DevOptions, security};
 
 const FILE: &str = "dev.json";
-/// Offsets of a node's other ports from its client port, when a base port is given.
+/// Offset of a node's peer port from its client port, when a base port is given. The next two constants do the same for
+/// the admin and Kafka ports.
 const PEER_PORT_OFFSET: u16 = 100;
 const ADMIN_PORT_OFFSET: u16 = 200;
 const KAFKA_PORT_OFFSET: u16 = 300;
@@ -31,7 +33,7 @@ pub struct ClusterPlan {
     pub regions: Vec<PlannedRegion>,
     pub nodes: Vec<PlannedNode>,
     /// Simulated round-trip times between regions.
-    pub wan: WanTable,
+    pub wan: WanRoundTripTable,
     /// Whether TLS and authentication are enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secure: bool,
@@ -41,7 +43,7 @@ pub struct ClusterPlan {
 
 /// A local cluster that is ready to be started.
 pub(super) struct PreparedCluster {
-    /// The plan, without removed nodes and with manually added ones.
+    /// The cluster's plan, updated to exclude removed nodes and to include manually added nodes.
     pub plan: ClusterPlan,
     /// One configuration per node of `plan`, in the same order.
     pub configs: Vec<NodeConfig>,
@@ -58,7 +60,7 @@ pub struct PlannedRegion {
     pub shards: u16,
 }
 
-/// A node of the plan.
+/// The planned identity and ports of one node of a development cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlannedNode {
@@ -124,15 +126,15 @@ impl ClusterPlan {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self::new(options)?,
             Err(error) => return Err(io_error(&file)(error)),
         };
-        if let Some(wan) = &options.wan {
+        if let Some(wan) = &options.wan_round_trips {
             plan.wan.clone_from(wan);
         }
         plan.secure |= options.secure;
-        if options.kafka {
+        if options.enable_kafka {
             plan.assign_kafka_ports(options.base_port)?;
         }
         let regions: Vec<_> = plan.regions.iter().map(|r| r.name.clone()).collect();
-        plan.wan.resolve(&regions)?;
+        plan.wan.resolve_round_trips(&regions)?;
         Ok(plan)
     }
 
@@ -163,7 +165,7 @@ impl ClusterPlan {
             cluster: ClusterUuid(uuid::Uuid::new_v4()),
             regions: Vec::new(),
             nodes: Vec::new(),
-            wan: WanTable::default(),
+            wan: WanRoundTripTable::default(),
             secure: false,
             formatted: false,
         };
@@ -221,32 +223,37 @@ impl ClusterPlan {
         let join_names = |names: &mut dyn Iterator<Item = &RegionName>| {
             names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
         };
-        let existing = join_names(&mut self.regions.iter().map(|r| &r.name));
-        if let Some(requested) = &options.regions {
-            let requested = join_names(&mut requested.iter());
-            if requested != existing {
+        let existing_region_names = join_names(&mut self.regions.iter().map(|r| &r.name));
+        if let Some(requested_regions) = &options.regions {
+            let requested_regions = join_names(&mut requested_regions.iter());
+            if requested_regions != existing_region_names {
                 return Err(DevError::RegionsMismatch {
                     dir: options.cluster_dir.clone(),
-                    existing,
-                    requested,
+                    existing: existing_region_names,
+                    requested: requested_regions,
                 });
             }
         }
-        if let Some(requested) = options.nodes_per_region {
+        if let Some(requested_regions) = options.nodes_per_region {
             for PlannedRegion { name, .. } in &self.regions {
-                let existing = self.nodes_in(name).count();
-                if existing != requested as usize {
+                let existing_region_names = self.nodes_in(name).count();
+                if existing_region_names != requested_regions as usize {
                     let (dir, region) = (options.cluster_dir.clone(), name.clone());
-                    return Err(DevError::NodeCountMismatch { dir, region, existing, requested });
+                    return Err(DevError::NodeCountMismatch {
+                        dir,
+                        region,
+                        existing: existing_region_names,
+                        requested: requested_regions,
+                    });
                 }
             }
         }
         match (options.base_port, self.nodes.first()) {
-            (Some(requested), Some(first_node)) if first_node.client_port != requested => {
+            (Some(requested_regions), Some(first_node)) if first_node.client_port != requested_regions => {
                 Err(DevError::BasePortMismatch {
                     dir: options.cluster_dir.clone(),
                     existing: first_node.client_port,
-                    requested,
+                    requested: requested_regions,
                 })
             }
             _ => Ok(()),
@@ -271,9 +278,10 @@ impl ClusterPlan {
     /// Saves the plan, writes each node's configuration and formats new data directories.
     ///
     /// # Errors
-    /// An edited configuration no longer matches the plan, or a formatted directory was lost.
+    /// Fails if a node's configuration was edited and no longer matches the plan, or if a data directory that was
+    /// formatted earlier is missing.
     pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
-        let is_removed = |node: &PlannedNode| data_dir::is_removed(&node.dir(cluster_dir));
+        let is_removed = |node: &PlannedNode| data_dir::has_removed_marker(&node.dir(cluster_dir));
         let mut active_plan = Self {
             nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(),
             ..self.clone()
@@ -292,7 +300,10 @@ impl ClusterPlan {
                 if !data_dir::is_formatted(config)? {
                     // Format without authentication, so that nodes do not each create an owner key. The cluster has
                     // one shared owner key.
-                    data_dir::format(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
+                    data_dir::format_data_dir(&NodeConfig {
+                        auth: AuthSection::default(),
+                        ..config.clone()
+                    })?;
                 }
             }
         }
@@ -306,7 +317,8 @@ impl ClusterPlan {
             self.save(cluster_dir)?;
         }
         for config in &configs {
-            // Reject a previously formatted directory that is now empty, before any node starts.
+            // Open the data directory only to check it, so that a directory that was formatted but is now empty is
+            // rejected before any node starts.
             drop(data_dir::DataDir::open(config)?);
         }
         configs.extend(added_nodes.into_iter().map(|(_, config)| config));
@@ -353,14 +365,14 @@ impl ClusterPlan {
         std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
         if !file.exists() {
             let config = self.build_config(node, &file);
-            config.check()?;
+            config.validate()?;
             write_config(&config)?;
             return Ok(config);
         }
         let mut config = NodeConfig::load(&file)?;
         let planned_config = self.build_config(node, &file);
-        // Allow the Kafka listener to be missing from either `node.toml` or the plan. `node.toml` lacks the listener
-        // if Kafka is being enabled now, and the plan lacks it if the user added it by hand.
+        // Compare the Kafka addresses only if both `node.toml` and the plan have one. `node.toml` has none if Kafka is
+        // being enabled now, and the plan has none if the user added the listener by hand.
         let kafka_addresses = [
             config.listen.kafka.or(planned_config.listen.kafka),
             planned_config.listen.kafka.or(config.listen.kafka),
@@ -391,7 +403,7 @@ impl ClusterPlan {
                 (planned_config.tls, planned_config.auth, planned_config.cluster);
         }
         if config != original_config {
-            config.check()?;
+            config.validate()?;
             write_config(&config)?;
         }
         Ok(config)
@@ -404,11 +416,12 @@ impl ClusterPlan {
             return Default::default();
         }
         let limits = LimitsSection {
-            index_memory_bytes: ByteSize::mib(16),
-            tail_bytes: ByteSize::mib(16),
+            index_memory_bytes: ByteSize::from_mib(16),
+            tail_bytes: ByteSize::from_mib(16),
             ..LimitsSection::default()
         };
-        let storage = StorageSection { file_bytes: ByteSize::mib(16), stock: 1, ..StorageSection::default() };
+        let storage =
+            StorageSection { file_bytes: ByteSize::from_mib(16), stock: 1, ..StorageSection::default() };
         (limits, storage, RuntimeSection { workers: 1 })
     }
 
@@ -471,7 +484,7 @@ impl ClusterPlan {
         let remedy = "--base-port with a new --data directory";
         for node in &self.nodes {
             for (listener, port) in node.ports() {
-                ports::check_free(port).map_err(|source| DevError::PortInUse {
+                ports::check_port_free(port).map_err(|source| DevError::PortInUse {
                     port,
                     listener,
                     node: node.name.clone(),

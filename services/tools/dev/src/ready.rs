@@ -7,12 +7,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns once `GET /readyz` answers 200.
 pub(super) async fn wait_until_ready(admin_port: u16) {
     while !is_ready(admin_port).await {
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        tokio::time::sleep(READINESS_PROBE_INTERVAL).await;
     }
 }
 

@@ -18,7 +18,8 @@ const CA_DIR: &str = "pki";
 const OWNER_KEY_FILE: &str = "owner.key";
 /// Directory of a node's certificates, relative to the node's directory.
 const CERTIFICATE_DIR: &str = "tls";
-/// Ten years, so that certificates never expire while a local cluster is in use.
+/// The validity period of a local cluster's certificates: ten years, so that they never expire while the cluster is in
+/// use.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The `[tls]` section for a node of a secure cluster.
@@ -31,8 +32,9 @@ pub(super) fn client_credential_paths() -> (PathBuf, PathBuf) {
     (Path::new(CA_DIR).join("ca.crt"), OWNER_KEY_FILE.into())
 }
 
-/// Creates any missing CA, certificates and owner API key. A new cluster always gets a new owner key, because it would
-/// not accept one left by an earlier cluster. Returns the CA certificate's path if a lost CA was replaced.
+/// Creates any missing CA, certificates and owner API key. Returns the CA certificate's path if a lost CA was replaced.
+///
+/// A new cluster always gets a new owner key, because a key left by an earlier cluster would be rejected.
 pub(super) fn provision_credentials(
     cluster_dir: &Path,
     nodes: &[NodeConfig],
@@ -73,8 +75,8 @@ fn node_name(node: &NodeConfig) -> NodeName {
     NodeName { cluster: node.cluster.uuid, node: node.node.id }
 }
 
-/// Whether the node has valid certificates of its own from the CA that it trusts. Revocation is ignored, so a revoked
-/// certificate is not replaced.
+/// Whether the node's client and peer certificates are valid and were issued by the CAs that the node trusts.
+/// Revocation is ignored, so a revoked certificate is not replaced.
 fn has_valid_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
     let resolve_path = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
@@ -85,7 +87,7 @@ fn has_valid_certificates(node: &NodeConfig) -> bool {
             ca: resolve_path(ca),
             crl: None,
         };
-        ServerTls::check(audience, files).is_ok()
+        ServerTls::check_files(audience, files).is_ok()
     };
     is_certificate_valid(ListenerAudience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)
         && is_certificate_valid(

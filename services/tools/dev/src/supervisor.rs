@@ -26,7 +26,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_RESPAWN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_RESPAWN_BACKOFF: Duration = Duration::from_secs(10);
 /// Uptime after which the restart backoff is reset.
-const STABLE_UPTIME: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 /// Maximum bytes from the end of a node's log to include in an error.
 const LOG_TAIL_BYTES: u64 = 2048;
 
@@ -36,7 +36,7 @@ pub(super) enum SupervisedNodeState {
     /// Started, not yet ready.
     Starting,
     Ready,
-    /// Not ready in time, still running.
+    /// The node did not become ready before the timeout, but its process is still running.
     NotReady,
     /// The node died. Holds the exit reason and the tail of its log.
     Dead(String, String),
@@ -62,7 +62,7 @@ pub(super) struct NodeSupervisor {
     pub cluster_dir: PathBuf,
     pub config: NodeConfig,
     pub launcher: Launcher,
-    pub respawn: bool,
+    pub should_respawn: bool,
     pub ready_timeout: Duration,
     pub cluster_file: Arc<ClusterFileWriter>,
     pub events: mpsc::UnboundedSender<DevEvent>,
@@ -135,7 +135,7 @@ impl RunningNode {
 impl NodeSupervisor {
     /// Runs the node and handles commands until it is stopped or the cluster is dropped.
     pub async fn run(mut self) {
-        let mut running_node = self.start_or_report();
+        let mut running_node = self.start_or_report_failure();
         let mut started_at = Instant::now();
         let mut ready_probe = Some(Box::pin(self.readiness_probe()));
         let mut ready_deadline = Some(started_at + self.ready_timeout);
@@ -147,7 +147,7 @@ impl NodeSupervisor {
                 reason = wait_for_exit(&mut running_node), if running_node.is_some() => exit_reason = Some(reason),
                 () = wait_for_deadline(respawn_at), if respawn_at.is_some() => {
                     respawn_at = None;
-                    running_node = self.start_or_report();
+                    running_node = self.start_or_report_failure();
                     started_at = Instant::now();
                     ready_probe = Some(Box::pin(self.readiness_probe()));
                     ready_deadline = Some(started_at + self.ready_timeout);
@@ -217,14 +217,14 @@ impl NodeSupervisor {
             if let Some(reason) = exit_reason {
                 running_node = None;
                 (ready_probe, ready_deadline) = (None, None);
-                if data_dir::is_removed(&self.config.data_dir()) {
+                if data_dir::has_removed_marker(&self.config.data_dir()) {
                     self.state.send_replace(SupervisedNodeState::Removed);
                     self.emit_event(DevEvent::Removed { node: self.node.name.clone() });
                     continue;
                 }
                 self.report_death(reason);
-                if self.respawn {
-                    if started_at.elapsed() > STABLE_UPTIME {
+                if self.should_respawn {
+                    if started_at.elapsed() > BACKOFF_RESET_UPTIME {
                         backoff = MIN_RESPAWN_BACKOFF;
                     }
                     respawn_at = Some(Instant::now() + backoff);
@@ -239,7 +239,7 @@ impl NodeSupervisor {
         ready::wait_until_ready(self.node.admin_port)
     }
 
-    fn start_or_report(&mut self) -> Option<RunningNode> {
+    fn start_or_report_failure(&mut self) -> Option<RunningNode> {
         self.start().map_err(|error| self.report_death(error.to_string())).ok()
     }
 
@@ -247,9 +247,9 @@ impl NodeSupervisor {
         self.log = None;
         let running_node = match self.launcher.clone() {
             Launcher::InProcess(serve) => {
-                let stop = CancellationToken::new();
-                let task = tokio::spawn(serve(self.config.clone(), stop.clone()));
-                RunningNode::Task { task, stop }
+                let stop_token = CancellationToken::new();
+                let task = tokio::spawn(serve(self.config.clone(), stop_token.clone()));
+                RunningNode::Task { task, stop: stop_token }
             }
             Launcher::Processes { exe } => {
                 let mut child = self.spawn(&exe)?;
@@ -289,10 +289,13 @@ impl NodeSupervisor {
     }
 
     fn report_death(&self, reason: String) {
-        let log =
-            self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
-        let detailed_reason = last_error(&log).map(|line| format!("{reason}; last error: {line}"));
-        self.state.send_replace(SupervisedNodeState::Dead(reason.clone(), log));
+        let log_tail = self
+            .log
+            .as_ref()
+            .map(|log_tail| read_tail(&log_tail.file, log_tail.start_byte_offset))
+            .unwrap_or_default();
+        let detailed_reason = last_error(&log_tail).map(|line| format!("{reason}; last error: {line}"));
+        self.state.send_replace(SupervisedNodeState::Dead(reason.clone(), log_tail));
         self.emit_event(DevEvent::Died {
             node: self.node.name.clone(),
             reason: detailed_reason.unwrap_or(reason),

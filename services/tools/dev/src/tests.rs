@@ -15,7 +15,7 @@ use super::*;
 /// A node that serves only `/readyz`. It exits when cancelled, or when a file named `die` appears in its directory.
 async fn fake_node(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
     let listener = TcpListener::bind(config.listen.admin).await?;
-    // Simulate the catalog registering the owner key.
+    // Simulate the catalog's registration of the owner's API key, by deleting the file that marks the key as pending.
     let _ = std::fs::remove_file(config.data_dir().join("owner.key.waiting"));
     loop {
         tokio::select! {
@@ -50,7 +50,8 @@ fn write_script(path: &Path, text: &str) {
     assert!(std::process::Command::new("sh").args(shell_args).status().unwrap().success());
 }
 
-/// Launches this test binary as a node: `serve --config X` runs only the test `as_a_process`.
+/// Returns a launcher that starts this test binary in place of `meridian serve --config X`. The binary then runs only
+/// the test `as_a_process`, which acts as the node.
 fn process_launcher(dir: &Path) -> Launcher {
     let exe = dir.join("fake-meridian");
     let test_binary = std::env::current_exe().unwrap();
@@ -69,10 +70,10 @@ async fn as_a_process() {
     let config = NodeConfig::load(Path::new(&config)).unwrap();
     let stop = CancellationToken::new();
     let mut sigterm = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
-    let stop_on_sigterm = stop.clone();
+    let stop_token = stop.clone();
     tokio::spawn(async move {
         sigterm.recv().await;
-        stop_on_sigterm.cancel();
+        stop_token.cancel();
     });
     // Stop when stdin closes, like `--until-stdin-ends`.
     let stop_on_stdin_close = stop.clone();
@@ -118,8 +119,8 @@ async fn wait_for_event(events: &mut DevEventReceiver, predicate: impl Fn(&DevEv
 #[tokio::test]
 async fn second_run_resumes_same_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let wan: WanTable = "us-eu=80ms".parse().unwrap();
-    let dev_options = DevOptions { wan: Some(wan.clone()), ..test_options(dir.path()) };
+    let wan: WanRoundTripTable = "us-eu=80ms".parse().unwrap();
+    let dev_options = DevOptions { wan_round_trips: Some(wan.clone()), ..test_options(dir.path()) };
     let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     let first_plan = local_cluster.plan().clone();
     assert_eq!(ClusterFile::read(local_cluster.cluster_file_path()).unwrap(), local_cluster.cluster_file());
@@ -145,7 +146,8 @@ async fn second_run_resumes_same_cluster() {
     assert_eq!(NodeConfig::load(&file).unwrap().limits.subscribers, 7);
 
     // Round-trip times may be changed on a later run.
-    let dev_options = DevOptions { wan: Some("us-ap=150ms".parse().unwrap()), ..test_options(dir.path()) };
+    let dev_options =
+        DevOptions { wan_round_trips: Some("us-ap=150ms".parse().unwrap()), ..test_options(dir.path()) };
     let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     local_cluster.stop().await;
     let config = NodeConfig::load(&file).unwrap();
@@ -156,9 +158,9 @@ async fn second_run_resumes_same_cluster() {
 #[tokio::test]
 async fn kafka_listeners_stay_enabled() {
     let dir = tempfile::tempdir().unwrap();
-    let run_once = async |kafka| {
+    let run_cluster_once = async |enable_kafka| {
         let dev_options = DevOptions {
-            kafka,
+            enable_kafka,
             regions: region_names(&["us"]),
             nodes_per_region: Some(2),
             ..test_options(dir.path())
@@ -170,37 +172,40 @@ async fn kafka_listeners_stay_enabled() {
         (plan, nodes.into_iter().map(|node| node.kafka).collect::<Vec<_>>())
     };
     let config = || NodeConfig::load(&dir.path().join("us-2/node.toml")).unwrap();
-    assert_eq!(run_once(false).await.1, [None, None]);
+    assert_eq!(run_cluster_once(false).await.1, [None, None]);
     assert_eq!(config().listen.kafka, None);
-    let (plan, addresses) = run_once(true).await;
+    let (plan, addresses) = run_cluster_once(true).await;
     let mut ports: Vec<u16> =
         plan.nodes.iter().flat_map(|node| [node.client_port, node.kafka_port.unwrap()]).collect();
     ports.sort_unstable();
     ports.dedup();
     assert_eq!(ports.len(), 4, "each has its own");
     assert_eq!(config().listen.kafka.map(|address| address.to_string()), addresses[1]);
-    assert_eq!(run_once(false).await, (plan, addresses), "the plan and addresses are unchanged");
+    assert_eq!(run_cluster_once(false).await, (plan, addresses), "the plan and addresses are unchanged");
 }
 
 #[tokio::test]
 async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
     let (original_dir, moved_dir) = (dir.path().join("first"), dir.path().join("second"));
-    let run_with_events = async |cluster_dir: &Path, secure| {
-        let dev_options =
-            DevOptions { secure, regions: region_names(&["us", "eu"]), ..test_options(cluster_dir) };
+    let run_with_events = async |cluster_dir: &Path, secure_cluster| {
+        let dev_options = DevOptions {
+            secure: secure_cluster,
+            regions: region_names(&["us", "eu"]),
+            ..test_options(cluster_dir)
+        };
         let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let cluster = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
         local_cluster.stop().await;
-        let mut ca_recreated = false;
+        let mut was_ca_recreated = false;
         while let Ok(event) = events.try_recv() {
-            ca_recreated |= matches!(event, DevEvent::CaRecreated { .. });
+            was_ca_recreated |= matches!(event, DevEvent::CaRecreated { .. });
         }
-        (cluster, ca_recreated)
+        (cluster, was_ca_recreated)
     };
-    let run_once = async |cluster_dir: &Path, secure| {
-        let (cluster, ca_recreated) = run_with_events(cluster_dir, secure).await;
-        assert!(!ca_recreated, "nobody relied on another CA");
+    let run_once = async |cluster_dir: &Path, secure_cluster| {
+        let (cluster, was_ca_recreated) = run_with_events(cluster_dir, secure_cluster).await;
+        assert!(!was_ca_recreated, "nobody relied on another CA");
         cluster
     };
     let config =
@@ -214,11 +219,11 @@ async fn secure_cluster_stays_secure_after_move() {
     assert!(!text.contains("secure"), "a version that does not know the word reads it: {text}");
 
     // A plaintext cluster can be made secure.
-    let secure = run_once(&original_dir, true).await;
+    let secure_cluster = run_once(&original_dir, true).await;
     let node = config(&original_dir, "eu-1");
     assert!(node.auth.required && node.tls.requires_tls("client") && node.tls.requires_tls("peer"));
-    assert!(secure.regions[1].nodes[0].endpoint.starts_with("https://127.0.0.1:"));
-    for file in [&secure.tls_ca, &secure.api_key_file] {
+    assert!(secure_cluster.regions[1].nodes[0].endpoint.starts_with("https://127.0.0.1:"));
+    for file in [&secure_cluster.tls_ca, &secure_cluster.api_key_file] {
         assert!(original_dir.join(file.as_ref().unwrap()).is_file() && file.as_ref().unwrap().is_relative());
     }
 
@@ -226,7 +231,7 @@ async fn secure_cluster_stays_secure_after_move() {
         (read_file_bytes(&original_dir, "pki/ca.crt"), read_file_bytes(&original_dir, "owner.key"));
     std::fs::rename(&original_dir, &moved_dir).unwrap();
     std::fs::remove_dir_all(moved_dir.join("us-1/tls")).unwrap();
-    assert_eq!(run_once(&moved_dir, false).await.tls_ca, secure.tls_ca);
+    assert_eq!(run_once(&moved_dir, false).await.tls_ca, secure_cluster.tls_ca);
     assert_eq!(
         (read_file_bytes(&moved_dir, "pki/ca.crt"), read_file_bytes(&moved_dir, "owner.key")),
         (ca.clone(), key.clone())
@@ -282,12 +287,12 @@ async fn rejects_single_node_data_directory() {
 #[tokio::test]
 async fn resumes_after_node_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    let dev_options = || DevOptions {
+    let make_dev_options = || DevOptions {
         regions: region_names(&["us"]),
         nodes_per_region: Some(3),
         ..test_options(dir.path())
     };
-    let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
+    let (local_cluster, _events) = start_cluster(make_dev_options(), in_process_launcher()).await.unwrap();
     let [first_config, second_config] =
         [1, 2].map(|node| NodeConfig::load(&dir.path().join(format!("us-{node}/node.toml"))).unwrap());
     local_cluster.stop().await;
@@ -305,9 +310,9 @@ async fn resumes_after_node_replacement() {
     added_config.node.advertise_client = Some(format!("http://{}", listen_addresses[0]));
     std::fs::create_dir(dir.path().join("spare")).unwrap();
     std::fs::write(&added_config.file, added_config.to_toml().unwrap()).unwrap();
-    meridian_node::data_dir::format(&added_config).unwrap();
+    meridian_node::data_dir::format_data_dir(&added_config).unwrap();
 
-    let (local_cluster, mut events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) = start_cluster(make_dev_options(), in_process_launcher()).await.unwrap();
     let names: Vec<&str> = local_cluster.plan().nodes.iter().map(|node| node.name.as_str()).collect();
     assert_eq!(names, ["us-2", "us-3", "spare"]);
     local_cluster.wait_ready("spare", Duration::from_secs(20)).await.unwrap();
@@ -341,8 +346,10 @@ async fn rejects_invalid_options_with_specific_errors() {
         start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..default_options() }).await;
     assert!(duplicate_region_error.contains("us is listed twice"), "{duplicate_region_error}");
     assert!(start_error(DevOptions { base_port: Some(65_400), ..default_options() }).await.contains("65602"));
-    let wan = start_error(DevOptions { wan: Some("us-mars=1s".parse().unwrap()), ..default_options() }).await;
-    assert!(wan.contains("--wan") && wan.contains("us-mars"), "{wan}");
+    let wan_error =
+        start_error(DevOptions { wan_round_trips: Some("us-mars=1s".parse().unwrap()), ..default_options() })
+            .await;
+    assert!(wan_error.contains("--wan") && wan_error.contains("us-mars"), "{wan_error}");
     assert!(!dir.path().join("dev.json").exists(), "a rejected start writes no plan");
 
     let (local_cluster, _events) = start_cluster(default_options(), in_process_launcher()).await.unwrap();
@@ -377,11 +384,14 @@ async fn rejects_invalid_options_with_specific_errors() {
 #[tokio::test]
 async fn starts_requested_nodes_per_region() {
     let dir = tempfile::tempdir().unwrap();
-    let dev_options = || DevOptions { regions: region_names(&["us", "eu"]), ..test_options(dir.path()) };
-    let (local_cluster, mut events) =
-        start_cluster(DevOptions { nodes_per_region: Some(3), ..dev_options() }, in_process_launcher())
-            .await
-            .unwrap();
+    let two_region_options =
+        || DevOptions { regions: region_names(&["us", "eu"]), ..test_options(dir.path()) };
+    let (local_cluster, mut events) = start_cluster(
+        DevOptions { nodes_per_region: Some(3), ..two_region_options() },
+        in_process_launcher(),
+    )
+    .await
+    .unwrap();
     while let Ok(event) = events.try_recv() {
         assert!(!matches!(event, DevEvent::NoFaultTolerance { .. }), "{event}");
     }
@@ -416,13 +426,13 @@ async fn starts_requested_nodes_per_region() {
             assert_eq!((config.node.id, config.region_peer_count()), (node.id, 2));
             assert_eq!(config.cluster.nodes.len(), 6);
             assert_eq!(config.runtime.workers, 1);
-            assert_eq!(config.limits.index_memory_bytes, ByteSize::mib(16));
-            assert_eq!(config.limits.tail_bytes, ByteSize::mib(16));
-            assert_eq!((config.storage.file_bytes, config.storage.stock), (ByteSize::mib(16), 1));
+            assert_eq!(config.limits.index_memory_bytes, ByteSize::from_mib(16));
+            assert_eq!(config.limits.tail_bytes, ByteSize::from_mib(16));
+            assert_eq!((config.storage.file_bytes, config.storage.stock), (ByteSize::from_mib(16), 1));
         }
     }
 
-    // The cluster survives the death of a node.
+    // Make a fake node exit by creating its `die` file, and check that the cluster survives.
     std::fs::write(dir.path().join("us-2/die"), "").unwrap();
     let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
     assert_eq!(death_event, DevEvent::Died { node: "us-2".into(), reason: "told to die".into() });
@@ -431,13 +441,15 @@ async fn starts_requested_nodes_per_region() {
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
     local_cluster.stop().await;
 
-    let mismatch_error =
-        start_cluster(DevOptions { nodes_per_region: Some(1), ..dev_options() }, in_process_launcher())
-            .await
-            .unwrap_err()
-            .to_string();
+    let mismatch_error = start_cluster(
+        DevOptions { nodes_per_region: Some(1), ..two_region_options() },
+        in_process_launcher(),
+    )
+    .await
+    .unwrap_err()
+    .to_string();
     assert!(mismatch_error.contains("node count is 3 in region us, not 1"), "{mismatch_error}");
-    let (local_cluster, _events) = start_cluster(dev_options(), in_process_launcher()).await.unwrap();
+    let (local_cluster, _events) = start_cluster(two_region_options(), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &plan, "the existing plan is reused");
     local_cluster.stop().await;
 }
@@ -531,8 +543,8 @@ async fn kills_restarts_and_stops_processes() {
     let dev_options = DevOptions { regions: region_names(&["us", "eu"]), ..test_options(&cluster_dir) };
     let (local_cluster, mut events) = start_cluster(dev_options, process_launcher(dir.path())).await.unwrap();
     let file_before_kill = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
-    let pids = |file: &ClusterFile| [file.regions[0].nodes[0].pid, file.regions[1].nodes[0].pid];
-    assert!(!pids(&file_before_kill).contains(&std::process::id()));
+    let node_pids_of = |file: &ClusterFile| [file.regions[0].nodes[0].pid, file.regions[1].nodes[0].pid];
+    assert!(!node_pids_of(&file_before_kill).contains(&std::process::id()));
 
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(events.try_recv().is_ok_and(|e| matches!(e, DevEvent::Started { .. })));
@@ -545,12 +557,12 @@ async fn kills_restarts_and_stops_processes() {
     local_cluster.start_node("us-1").await.unwrap();
     local_cluster.wait_ready("us-1", Duration::from_secs(20)).await.unwrap();
     let file_after_restart = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
-    assert_ne!(pids(&file_after_restart)[0], pids(&file_before_kill)[0]);
-    assert_eq!(pids(&file_after_restart)[1], pids(&file_before_kill)[1]);
+    assert_ne!(node_pids_of(&file_after_restart)[0], node_pids_of(&file_before_kill)[0]);
+    assert_eq!(node_pids_of(&file_after_restart)[1], node_pids_of(&file_before_kill)[1]);
 
     local_cluster.stop().await;
     assert!(cluster_dir.join("us-1/drained").exists() && cluster_dir.join("eu-1/drained").exists());
-    for pid in pids(&file_after_restart) {
+    for pid in node_pids_of(&file_after_restart) {
         let signal_result = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid as i32), None);
         assert!(signal_result.is_err(), "process {pid} is left");
     }
@@ -566,14 +578,14 @@ async fn kills_and_restarts_node_by_name() {
         ..test_options(&cluster_dir)
     };
     let (local_cluster, mut events) = start_cluster(dev_options, process_launcher(dir.path())).await.unwrap();
-    let pids = || {
+    let read_node_pids = || {
         ClusterFile::read(local_cluster.cluster_file_path()).unwrap().regions[0]
             .nodes
             .iter()
             .map(|n| n.pid)
             .collect()
     };
-    let pids_before: Vec<u32> = pids();
+    let pids_before: Vec<u32> = read_node_pids();
     local_cluster.kill("us-2").await.unwrap();
     let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
     assert!(matches!(&death_event, DevEvent::Died { node, .. } if node == "us-2"), "{death_event}");
@@ -583,9 +595,9 @@ async fn kills_and_restarts_node_by_name() {
     );
     local_cluster.start_node("us-2").await.unwrap();
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
-    let pids_after: Vec<u32> = pids();
-    assert_eq!((pids_after[0], pids_after[2]), (pids_before[0], pids_before[2]));
-    assert_ne!(pids_after[1], pids_before[1]);
+    let pids_after_restart: Vec<u32> = read_node_pids();
+    assert_eq!((pids_after_restart[0], pids_after_restart[2]), (pids_before[0], pids_before[2]));
+    assert_ne!(pids_after_restart[1], pids_before[1]);
     while let Ok(event) = events.try_recv() {
         assert!(!matches!(event, DevEvent::Died { .. }), "{event}");
     }

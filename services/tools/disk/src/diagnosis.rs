@@ -12,7 +12,7 @@ use meridian_terminal::output::Page;
 use meridian_types::{ShardId, listed};
 use serde::Serialize;
 
-use super::names::DiskNames;
+use super::names::RegionAndStreamNames;
 use crate::inspect::{
     Damage, DamageKind, DataDirContents, DataDirInspector, IdentityError, OpenPlan, SealedFilesReport,
     StoreError, StoredVolume, VolumeError,
@@ -35,7 +35,7 @@ const MIN_FREE_BYTES: u64 = 32 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
-    /// For information only.
+    /// The finding is informational and needs no action.
     Ok,
     /// An operator should investigate.
     Warning,
@@ -73,7 +73,7 @@ pub fn diagnose(
     data_dir: &DataDirInspector,
     contents: &DataDirContents,
     config: Option<&NodeConfig>,
-    names: &DiskNames,
+    names: &RegionAndStreamNames,
 ) -> Report {
     let mut findings = Findings::default();
     findings.check_data_dir(data_dir, config);
@@ -103,7 +103,7 @@ pub fn diagnose(
 }
 
 /// Diagnoses the disk of a running node, from its completed writes only.
-pub fn diagnose_running(
+pub fn diagnose_running_node(
     data_dir: &DataDirInspector,
     sealed_files: &Result<SealedFilesReport, VolumeError>,
     config: Option<&NodeConfig>,
@@ -225,7 +225,7 @@ impl Findings {
         self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
     }
 
-    fn check_volume(&mut self, volume: &StoredVolume, names: &DiskNames) {
+    fn check_volume(&mut self, volume: &StoredVolume, names: &RegionAndStreamNames) {
         for damage in &volume.full_recovery.damage {
             if let Some(message) = describe_missing_files(volume, damage) {
                 let advice = "Restore the missing files before the next start. Otherwise the node starts without the \
@@ -281,10 +281,12 @@ impl Findings {
         }
     }
 
-    fn check_shards(&mut self, open_plans: &BTreeMap<ShardId, OpenPlan>, names: &DiskNames) {
-        let named_shards =
+    fn check_shards(&mut self, open_plans: &BTreeMap<ShardId, OpenPlan>, names: &RegionAndStreamNames) {
+        let plans_with_shard_names =
             || open_plans.iter().map(|(shard, open_plan)| (names.format_shard(*shard), open_plan));
-        for (shard, open_plan) in named_shards().filter(|(_, open_plan)| !open_plan.damaged_seqs.is_empty()) {
+        for (shard, open_plan) in
+            plans_with_shard_names().filter(|(_, open_plan)| !open_plan.damaged_seqs.is_empty())
+        {
             let damaged_ranges =
                 open_plan.damaged_seqs.iter().map(|range| format_range(*range.start(), *range.end()));
             let message = format!("shard {shard} has missing or damaged frames: {}", listed(damaged_ranges));
@@ -292,7 +294,7 @@ impl Findings {
              another replica or region";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
-        for (shard, open_plan) in named_shards() {
+        for (shard, open_plan) in plans_with_shard_names() {
             if let Some(first_missing_seq) = open_plan.doubt_from {
                 let reason = open_plan.damage_reason.unwrap_or_default();
                 let message =
@@ -302,7 +304,7 @@ impl Findings {
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
-        for (shard, open_plan) in named_shards()
+        for (shard, open_plan) in plans_with_shard_names()
             .filter(|(_, open_plan)| open_plan.promise_maybe_lost && open_plan.doubt_from.is_none())
         {
             let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
@@ -323,27 +325,27 @@ impl Report {
     pub fn render(&self) -> Page {
         let mut page = Page::default();
         // Print advice that applies to several findings only once.
-        let same_advice = |previous: &Finding, next: &Finding| {
+        let has_same_advice = |previous: &Finding, next: &Finding| {
             (previous.verdict, previous.advice, previous.manual) == (next.verdict, next.advice, next.manual)
         };
-        for same_advice in self.findings.chunk_by(same_advice) {
-            for finding in same_advice.iter().take(MAX_FINDINGS_PER_ADVICE) {
-                page.line(format_args!("{}{}", verdict_label(finding.verdict), finding.found));
+        for group in self.findings.chunk_by(has_same_advice) {
+            for finding in group.iter().take(MAX_FINDINGS_PER_ADVICE) {
+                page.print_line(format_args!("{}{}", verdict_label(finding.verdict), finding.found));
             }
-            if same_advice.len() > MAX_FINDINGS_PER_ADVICE {
-                page.line(format_args!(
+            if group.len() > MAX_FINDINGS_PER_ADVICE {
+                page.print_line(format_args!(
                     "{:LABEL_WIDTH$}and {} more; use --json to list all",
                     "",
-                    same_advice.len() - MAX_FINDINGS_PER_ADVICE
+                    group.len() - MAX_FINDINGS_PER_ADVICE
                 ));
             }
-            if let Some(Finding { advice, manual: Some(manual), .. }) = same_advice.first() {
+            if let Some(Finding { advice, manual: Some(manual), .. }) = group.first() {
                 let advice =
                     if advice.is_empty() { format!("See {manual}") } else { format!("{advice} ({manual})") };
-                page.line(format_args!("{:LABEL_WIDTH$}{advice}", ""));
+                page.print_line(format_args!("{:LABEL_WIDTH$}{advice}", ""));
             }
         }
-        page.line(match (self.verdict, &self.running) {
+        page.print_line(match (self.verdict, &self.running) {
             (Verdict::Ok | Verdict::Warning, None) => "all data is intact; the node can start with this disk",
             (Verdict::Problem, None) => {
                 "the node can start with this disk; damaged data will be repaired from other nodes"
@@ -360,10 +362,14 @@ impl Report {
 /// other damage.
 fn describe_missing_files(volume: &StoredVolume, damage: &Damage) -> Option<String> {
     let DamageKind::Rounds { first, last } = damage.kind else { return None };
-    let files = volume.contents.missing_files(first, last);
-    (!files.is_empty()).then(|| {
+    let missing_file_ranges = volume.contents.missing_files(first, last);
+    (!missing_file_ranges.is_empty()).then(|| {
         let rounds_noun = if first == last { "round" } else { "rounds" };
-        format!("missing: {}, with {rounds_noun} {}", format_files(&files), format_range(first, last))
+        format!(
+            "missing: {}, with {rounds_noun} {}",
+            format_files(&missing_file_ranges),
+            format_range(first, last)
+        )
     })
 }
 
@@ -395,7 +401,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manual_links_resolve() {
+    fn links_to_manual_resolve() {
         let repo_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
         for manual in [
             STARTUP_MANUAL_LINK,
@@ -443,8 +449,8 @@ mod tests {
         let report =
             Report { node: 1, running: None, starts: Some(true), verdict: Verdict::Problem, findings };
         let page = report.render();
-        assert_eq!(page.text().lines().count(), MAX_FINDINGS_PER_ADVICE + 3, "{}", page.text());
-        assert!(page.text().contains(
+        assert_eq!(page.print_text().lines().count(), MAX_FINDINGS_PER_ADVICE + 3, "{}", page.print_text());
+        assert!(page.print_text().contains(
             "and 2 more; use --json to list all\n         Replace it (docs/operate/failures.md#data-is-damaged)\n"
         ));
         assert!(!report.is_healthy());

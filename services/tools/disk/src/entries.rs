@@ -9,7 +9,7 @@ use meridian_terminal::{human, output, timestamp};
 use meridian_types::{ShardId, listed};
 use serde_json::{Value, json};
 
-use super::names::DiskNames;
+use super::names::RegionAndStreamNames;
 use crate::inspect::{DataDirInspector, ScannedEntry, ScannedRound, VolumeRecord, list_files, scan_file};
 
 /// Options that select the rounds and entries to show.
@@ -29,7 +29,7 @@ pub struct EntryFilter {
 
 impl EntryFilter {
     /// Returns whether any filter option was given.
-    pub fn is_set(&self) -> bool {
+    pub fn has_any_option(&self) -> bool {
         self.file.is_some() || self.round.is_some() || self.shard.is_some()
     }
 }
@@ -38,17 +38,17 @@ impl EntryFilter {
 pub fn print_write_rounds(
     data_dir: &DataDirInspector,
     filter: &EntryFilter,
-    names: &DiskNames,
+    names: &RegionAndStreamNames,
     is_json: bool,
 ) -> Outcome {
     let to_read_failure = |error: std::io::Error| Failure {
-        exit: Exit::CheckFailed,
+        exit_code: Exit::CheckFailed,
         message: format!("cannot read the volume in {}: {error}", data_dir.root.display()),
     };
     let shard = filter.shard.as_deref().map(|text| names.parse_shard(text)).transpose()?;
     let file_numbers = list_files(data_dir.volume()).map_err(to_read_failure)?;
     if let Some(file) = filter.file.filter(|file| !file_numbers.contains(file)) {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "the volume has no file {file}; its files are: {}",
             listed(file_numbers.iter().map(u64::to_string))
         )));
@@ -68,9 +68,9 @@ pub fn print_write_rounds(
             }
             has_matches = true;
             if is_json {
-                output::json(&round_to_json(file, round, &entries, names))?;
+                output::print_json(&round_to_json(file, round, &entries, names))?;
             } else {
-                output::text(render_write_round(file, round, &entries, names).text())?;
+                output::print_text(render_write_round(file, round, &entries, names).print_text())?;
             }
         }
     }
@@ -84,11 +84,16 @@ fn shard_entries(round: &ScannedRound, shard: Option<ShardId>) -> Vec<&ScannedEn
     round.entries.iter().filter(|entry| shard.is_none_or(|shard| entry.shard() == shard)).collect()
 }
 
-fn render_write_round(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Page {
+fn render_write_round(
+    file: u64,
+    round: &ScannedRound,
+    entries: &[&ScannedEntry],
+    names: &RegionAndStreamNames,
+) -> Page {
     let header = &round.header;
     let mut page = Page::default();
     let damaged_label = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
-    page.line(format_args!(
+    page.print_line(format_args!(
         "round {} in file {file} at byte {}: {}, {}{damaged_label}",
         header.round_number,
         header.byte_offset,
@@ -96,20 +101,20 @@ fn render_write_round(file: u64, round: &ScannedRound, entries: &[&ScannedEntry]
         human::bytes(u64::from(header.body_len))
     ));
     for entry in entries {
-        page.line(format_args!("  {}", format_entry(entry, names)));
+        page.print_line(format_args!("  {}", format_entry(entry, names)));
     }
     if round.unreadable_entries() > 0 {
-        page.line(format_args!("  {} unreadable", format_entry_count(round.unreadable_entries())));
+        page.print_line(format_args!("  {} unreadable", format_entry_count(round.unreadable_entries())));
     }
     page
 }
 
 fn format_entry_count(count: u64) -> String {
-    if count == 1 { "1 entry".to_owned() } else { format!("{} entries", human::count(count)) }
+    if count == 1 { "1 entry".to_owned() } else { format!("{} entries", human::format_count(count)) }
 }
 
 /// Formats an entry as one line.
-fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
+fn format_entry(entry: &ScannedEntry, names: &RegionAndStreamNames) -> String {
     let shard = names.format_shard(entry.shard());
     match entry {
         ScannedEntry::Frame { header, location, is_moved, is_intact } => {
@@ -155,7 +160,12 @@ fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
     }
 }
 
-fn round_to_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Value {
+fn round_to_json(
+    file: u64,
+    round: &ScannedRound,
+    entries: &[&ScannedEntry],
+    names: &RegionAndStreamNames,
+) -> Value {
     json!({
         "file": file,
         "round": round.header.round_number,
@@ -167,7 +177,7 @@ fn round_to_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], nam
     })
 }
 
-fn entry_to_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
+fn entry_to_json(entry: &ScannedEntry, names: &RegionAndStreamNames) -> Value {
     let shard = names.format_shard(entry.shard());
     match entry {
         ScannedEntry::Frame { header, location, is_moved, is_intact } => json!({

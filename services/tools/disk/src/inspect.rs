@@ -41,7 +41,7 @@ const READ_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub enum InspectError {
     #[error("directory {} does not exist", .0.display())]
     NotFound(PathBuf),
-    /// The directory contains several nodes' directories.
+    /// The path is the parent of several nodes' data directories, not a data directory itself.
     #[error("{} contains several nodes; pass the directory of one of them: {}", dir.display(), nodes.join(", "))]
     SeveralNodes {
         dir: PathBuf,
@@ -104,9 +104,11 @@ pub struct DataDirContents {
     pub index: Result<StoredIndex, IndexError>,
     /// Raft groups that the node had joined but whose data is missing.
     pub lost_parts: Vec<LostSubdirectory>,
-    /// The stored catalog, or `None` if there is none. Startup then creates one, unless it is listed in `lost_parts`.
+    /// The stored catalog, or `None` if there is none. Startup creates a missing catalog, unless `lost_parts` lists the
+    /// catalog as lost.
     pub catalog: Result<Option<StoredGroup<Catalog>>, StoreError>,
-    /// The stored placement, or `None` if there is none. Startup then creates one, unless it is listed in `lost_parts`.
+    /// The stored placement, or `None` if there is none. Startup creates a missing placement store, unless `lost_parts`
+    /// lists that store as lost.
     pub placement: Result<Option<StoredGroup<Placement>>, StoreError>,
     pub volume: Result<StoredVolume, VolumeError>,
     /// The state in which startup would open each shard.
@@ -117,7 +119,8 @@ impl DataDirInspector {
     /// Opens a data directory for inspection.
     ///
     /// # Errors
-    /// See [`InspectError`].
+    /// Fails with an [`InspectError`] if `root` is missing, unreadable or not a data directory, or if its volume is
+    /// missing.
     pub fn open(root: &Path) -> Result<Self, InspectError> {
         let to_io_error = |source| InspectError::Io { path: root.to_owned(), source };
         let layout = DataDirLayout::new(root.to_owned());
@@ -136,8 +139,8 @@ impl DataDirInspector {
         };
         Ok(Self {
             root: root.to_owned(),
-            lock_holder: lock_holder(root)?,
-            is_removed: data_dir::is_removed(root),
+            lock_holder: find_lock_holder(root)?,
+            is_removed: data_dir::has_removed_marker(root),
             identity,
             last_boot: DiskIdentity::last_boot(&volume),
             disk_usage,
@@ -160,7 +163,7 @@ impl DataDirInspector {
     ///
     /// # Errors
     /// The directory or its lock cannot be checked.
-    pub fn read(&mut self, on_progress: &dyn Fn(u64)) -> Result<DataDirContents, InspectError> {
+    pub fn read_contents(&mut self, on_progress: &dyn Fn(u64)) -> Result<DataDirContents, InspectError> {
         // Read the index before the volume. Otherwise the index could refer to writes made after the volume was read.
         let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
@@ -168,23 +171,24 @@ impl DataDirInspector {
         let local_region = catalog
             .as_ref()
             .ok()
-            .and_then(|catalog| local_origin(&catalog.as_ref()?.machine, &self.identity));
+            .and_then(|catalog| local_origin(&catalog.as_ref()?.state_machine, &self.identity));
         let incarnation = local_region.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
         let placement = self.read_raft_group(&self.layout.placement_dir(incarnation));
-        // Without a usable index, read the whole volume, as startup does after a damaged index is removed.
+        // If the index is unusable, substitute an empty one so that the whole volume is read. A node does the same at
+        // startup after its damaged index is removed.
         let empty_index = StoredIndex::default();
         let stored_index = index.as_ref().unwrap_or(&empty_index);
         let volume = self.read_with_retry(
             || StoredVolume::read(&self.volume, stored_index, on_progress),
             |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
         );
-        let open_plans = volume
+        let shard_open_plans = volume
             .as_ref()
             .map(|volume| plan_shard_opens(volume, stored_index, local_region))
             .unwrap_or_default();
         // Check the lock again, because the node may have started during the read.
-        self.lock_holder = self.lock_holder.take().or(lock_holder(&self.root)?);
-        Ok(DataDirContents { index, lost_parts, catalog, placement, volume, open_plans })
+        self.lock_holder = self.lock_holder.take().or(find_lock_holder(&self.root)?);
+        Ok(DataDirContents { index, lost_parts, catalog, placement, volume, open_plans: shard_open_plans })
     }
 
     fn lost_raft_groups(
@@ -197,7 +201,7 @@ impl DataDirInspector {
         // An empty catalog counts as lost if the node has joined a cluster. An earlier start may have created the
         // empty catalog after the real one went missing.
         let is_catalog_empty = catalog.as_ref().is_ok_and(|stored_catalog| {
-            stored_catalog.as_ref().is_none_or(|group| group.applied_entries == 0)
+            stored_catalog.as_ref().is_none_or(|group| group.applied_entry_count == 0)
         });
         if is_catalog_empty
             && !lost_group_dirs.contains(&LostSubdirectory::Catalog)
@@ -209,8 +213,8 @@ impl DataDirInspector {
     }
 
     fn read_raft_group<M: StateMachine>(&self, dir: &Path) -> Result<Option<StoredGroup<M>>, StoreError> {
-        let read = || StoredGroup::read(dir, self.identity.node, self.identity.disk);
-        self.read_with_retry(read, Result::is_ok)
+        let read_group = || StoredGroup::read(dir, self.identity.node, self.identity.disk);
+        self.read_with_retry(read_group, Result::is_ok)
     }
 
     /// Retries `read` while a node is running, because files may be deleted or half written during the read. Real
@@ -326,7 +330,7 @@ fn missing_volume_error(root: &Path) -> InspectError {
     }
 }
 
-fn lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
+fn find_lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
     data_dir::lock_holder(root).map_err(|error| match error {
         LockError::Io { dir, source } if source.kind() == io::ErrorKind::PermissionDenied => {
             InspectError::PermissionDenied(dir)
@@ -347,7 +351,8 @@ fn local_origin(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u
     Some((region.origin(), region.shard_count))
 }
 
-/// Computes how startup would open each local shard and each shard known to the volume or index.
+/// Computes how a starting node would open each shard. Covers the shards of `local_region` and every shard found in the
+/// volume or the index.
 fn plan_shard_opens(
     volume: &StoredVolume,
     index: &StoredIndex,
@@ -362,7 +367,7 @@ fn plan_shard_opens(
         .chain(index.applied_marks.keys().copied())
         .chain(recovery.promises.keys().copied())
         .collect();
-    let plan_open = |shard: ShardId| {
+    let plan_shard_open = |shard: ShardId| {
         let applied_seq = index.applied_marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let promised_epoch = recovery.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
         let is_past_incarnation = local_region
@@ -377,5 +382,5 @@ fn plan_shard_opens(
             ),
         )
     };
-    shards.into_iter().map(plan_open).collect()
+    shards.into_iter().map(plan_shard_open).collect()
 }

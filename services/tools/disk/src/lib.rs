@@ -22,7 +22,7 @@ use self::entries::EntryFilter;
 use self::inspect::{
     DataDirContents, DataDirInspector, IdentityError, InspectError, SealedFilesReport, VolumeError,
 };
-use self::names::DiskNames;
+use self::names::RegionAndStreamNames;
 
 /// Disk commands.
 #[derive(Debug, Subcommand)]
@@ -74,7 +74,7 @@ impl DataDirArgs {
         let config = match &self.data {
             Some(_) => None,
             None => Some(NodeConfig::load(&self.config).map_err(|error| {
-                Failure::input(format!(
+                Failure::bad_input(format!(
                     "{error}\nuse --data DIR to read a data directory without a configuration file"
                 ))
             })?),
@@ -94,14 +94,17 @@ impl From<InspectError> for Failure {
             } | InspectError::Lost { .. }
                 | InspectError::Io { .. }
         );
-        Self { exit: if is_damage { Exit::CheckFailed } else { Exit::BadInput }, message: error.to_string() }
+        Self {
+            exit_code: if is_damage { Exit::CheckFailed } else { Exit::BadInput },
+            message: error.to_string(),
+        }
     }
 }
 
 pub fn run(command: &Command) -> Outcome {
     match command {
         Command::Inspect(args) => inspect(args),
-        Command::Check(args) => check(args),
+        Command::Check(args) => run_check(args),
     }
 }
 
@@ -110,16 +113,16 @@ fn inspect(args: &Inspect) -> Outcome {
     if let Some(holder) = &data_dir.lock_holder {
         eprintln!("the node is running ({holder}), so the data on the disk may change during this command");
     }
-    if args.filter.is_set() {
-        let names = DiskNames::new(&data_dir.catalog(), config.as_ref());
+    if args.filter.has_any_option() {
+        let names = RegionAndStreamNames::new(&data_dir.catalog(), config.as_ref());
         return entries::print_write_rounds(&data_dir, &args.filter, &names, args.json);
     }
     let contents = read_contents(&mut data_dir)?;
-    let names = DiskNames::new(&contents.catalog, config.as_ref());
+    let names = RegionAndStreamNames::new(&contents.catalog, config.as_ref());
     if args.json {
-        output::json(&overview::to_json(&data_dir, &contents, &names))?;
+        output::print_json(&overview::to_json(&data_dir, &contents, &names))?;
     } else {
-        output::text(overview::render(&data_dir, &contents, &names).text())?;
+        output::print_text(overview::render(&data_dir, &contents, &names).print_text())?;
     }
     // Only a volume error fails the command, because errors in the index and Raft logs are already shown in the
     // output.
@@ -128,32 +131,32 @@ fn inspect(args: &Inspect) -> Outcome {
             Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
             None => "",
         };
-        Failure { exit: Exit::CheckFailed, message: format!("{error}{advice}") }
+        Failure { exit_code: Exit::CheckFailed, message: format!("{error}{advice}") }
     })
 }
 
-fn check(args: &Check) -> Outcome {
+fn run_check(args: &Check) -> Outcome {
     let (mut data_dir, config) = args.dir.open()?;
     let contents = if data_dir.lock_holder.is_none() { Some(read_contents(&mut data_dir)?) } else { None };
     // Check the lock again, because the node may have started during the read, and a write in progress would look like
     // damage.
     let report = match (contents, &data_dir.lock_holder) {
         (Some(contents), None) => {
-            let names = DiskNames::new(&contents.catalog, config.as_ref());
+            let names = RegionAndStreamNames::new(&contents.catalog, config.as_ref());
             diagnosis::diagnose(&data_dir, &contents, config.as_ref(), &names)
         }
-        _ => diagnosis::diagnose_running(&data_dir, &read_sealed_files(&data_dir), config.as_ref()),
+        _ => diagnosis::diagnose_running_node(&data_dir, &read_sealed_files(&data_dir), config.as_ref()),
     };
     if args.json {
-        output::json(&report)?;
+        output::print_json(&report)?;
     } else {
-        output::text(report.render().text())?;
+        output::print_text(report.render().print_text())?;
     }
     Ok(if report.is_healthy() { Exit::Ok } else { Exit::CheckFailed })
 }
 
 fn read_contents(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failure> {
-    Ok(with_progress(data_dir.disk_usage.volume_bytes, |on_progress| data_dir.read(on_progress))?)
+    Ok(with_progress(data_dir.disk_usage.volume_bytes, |on_progress| data_dir.read_contents(on_progress))?)
 }
 
 fn read_sealed_files(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {

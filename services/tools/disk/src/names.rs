@@ -12,13 +12,13 @@ use crate::inspect::{Catalog, StoreError, StoredGroup, region_names, stream_name
 
 /// Region and stream names found on a node's disk.
 #[derive(Debug, Default)]
-pub struct DiskNames {
+pub struct RegionAndStreamNames {
     /// Name and current incarnation of each region.
     regions: BTreeMap<RegionId, (String, Incarnation)>,
     streams: BTreeMap<StreamId, String>,
 }
 
-impl DiskNames {
+impl RegionAndStreamNames {
     /// Collects region and stream names. Names in the catalog take precedence over those in the configuration.
     pub fn new(
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
@@ -32,8 +32,8 @@ impl DiskNames {
             streams: BTreeMap::new(),
         };
         if let Ok(Some(group)) = catalog {
-            names.regions.extend(region_names(&group.machine));
-            names.streams = stream_names(&group.machine);
+            names.regions.extend(region_names(&group.state_machine));
+            names.streams = stream_names(&group.state_machine);
         }
         names
     }
@@ -63,19 +63,21 @@ impl DiskNames {
             return Ok(shard);
         }
         let invalid_shard_error = || {
-            Failure::input(format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3 or r1.1/3"))
+            Failure::bad_input(format!(
+                "invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3 or r1.1/3"
+            ))
         };
-        let (origin, number) = text.rsplit_once('/').ok_or_else(invalid_shard_error)?;
-        let number = number.parse().map(meridian_types::ShardNo).map_err(|_| invalid_shard_error())?;
+        let (origin, shard_no) = text.rsplit_once('/').ok_or_else(invalid_shard_error)?;
+        let shard_no = shard_no.parse().map(meridian_types::ShardNo).map_err(|_| invalid_shard_error())?;
         let mut origins = self.regions.iter().flat_map(|(region, (_, current_incarnation))| {
             (1..=current_incarnation.0)
-                .map(|number| Origin { region: *region, incarnation: Incarnation(number) })
+                .map(|shard_no| Origin { region: *region, incarnation: Incarnation(shard_no) })
         });
         match origins.find(|candidate| self.format_origin(*candidate) == origin) {
-            Some(origin) => Ok(ShardId { origin, no: number }),
-            None if self.regions.is_empty() => Err(Failure::input(format!(
+            Some(origin) => Ok(ShardId { origin, no: shard_no }),
+            None if self.regions.is_empty() => Err(Failure::bad_input(format!(
                 "cannot find the id of region {origin:?} on this disk; specify the shard as the logs do, \
-                 such as r1.1/{number}"
+                 such as r1.1/{shard_no}"
             ))),
             None => {
                 let names: Vec<&str> = self.regions.values().map(|(name, _)| name.as_str()).collect();
@@ -94,7 +96,8 @@ mod tests {
     #[test]
     fn parses_shard_from_display_name() {
         let regions = BTreeMap::from([(RegionId(1), ("us".to_owned(), Incarnation(2)))]);
-        let names = DiskNames { regions, streams: BTreeMap::from([(StreamId(7), "orders".to_owned())]) };
+        let names =
+            RegionAndStreamNames { regions, streams: BTreeMap::from([(StreamId(7), "orders".to_owned())]) };
         for (incarnation, name) in [(1, "us@1/3"), (2, "us/3")] {
             let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
             let shard = ShardId { origin, no: ShardNo(3) };
@@ -105,6 +108,8 @@ mod tests {
         assert_eq!([names.format_stream(StreamId(7)), names.format_stream(StreamId(8))], ["orders (7)", "8"]);
         assert!(names.parse_shard("use/3").unwrap_err().message.contains("did you mean us?"));
         assert!(names.parse_shard("us").unwrap_err().message.contains("expected ORIGIN/NUMBER"));
-        assert!(DiskNames::default().parse_shard("us/3").unwrap_err().message.contains("as r1.1/3"));
+        assert!(
+            RegionAndStreamNames::default().parse_shard("us/3").unwrap_err().message.contains("as r1.1/3")
+        );
     }
 }

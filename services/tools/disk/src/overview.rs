@@ -9,7 +9,7 @@ use meridian_types::{Lane, Offset, Seq, ShardId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::names::DiskNames;
+use super::names::RegionAndStreamNames;
 use crate::inspect::{
     DataDirContents, DataDirInspector, FileSummary, LaneContents, StoreError, StoredGroup, StoredVolume,
 };
@@ -95,7 +95,11 @@ fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
     volume.contents.files.iter().map(to_file_row).collect()
 }
 
-fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<ShardRow> {
+fn shard_rows(
+    dir_contents: &DataDirContents,
+    volume: &StoredVolume,
+    names: &RegionAndStreamNames,
+) -> Vec<ShardRow> {
     let (contents, recovery) = (&volume.contents, &volume.full_recovery);
     let shard_ids: BTreeSet<ShardId> = contents
         .shards
@@ -104,7 +108,7 @@ fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &Dis
         .chain(recovery.promises.keys())
         .copied()
         .collect();
-    let row = |id: ShardId| {
+    let build_row = |id: ShardId| {
         let stored_shard = contents.shards.get(&id).cloned().unwrap_or_default();
         let recovered_shard = recovery.shards.get(&id);
         let last_frame = recovered_shard.and_then(|recovered_shard| recovered_shard.last_header);
@@ -127,12 +131,16 @@ fn shard_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &Dis
             doubt: dir_contents.open_plans.get(&id).and_then(|opening| opening.doubt_from),
         }
     };
-    shard_ids.into_iter().map(row).collect()
+    shard_ids.into_iter().map(build_row).collect()
 }
 
-fn lane_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<LaneRow> {
+fn lane_rows(
+    dir_contents: &DataDirContents,
+    volume: &StoredVolume,
+    names: &RegionAndStreamNames,
+) -> Vec<LaneRow> {
     let indexed_lanes = dir_contents.index.as_ref().ok().map(|index| &index.lanes);
-    let row = |(lane, stored_lane): (&Lane, &LaneContents)| {
+    let build_lane_row = |(lane, stored_lane): (&Lane, &LaneContents)| {
         let indexed_lane = indexed_lanes.and_then(|lanes| lanes.get(lane));
         LaneRow {
             stream: lane.stream.0,
@@ -141,28 +149,32 @@ fn lane_rows(dir_contents: &DataDirContents, volume: &StoredVolume, names: &Disk
             origin: names.format_origin(lane.origin),
             shard: names.format_shard(stored_lane.shard),
             start: indexed_lane
-                .map_or(stored_lane.start, |indexed_lane| indexed_lane.start.max(stored_lane.start)),
+                .map_or(stored_lane.start, |indexed_lane| indexed_lane.start_offset.max(stored_lane.start)),
             end: stored_lane.end,
             indexed: indexed_lane.map_or(Offset::ZERO, |indexed_lane| indexed_lane.end),
         }
     };
-    volume.contents.lanes.iter().map(row).collect()
+    volume.contents.lanes.iter().map(build_lane_row).collect()
 }
 
 fn to_raft_group_row<M>(group: &StoredGroup<M>) -> RaftGroupRow {
-    let StoredGroup { term, appended_entries, purged_entries, applied_entries, .. } = *group;
-    RaftGroupRow { term, entries: appended_entries, purged: purged_entries, applied: applied_entries }
+    let StoredGroup { term, appended_entries, purged_entries, applied_entry_count, .. } = *group;
+    RaftGroupRow { term, entries: appended_entries, purged: purged_entries, applied: applied_entry_count }
 }
 
 /// Returns the node's region according to the catalog.
 fn region_name(data_dir: &DataDirInspector, dir_contents: &DataDirContents) -> Option<String> {
-    let catalog = &dir_contents.catalog.as_ref().ok()?.as_ref()?.machine;
+    let catalog = &dir_contents.catalog.as_ref().ok()?.as_ref()?.state_machine;
     let region = catalog.region(catalog.node(data_dir.identity.node)?.region)?;
     Some(region.name.to_string())
 }
 
 /// Returns the summary as JSON. An unreadable part becomes an object with an `error` field.
-pub fn to_json(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Value {
+pub fn to_json(
+    data_dir: &DataDirInspector,
+    dir_contents: &DataDirContents,
+    names: &RegionAndStreamNames,
+) -> Value {
     fn value_or_error_json(value: Result<Value, String>) -> Value {
         value.unwrap_or_else(|reason| json!({ "error": reason }))
     }
@@ -200,13 +212,17 @@ pub fn to_json(data_dir: &DataDirInspector, dir_contents: &DataDirContents, name
 }
 
 /// Formats the summary as text.
-pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names: &DiskNames) -> Page {
+pub fn render(
+    data_dir: &DataDirInspector,
+    dir_contents: &DataDirContents,
+    names: &RegionAndStreamNames,
+) -> Page {
     let mut page = Page::default();
     let (identity, disk_usage) = (&data_dir.identity, &data_dir.disk_usage);
     let region =
         region_name(data_dir, dir_contents).map(|name| format!(" of region {name}")).unwrap_or_default();
-    page.line(format_args!("node {}{region}, cluster {}", identity.node, identity.cluster));
-    page.line(format_args!(
+    page.print_line(format_args!("node {}{region}, cluster {}", identity.node, identity.cluster));
+    page.print_line(format_args!(
         "disk {}, {}",
         identity.disk,
         match &data_dir.last_boot {
@@ -215,9 +231,9 @@ pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names
         }
     ));
     if data_dir.is_removed {
-        page.line("this node was permanently removed from its cluster");
+        page.print_line("this node was permanently removed from its cluster");
     }
-    page.line(format_args!(
+    page.print_line(format_args!(
         "volume {}, index {}, Raft logs {}; disk has {} of {} free",
         human::bytes(disk_usage.volume_bytes),
         human::bytes(disk_usage.index_bytes),
@@ -225,15 +241,15 @@ pub fn render(data_dir: &DataDirInspector, dir_contents: &DataDirContents, names
         human::bytes(disk_usage.free_bytes),
         human::bytes(disk_usage.capacity_bytes)
     ));
-    page.line(format_args!(
+    page.print_line(format_args!(
         "index: {}",
         match &dir_contents.index {
             Ok(index) => index.format.map_or_else(|| "none".to_owned(), |format| format!("format {format}")),
             Err(error) => Tone::Error.paint(error),
         }
     ));
-    page.line(format_args!("catalog: {}", format_raft_group(&dir_contents.catalog)));
-    page.line(format_args!("placement: {}", format_raft_group(&dir_contents.placement)));
+    page.print_line(format_args!("catalog: {}", format_raft_group(&dir_contents.catalog)));
+    page.print_line(format_args!("placement: {}", format_raft_group(&dir_contents.placement)));
     if let Ok(volume) = &dir_contents.volume {
         append_file_table(&mut page, &file_rows(volume));
         append_shard_table(&mut page, &shard_rows(dir_contents, volume, names));
@@ -271,12 +287,12 @@ fn display_or_dash(value: Option<impl std::fmt::Display>) -> String {
 }
 
 fn append_file_table(page: &mut Page, rows: &[FileRow]) {
-    page.line(format_args!(
+    page.print_line(format_args!(
         "\n{:>6} {:>10} {:>17} {:>9} {:>9} {:>10} {:>10}",
         "FILE", "GENERATION", "ROUNDS", "FRAMES", "RECORDS", "USED", "SIZE"
     ));
     for row in rows {
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{:>6} {:>10} {:>17} {:>9} {:>9} {:>10} {:>10}",
             row.file,
             display_or_dash(row.generation),
@@ -293,13 +309,13 @@ fn append_shard_table(page: &mut Page, rows: &[ShardRow]) {
     if rows.is_empty() {
         return;
     }
-    page.line(format_args!(
+    page.print_line(format_args!(
         "\n{:<10} {:>17} {:>9} {:>8} {:>9} {:>9} {:>10}  LAST WRITTEN",
         "SHARD", "FRAMES", "EPOCHS", "PROMISED", "APPLIED", "TRUNCATED", "STORED"
     ));
     for row in rows {
         let doubt = row.doubt.map(|from| Tone::Error.paint(format_args!("  in doubt from frame {from}")));
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{:<10} {:>17} {:>9} {:>8} {:>9} {:>9} {:>10}  {}{}",
             row.shard,
             format_range(row.first, row.last),
@@ -318,12 +334,12 @@ fn append_lane_table(page: &mut Page, rows: &[LaneRow]) {
     if rows.is_empty() {
         return;
     }
-    page.line(format_args!(
+    page.print_line(format_args!(
         "\n{:<24} {:>9} {:<10} {:<10} {:>21} {:>10}",
         "STREAM", "PARTITION", "ORIGIN", "SHARD", "OFFSETS", "INDEXED TO"
     ));
     for row in rows {
-        page.line(format_args!(
+        page.print_line(format_args!(
             "{:<24} {:>9} {:<10} {:<10} {:>21} {:>10}",
             row.name,
             row.partition,

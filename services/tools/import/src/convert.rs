@@ -2,14 +2,14 @@
 //!
 //! Transaction markers and aborted transactions are dropped. A batch's records are reused byte for byte, unless the
 //! batch has offset gaps, uses log append time or is too large. Consecutive small batches are merged, because each
-//! would wait for its own disk write.
+//! separate batch would wait for its own disk write.
 
 use std::collections::HashSet;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept, decode_foreign, layout,
-    rewrite_producer,
+    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept_non_transactional,
+    decode_foreign_batch, layout, rewrite_producer,
 };
 use meridian_types::ProducerId;
 use meridian_types::limits::EVENT_BYTES;
@@ -26,7 +26,7 @@ const MAX_REBUILT_BATCH_EVENTS: u32 = 4000;
 const DECODE_LIMITS: Limits = Limits {
     uncompressed_bytes: 256 * 1024 * 1024,
     event_bytes: usize::MAX,
-    event_headers: 1 << 20,
+    max_headers_per_event: 1 << 20,
     ..Limits::DEFAULT
 };
 
@@ -75,9 +75,9 @@ impl From<BatchError> for ConvertError {
     }
 }
 
-/// Converts the committed events from `start_offset` up to the first error. `max_event_bytes` is the stream's event
-/// size limit.
-pub(crate) fn convert(
+/// Converts the committed Kafka records in `fetched`, starting at `start_offset` and stopping at the first error.
+/// `max_event_bytes` is the stream's event size limit.
+pub(crate) fn convert_fetched_records(
     fetched: FetchedRecords,
     start_offset: KafkaOffset,
     max_event_bytes: usize,
@@ -87,7 +87,7 @@ pub(crate) fn convert(
         ConvertedFetch { next_offset: start_offset, ..ConvertedFetch::default() },
         Limits { event_bytes: max_event_bytes, ..Limits::DEFAULT },
     );
-    let mut converter = Converter { output, open_batch: None, limits, skip_oversized };
+    let mut converter = FetchConverter { output, open_batch: None, limits, skip_oversized };
     let convert_error = converter.convert_all(fetched).err();
     match converter.finish_open_batch() {
         Ok(()) => ConvertedFetch { error: convert_error, ..converter.output },
@@ -99,7 +99,7 @@ pub(crate) fn convert(
     }
 }
 
-struct Converter {
+struct FetchConverter {
     output: ConvertedFetch,
     /// The batch that is being re-encoded, and the Kafka offsets of its events.
     open_batch: Option<(BatchBuilder, Vec<OffsetRun>)>,
@@ -108,7 +108,7 @@ struct Converter {
     skip_oversized: bool,
 }
 
-impl Converter {
+impl FetchConverter {
     fn convert_all(
         &mut self,
         FetchedRecords { mut records, mut aborted_transactions }: FetchedRecords,
@@ -141,7 +141,7 @@ impl Converter {
                     first_offset >= self.output.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
                 if !(can_reuse && self.try_reuse_batch(&batch, first_offset)?) {
                     let codec = batch_view.codec().unwrap_or_default();
-                    decode_foreign(&batch, &DECODE_LIMITS)?
+                    decode_foreign_batch(&batch, &DECODE_LIMITS)?
                         .iter()
                         .try_for_each(|record| self.push_record(record, codec))?;
                 }
@@ -151,9 +151,11 @@ impl Converter {
         Ok(())
     }
 
-    /// Reuses a batch without re-encoding its records. Returns `false` if Meridian would reject it.
+    /// Adds a Kafka batch to the output without re-encoding its records. Returns `false`, and adds nothing, if Meridian
+    /// would reject the batch in that form.
     fn try_reuse_batch(&mut self, batch: &[u8], first_offset: KafkaOffset) -> Result<bool, BatchError> {
-        let Ok((batch, info)) = rewrite_producer(batch, None).and_then(|batch| accept(batch, &self.limits))
+        let Ok((batch, info)) =
+            rewrite_producer(batch, None).and_then(|batch| accept_non_transactional(batch, &self.limits))
         else {
             return Ok(false);
         };
@@ -171,8 +173,8 @@ impl Converter {
         if offset < self.output.next_offset {
             return Ok(());
         }
-        let (bytes, headers) = (event.bytes(), event.headers.len());
-        if bytes > self.limits.event_bytes || headers > self.limits.event_headers {
+        let (bytes, headers) = (event.payload_bytes(), event.headers.len());
+        if bytes > self.limits.event_bytes || headers > self.limits.max_headers_per_event {
             if !self.skip_oversized {
                 self.output.next_offset = offset;
                 return Err(ConvertError::TooLarge { bytes, headers });
@@ -187,7 +189,8 @@ impl Converter {
             let (builder, offset_runs) = self.open_batch.get_or_insert_with(new_open_batch);
             OffsetRun(builder.event_count().into(), offset).append_to(offset_runs);
             builder.push(event)?;
-            if builder.bytes() >= MAX_REBUILT_BATCH_BYTES || builder.event_count() >= MAX_REBUILT_BATCH_EVENTS
+            if builder.uncompressed_bytes() >= MAX_REBUILT_BATCH_BYTES
+                || builder.event_count() >= MAX_REBUILT_BATCH_EVENTS
             {
                 self.finish_open_batch()?;
             }
@@ -207,7 +210,7 @@ impl Converter {
 
 /// Returns the length of the first batch, or `None` if it is incomplete.
 fn first_batch_len(records: &[u8]) -> Option<usize> {
-    let declared_len = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH..)?.first_chunk()?);
+    let declared_len = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH_OFFSET..)?.first_chunk()?);
     Some(layout::LEADER_EPOCH + declared_len as usize).filter(|length| *length <= records.len())
 }
 

@@ -14,7 +14,7 @@ fn encode_batch(
     compression: Compression,
     modify_record: impl Fn(&mut records::Record),
 ) -> Vec<u8> {
-    let record = |offset: &i64| {
+    let new_record = |offset: &i64| {
         let mut record = records::Record {
             transactional: false,
             control: false,
@@ -33,7 +33,8 @@ fn encode_batch(
         modify_record(&mut record);
         record
     };
-    let (encoded_records, mut bytes): (Vec<_>, _) = (offsets.iter().map(record).collect(), BytesMut::new());
+    let (encoded_records, mut bytes): (Vec<_>, _) =
+        (offsets.iter().map(new_record).collect(), BytesMut::new());
     RecordBatchEncoder::encode(
         &mut bytes,
         &encoded_records,
@@ -54,7 +55,7 @@ fn transactional_batch(producer: i64, offsets: &[i64], is_marker: bool) -> Vec<u
 }
 
 fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> ConvertedFetch {
-    convert(
+    convert_fetched_records(
         FetchedRecords { records: batches.concat().into(), aborted_transactions: Vec::new() },
         KafkaOffset(start_offset),
         EVENT_BYTES,
@@ -66,13 +67,13 @@ fn decoded_events(conversion: &ConvertedFetch) -> Vec<Event> {
     let records = conversion
         .batches
         .iter()
-        .flat_map(|converted| decode(converted.batch.clone(), &Limits::STORED).unwrap());
+        .flat_map(|converted| decode(converted.batch.clone(), &Limits::FOR_STORED_BATCHES).unwrap());
     records.map(|record| record.event).collect()
 }
 
 /// Returns the Kafka offsets of the converted events, and asserts that each equals its event's value.
 fn checked_kafka_offsets(conversion: &ConvertedFetch) -> Vec<u64> {
-    let batch_offsets = |converted: &ConvertedBatch| {
+    let kafka_offsets_of_batch = |converted: &ConvertedBatch| {
         let kafka_offset_of = |event_number| {
             converted
                 .offset_runs
@@ -82,7 +83,7 @@ fn checked_kafka_offsets(conversion: &ConvertedFetch) -> Vec<u64> {
         };
         (0..u64::from(converted.event_count)).filter_map(kafka_offset_of).collect::<Vec<u64>>()
     };
-    let offsets: Vec<u64> = conversion.batches.iter().flat_map(batch_offsets).collect();
+    let offsets: Vec<u64> = conversion.batches.iter().flat_map(kafka_offsets_of_batch).collect();
     let values: Vec<_> = decoded_events(conversion).into_iter().map(|event| event.value.unwrap()).collect();
     assert_eq!(values, offsets.iter().map(u64::to_string).collect::<Vec<_>>());
     offsets
@@ -119,7 +120,7 @@ fn copies_only_committed_events() {
     ];
     // Producer 1's aborted transaction started before the fetch offset.
     let aborted_transactions = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
-    let conversion = convert(
+    let conversion = convert_fetched_records(
         FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions },
         KafkaOffset(10),
         EVENT_BYTES,
@@ -151,7 +152,7 @@ fn preserves_tombstones_duplicate_headers_and_append_times() {
     builder.push(&event).unwrap();
     let mut append_time_batch = builder.build().unwrap().to_vec();
     append_time_batch[layout::ATTRIBUTES + 1] |= layout::LOG_APPEND_TIME_FLAG as u8;
-    append_time_batch[layout::MAX_TIMESTAMP + 7] = 99;
+    append_time_batch[layout::MAX_TIMESTAMP_POSITION + 7] = 99;
     let crc = crc32c::crc32c(&append_time_batch[layout::ATTRIBUTES..]);
     append_time_batch[layout::CRC..layout::ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
     assert_eq!(
@@ -177,7 +178,7 @@ fn stops_at_or_skips_oversized_event() {
         conversion_without_skip.error,
         Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 })
     );
-    let conversion_with_skip = convert(
+    let conversion_with_skip = convert_fetched_records(
         FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() },
         KafkaOffset(0),
         EVENT_BYTES,
@@ -205,7 +206,7 @@ fn copies_large_events_within_raised_limit() {
         batch_with_key_size(&[4], LARGE_EVENT_BYTES),
     ];
     let fetched = FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() };
-    let conversion = convert(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
+    let conversion = convert_fetched_records(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
     assert_eq!(checked_kafka_offsets(&conversion), [0, 1, 3]);
     assert_eq!(conversion.error, Some(ConvertError::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
 }

@@ -40,7 +40,8 @@ pub(crate) async fn copy_from_broker(
     }
 }
 
-/// Fetches once and stores the results. Returns `false` if the caller should back off.
+/// Sends one fetch for `partitions` to `broker`, and stores the fetched events. Returns `false` if the caller should
+/// back off.
 async fn fetch_and_store(
     context: &ImportContext,
     broker: BrokerId,

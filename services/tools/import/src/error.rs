@@ -13,7 +13,7 @@ pub enum ImportError {
     TopicNotFound {
         /// The requested topic.
         name: String,
-        /// The topics that are visible.
+        /// The Kafka topics that the import's credentials can see.
         available: Vec<String>,
     },
     /// Kafka rejected a request, or continuing would be unsafe.

@@ -17,7 +17,7 @@ use crate::partition::{ImportContext, PartitionCopier};
 use crate::selection::ImportSelection;
 
 /// Minimum time between position updates of a group that still has members in Kafka. Updates are throttled because such
-/// a group cannot switch yet, and each update writes two journal entries.
+/// a group cannot switch to Meridian yet, and each update writes two journal entries.
 const POSITION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The migration status of a group.
@@ -32,7 +32,8 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
-    /// Returns whether the group is known to still need the topics in Kafka.
+    /// Returns whether publishers must not switch to Meridian yet, because this group is known to still need the topics
+    /// in Kafka.
     pub(crate) fn blocks_publisher_switch(&self) -> bool {
         self.state == GroupState::AwaitingCopy || (self.has_members && self.state != GroupState::Unknown)
     }
@@ -43,9 +44,9 @@ impl GroupStatus {
 pub enum GroupState {
     /// The group has members in Kafka.
     InKafka,
-    /// The group has no members, but has read events that are not copied yet.
+    /// The group has no members, but has read events in Kafka that are not yet copied to Meridian.
     AwaitingCopy,
-    /// The group has no members, and would resume on Meridian at the same event.
+    /// The group has no members, and on Meridian it would resume at the same events as in Kafka.
     Ready,
     /// The group reads or has read from Meridian, so its positions are no longer updated.
     Moved,
@@ -62,7 +63,7 @@ pub enum GroupState {
 /// A group's offset and commit metadata in each lane of a stream.
 type GroupPositions = BTreeMap<Lane, (Offset, String)>;
 /// A stream name and a group name.
-type GroupKey = (String, String);
+type StreamAndGroup = (String, String);
 /// The earliest retained offset of each lane of a stream.
 type LaneStarts = HashMap<Lane, Offset>;
 
@@ -70,20 +71,21 @@ type LaneStarts = HashMap<Lane, Offset>;
 #[derive(Default)]
 pub(crate) struct GroupSync {
     /// The positions last set for each group, and when.
-    last_set_positions: HashMap<GroupKey, (Instant, GroupPositions)>,
-    /// Groups that have had members on Meridian. The import stops setting their positions, even if they are briefly
-    /// empty during a restart.
-    groups_with_meridian_members: HashSet<GroupKey>,
-    /// Groups that the journal records as switched to Meridian.
-    switched_groups: HashSet<GroupKey>,
+    last_set_positions: HashMap<StreamAndGroup, (Instant, GroupPositions)>,
+    /// Groups that have had members on Meridian. The import no longer sets the positions of such a group, even if the
+    /// group briefly has no members during a restart.
+    groups_with_meridian_members: HashSet<StreamAndGroup>,
+    /// Groups whose consumers have moved from Kafka to Meridian, according to the import journal.
+    switched_groups: HashSet<StreamAndGroup>,
     /// The cached earliest retained offsets of each stream, and when they were fetched.
     lane_starts_cache: HashMap<String, (Instant, LaneStarts)>,
     /// Groups that the user was already warned about, because their position precedes the earliest retained event.
-    warned_lagging_groups: HashSet<GroupKey>,
+    warned_lagging_groups: HashSet<StreamAndGroup>,
 }
 
 impl GroupSync {
-    /// Updates the groups' positions. `copiers` has each imported partition with its end offset in Kafka.
+    /// Updates the groups' positions in Meridian from their offsets in Kafka. `copiers` maps each imported partition to
+    /// its copier and its end offset in Kafka.
     pub async fn sync_positions(
         &mut self,
         context: &ImportContext,
@@ -95,8 +97,8 @@ impl GroupSync {
         let listed_groups = listed_groups.map(|item| {
             ((item.stream.unwrap_or_default().stream, item.group), (item.members, item.is_queue))
         });
-        let meridian_groups: HashMap<GroupKey, (u32, bool)> = listed_groups.collect();
-        // A group that was deleted on Meridian is imported again.
+        let meridian_groups: HashMap<StreamAndGroup, (u32, bool)> = listed_groups.collect();
+        // Forget the groups that were deleted on Meridian, so that they are imported again.
         self.last_set_positions.retain(|group_key, _| meridian_groups.contains_key(group_key));
         self.groups_with_meridian_members.retain(|group_key| meridian_groups.contains_key(group_key));
         self.switched_groups.retain(|group_key| meridian_groups.contains_key(group_key));
@@ -107,10 +109,11 @@ impl GroupSync {
                 .map(|(group_key, _)| group_key.clone()),
         );
 
-        // Evict cached lane starts that have expired, or whose stream has other publishers. In a stream with other
-        // publishers, a group's imported position stops advancing, so retention can overtake it.
+        // Evict a stream's cached lane start offsets if they have expired, or if the stream has publishers besides the
+        // import. In such a stream, a group's imported position stops advancing, so retention can move a lane's start
+        // past that position.
         let streams_with_other_publishers =
-            copiers.values().filter(|(copier, _)| copier.state().tail.first_mixed_offset.is_some());
+            copiers.values().filter(|(copier, _)| copier.state().tail_position.first_mixed_offset.is_some());
         let streams_with_other_publishers: HashSet<&str> =
             streams_with_other_publishers.map(|(copier, _)| copier.stream.as_str()).collect();
         self.lane_starts_cache.retain(|stream, (fetched_at, _)| {
@@ -194,11 +197,12 @@ impl GroupSync {
         Ok(&self.lane_starts_cache[stream].1)
     }
 
-    /// Sets a group's positions in one stream. Returns `false` if the group already reads from Meridian.
+    /// Sets an imported consumer group's positions in one stream. Returns `false` if the group's consumers have already
+    /// switched from Kafka to Meridian.
     async fn set_positions(
         &mut self,
         context: &ImportContext,
-        group_key: GroupKey,
+        group_key: StreamAndGroup,
         scope: Option<GroupScope>,
         desired_positions: GroupPositions,
         can_defer: bool,
@@ -296,8 +300,8 @@ fn clamp_to_retained(positions: &mut GroupPositions, lane_start_offsets: &LaneSt
     was_clamped
 }
 
-/// Returns a Kafka group's name on Meridian, which the Kafka listener also uses. Returns `None` if the id is too long,
-/// or if its escaped name is in `kafka_group_ids`.
+/// Returns the Meridian group name for the Kafka group `id`, using the same mapping as the Kafka listener. Returns
+/// `None` if the id is too long, or if its escaped name collides with another id in `kafka_group_ids`.
 fn meridian_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::group_name_for(id)
         .ok()
@@ -328,11 +332,12 @@ mod tests {
     fn escapes_invalid_group_id_unless_name_collides() {
         let kafka_group_ids =
             HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
-        let local_name = |id: &str| meridian_group_name(id, &kafka_group_ids).map(|name| name.to_string());
-        assert_eq!(local_name("billing").as_deref(), Some("billing"));
-        assert_eq!(local_name("my group").as_deref(), Some("_kafka.my_20group"));
-        assert_eq!(local_name("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
-        assert_eq!((local_name("a b"), local_name(&" ".repeat(81))), (None, None));
+        let to_meridian_name =
+            |id: &str| meridian_group_name(id, &kafka_group_ids).map(|name| name.to_string());
+        assert_eq!(to_meridian_name("billing").as_deref(), Some("billing"));
+        assert_eq!(to_meridian_name("my group").as_deref(), Some("_kafka.my_20group"));
+        assert_eq!(to_meridian_name("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
+        assert_eq!((to_meridian_name("a b"), to_meridian_name(&" ".repeat(81))), (None, None));
     }
 
     #[test]

@@ -19,22 +19,22 @@ use crate::journal_entry::{JournalRecord, SourceTopic};
 use crate::kafka::{OffsetSpec, Topic, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
-use crate::plan::{DestinationState, ImportPlan, Planner, TopicPlan, topic_partitions};
-use crate::readiness::{Phase, PhaseInputs};
+use crate::plan::{DestinationState, ImportPlan, ImportPlanner, TopicPlan, topic_partitions};
+use crate::readiness::{ImportPhase, ImportPhaseInputs};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Idle time after which a partition's count of copied events is written to the journal. This must happen before
-/// retention can delete all of the partition's events.
-const CHECKPOINT_IDLE_TIME: Duration = Duration::from_secs(30);
+/// Time for which a partition must be idle before its count of copied events is written to the journal. It must be
+/// short enough that the count is written before retention can delete all of the partition's events.
+const IDLE_TIME_BEFORE_CHECKPOINT: Duration = Duration::from_secs(30);
 /// How long a stopping import tries to write each partition's count of copied events to the journal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportProgress {
-    /// The migration phase, which says which clients can switch.
-    pub phase: Phase,
+    /// The migration phase, which determines which clients can now switch from Kafka to Meridian.
+    pub phase: ImportPhase,
     /// Whether all events that Kafka had committed at the start, and the group positions, are copied.
     pub has_caught_up: bool,
     /// The progress of each topic, sorted by name.
@@ -56,7 +56,7 @@ pub struct TopicProgress {
     /// The number of Kafka offsets not copied yet, which is an upper bound on the events.
     pub uncopied_offsets: u64,
     /// The number of uncopied offsets that wait for an open Kafka transaction to end.
-    pub uncommitted_offsets: u64,
+    pub open_transaction_offset_count: u64,
 }
 
 /// A topic that is being imported.
@@ -82,7 +82,7 @@ type EndOffsets = HashMap<TopicPartition, KafkaOffset>;
 
 /// A running import.
 pub struct Import {
-    planner: Planner,
+    planner: ImportPlanner,
     imported_topics: BTreeMap<String, ImportedTopic>,
     /// Imported topics that are no longer visible in Kafka.
     deleted_topics: BTreeSet<String>,
@@ -91,11 +91,12 @@ pub struct Import {
     partitions: watch::Sender<PartitionCopiers>,
     broker_tasks: JoinSet<ImportError>,
     brokers_with_tasks: BTreeSet<BrokerId>,
-    /// The next goal for catching up: the last stable offset of each Kafka partition, and when those offsets were read.
+    /// When Kafka's last stable offsets were read, and those offsets by partition. The import has caught up once it has
+    /// copied all events before them.
     catch_up_target: Option<(Instant, EndOffsets)>,
     /// The time up to which all events committed in Kafka are copied. `None` until the import first catches up.
     caught_up_as_of: Option<Instant>,
-    /// The current end offsets, and the time since which they are unchanged.
+    /// The time at which Kafka's end offsets last changed, and their current values.
     current_end_offsets: (Instant, EndOffsets),
     /// The last known end offsets, including those of deleted topics.
     last_known_end_offsets: EndOffsets,
@@ -105,7 +106,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// Creates the streams, and takes them over from any earlier run.
+    /// Creates the destination streams, or takes them over from an earlier import run.
     ///
     /// # Errors
     /// [`ImportError`]. Nothing is changed if any topic has a conflict.
@@ -147,7 +148,7 @@ impl Import {
     ///
     /// # Errors
     /// [`ImportError`] if the import cannot continue.
-    pub async fn next(&mut self) -> Result<Result<ImportProgress, String>, ImportError> {
+    pub async fn next_progress(&mut self) -> Result<Result<ImportProgress, String>, ImportError> {
         tokio::select! {
             biased;
             Some(joined) = self.broker_tasks.join_next() => {
@@ -162,7 +163,8 @@ impl Import {
                 self.last_poll_at = Instant::now();
                 let oldest_read_error =
                     self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
-                // Ignore brief errors, such as those from a leader change.
+                // Ignore read errors that have lasted at most two poll intervals, such as those caused by a leader
+                // change.
                 match oldest_read_error
                     .filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL)
                 {
@@ -187,9 +189,10 @@ impl Import {
     pub async fn stop(self) {
         let partitions = self.all_partitions();
         partitions.iter().for_each(|copier| copier.stop());
-        let checkpoints: Vec<_> = partitions.iter().map(|copier| copier.checkpoint(Duration::ZERO)).collect();
-        let checkpoints = stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).count();
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, checkpoints).await;
+        let checkpoint_all: Vec<_> =
+            partitions.iter().map(|copier| copier.checkpoint_copied_count(Duration::ZERO)).collect();
+        let checkpoint_all = stream::iter(checkpoint_all).buffer_unordered(MAX_CONCURRENT_CALLS).count();
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, checkpoint_all).await;
     }
 
     fn all_partitions(&self) -> PartitionCopiers {
@@ -252,7 +255,7 @@ impl Import {
         let kafka_groups = if selection.no_groups {
             Vec::new()
         } else {
-            context.kafka.groups(|name| selection.includes_group(name)).await?
+            context.kafka.fetch_groups(|name| selection.includes_group(name)).await?
         };
         context.journal.refresh().await?;
         partitions
@@ -262,7 +265,7 @@ impl Import {
             .iter()
             .map(|copier| (&copier.topic_partition, (copier, end_offsets[&copier.topic_partition])))
             .collect();
-        let groups =
+        let group_statuses =
             self.group_sync.sync_positions(&context, selection, kafka_groups, &copiers_by_partition).await?;
 
         let topics: Vec<TopicProgress> = self
@@ -270,11 +273,11 @@ impl Import {
             .iter()
             .map(|(name, imported)| topic_progress(name, imported, &stable_offsets, &end_offsets))
             .collect();
-        let phase_inputs = PhaseInputs {
+        let phase_inputs = ImportPhaseInputs {
             time_lag: self.caught_up_as_of.map(|caught_up_at| now - caught_up_at),
             uncopied_offsets: topics.iter().map(|topic| topic.uncopied_offsets).sum(),
-            idle_for: now - self.current_end_offsets.0,
-            has_kafka_readers: groups.iter().any(GroupStatus::blocks_publisher_switch),
+            time_since_last_event: now - self.current_end_offsets.0,
+            has_kafka_readers: group_statuses.iter().any(GroupStatus::blocks_publisher_switch),
         };
         let incomplete_topics = self
             .deleted_topics
@@ -285,7 +288,7 @@ impl Import {
             phase: phase_inputs.phase(),
             has_caught_up: self.caught_up_as_of.is_some(),
             topics,
-            groups,
+            groups: group_statuses,
             skipped_topics,
         })
     }
@@ -335,8 +338,8 @@ impl Import {
         self.skipped_topics.retain(|name| kafka_topics.contains_key(name));
         for (name, topic) in kafka_topics {
             let existing_topic = self.imported_topics.get(name);
-            let is_fully_tracked =
-                existing_topic.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
+            let is_fully_tracked = existing_topic
+                .is_some_and(|imported_topic| imported_topic.partitions.len() >= topic.leaders.len());
             if is_fully_tracked || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
                 continue;
             }
@@ -354,8 +357,8 @@ impl Import {
                         Some(_) => format!("topic {name} now has {} partitions", plan.partitions),
                         None => format!("importing new topic {name}"),
                     });
-                    let imported = open_topic(planner, &plan, existing_topic).await?;
-                    self.imported_topics.insert(name.clone(), imported);
+                    let imported_topic = open_topic(planner, &plan, existing_topic).await?;
+                    self.imported_topics.insert(name.clone(), imported_topic);
                     has_new = true;
                 }
             }
@@ -377,15 +380,16 @@ fn deleted_topic_message(topic: &str, uncopied_count: u64) -> String {
     format!("topic {topic} is no longer visible in Kafka: {uncopied_description}")
 }
 
-/// Fails if a destination stream was deleted or recreated, which would go unnoticed while no events are stored.
+/// Fails if a destination stream was deleted or recreated. Without this check, the import would notice only when it
+/// next stores events.
 async fn check_streams_exist(
     context: &ImportContext,
-    imported: &BTreeMap<String, ImportedTopic>,
+    imported_topics: &BTreeMap<String, ImportedTopic>,
 ) -> Result<(), ImportError> {
     let admin = context.client.admin();
     let stream_ids: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
-    for imported in imported.values() {
-        let Some(copier) = imported.partitions.first() else { continue };
+    for imported_topics in imported_topics.values() {
+        let Some(copier) = imported_topics.partitions.first() else { continue };
         let id = copier.lane.stream.0;
         if stream_ids.contains(&id) {
             continue;
@@ -418,14 +422,15 @@ async fn checkpoint_partitions(
         .collect();
     stream::iter(start_offset_writes).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     let checkpoints: Vec<_> =
-        partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
+        partitions.iter().map(|copier| copier.checkpoint_copied_count(IDLE_TIME_BEFORE_CHECKPOINT)).collect();
     stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     Ok(())
 }
 
-/// Prepares a topic's stream, and opens a copier for each partition that this run does not have yet.
+/// Prepares a topic's destination stream, and opens a copier for each partition that is not already in
+/// `existing_topic`.
 async fn open_topic(
-    planner: &Planner,
+    planner: &ImportPlanner,
     plan: &TopicPlan,
     existing_topic: Option<&ImportedTopic>,
 ) -> Result<ImportedTopic, ImportError> {
@@ -457,12 +462,12 @@ fn topic_progress(
     for copier in &imported.partitions {
         let copier_state = copier.state();
         progress.stream.clone_from(&copier.stream);
-        progress.copied_events += copier_state.tail.copied_events;
+        progress.copied_events += copier_state.tail_position.copied_events;
         if let (Some(stable_offsets), Some(end)) =
             (stable_offsets.get(&copier.topic_partition), end_offsets.get(&copier.topic_partition))
         {
             progress.uncopied_offsets += copier_state.next_kafka_offset.distance_to(*end);
-            progress.uncommitted_offsets +=
+            progress.open_transaction_offset_count +=
                 copier_state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
         }
     }

@@ -59,10 +59,10 @@ impl Journal {
         self.read_until(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await
     }
 
-    /// Appends an entry and waits until it is read back.
+    /// Appends an entry to the journal, and then reads the journal up to that entry.
     ///
     /// # Errors
-    /// Also fails if another run has taken over the stream.
+    /// Fails if the journal cannot be written or read, or if another import run has taken over the stream.
     pub async fn append(
         &self,
         (name, stream): (&str, StreamId),

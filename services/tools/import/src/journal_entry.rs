@@ -27,7 +27,8 @@ pub(crate) enum JournalRecord {
     /// Cancels the last `Offsets` record, because the previous import run had already stored those events.
     Undo { partition: Partition },
     /// A checkpoint: exactly `copied` events have been copied. The count is normally derived from the stored batches,
-    /// so this record is needed once retention deletes them. A later `Stores` record makes the count inexact.
+    /// so this record is needed only after retention has deleted those batches. A later `Stores` record turns the count
+    /// into a lower bound.
     Rests { partition: Partition, copied: u64 },
     /// More events are about to be stored, so the count in the last `Rests` checkpoint is no longer exact.
     Stores { partition: Partition },
@@ -35,21 +36,21 @@ pub(crate) enum JournalRecord {
     Group { name: String, is: GroupRecord },
 }
 
-/// The journal's count of a partition's copied events.
+/// The number of events copied from a partition, as recorded in the import journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CopiedCount {
+pub(crate) struct CopiedEventCount {
     /// A lower bound on the number of copied events.
     pub copied_events: u64,
     /// Whether `copied_events` is exact rather than a lower bound.
     pub is_exact: bool,
 }
 
-/// The recorded state of a Meridian group.
+/// The state of a Meridian consumer group, as recorded in the import journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupRecord {
     /// The group's creation time, which distinguishes it from a deleted group with the same name.
     pub created_ms: u64,
-    /// The offsets that an import set for the group. While they are being updated, contains both the old and the new
+    /// The offsets that an import set for the group. During an update, the list contains both the old and the new
     /// offsets.
     pub at: Vec<(Partition, Offset)>,
     pub has_moved: bool,
@@ -65,8 +66,8 @@ pub(crate) struct SourceTopic {
 }
 
 impl SourceTopic {
-    /// Returns why the import of this topic cannot be resumed with the topic `current`, or `None` if both are the same
-    /// topic.
+    /// Returns `None` if `current` is the same Kafka topic as this previously imported one. Otherwise returns the
+    /// reason why the import cannot be resumed.
     pub fn mismatch_reason(&self, current: &Self) -> Option<String> {
         if self.cluster != current.cluster {
             Some(format!("the stream was imported from another Kafka cluster ({})", self.cluster))
@@ -86,7 +87,7 @@ pub(crate) struct JournalStreamState {
     pub owner_run_id: Uuid,
     pub source: SourceTopic,
     pub offset_maps: HashMap<Partition, OffsetMap>,
-    pub copied_counts: HashMap<Partition, CopiedCount>,
+    pub copied_counts: HashMap<Partition, CopiedEventCount>,
     pub groups: HashMap<String, GroupRecord>,
 }
 
@@ -108,7 +109,7 @@ impl JournalState {
             .collect()
     }
 
-    pub fn copied_count(&self, stream: StreamId, partition: Partition) -> CopiedCount {
+    pub fn copied_count(&self, stream: StreamId, partition: Partition) -> CopiedEventCount {
         self.stream(stream).and_then(|state| state.copied_counts.get(&partition)).copied().unwrap_or_default()
     }
 
@@ -130,10 +131,12 @@ impl JournalState {
                 owned_stream.offset_maps.entry(partition).or_default().apply_runs(&steps);
             }
             (JournalRecord::Undo { partition }, Some(owned_stream)) => {
-                owned_stream.offset_maps.entry(partition).or_default().undo()
+                owned_stream.offset_maps.entry(partition).or_default().undo_last_apply()
             }
             (JournalRecord::Rests { partition, copied: copied_events }, Some(owned_stream)) => {
-                owned_stream.copied_counts.insert(partition, CopiedCount { copied_events, is_exact: true });
+                owned_stream
+                    .copied_counts
+                    .insert(partition, CopiedEventCount { copied_events, is_exact: true });
             }
             (JournalRecord::Stores { partition }, Some(owned_stream)) => {
                 owned_stream.copied_counts.entry(partition).or_default().is_exact = false
@@ -224,7 +227,7 @@ mod tests {
         }
         assert_eq!(
             journal.copied_count(stream, partition),
-            CopiedCount { copied_events: 10, is_exact: true }
+            CopiedEventCount { copied_events: 10, is_exact: true }
         );
         assert_eq!(journal.stream(stream).unwrap().groups["g"], group_record);
         assert_eq!(
@@ -238,7 +241,7 @@ mod tests {
         });
         assert_eq!(
             journal.copied_count(stream, partition),
-            CopiedCount { copied_events: 10, is_exact: false }
+            CopiedEventCount { copied_events: 10, is_exact: false }
         );
     }
 }

@@ -40,7 +40,7 @@ pub use import::{Import, ImportProgress, TopicProgress};
 pub use journal::JOURNAL_STREAM;
 pub use partition::SkipOptions;
 pub use plan::{DestinationState, ImportPlan, TopicPlan};
-pub use readiness::Phase;
+pub use readiness::ImportPhase;
 pub use selection::{ImportSelection, Pattern};
 pub use settings::KafkaSettings;
 

@@ -33,13 +33,13 @@ impl KafkaOffset {
 pub(crate) struct OffsetRun(pub u64, pub KafkaOffset);
 
 impl OffsetRun {
-    fn offset_of(self, event_number: u64) -> KafkaOffset {
+    fn kafka_offset_of(self, event_number: u64) -> KafkaOffset {
         self.1.plus(event_number.saturating_sub(self.0))
     }
 
-    /// Appends this run to `runs`, unless it merely continues their last run.
+    /// Appends this run to `runs`, unless the last run in `runs` already gives the same offsets.
     pub fn append_to(self, runs: &mut Vec<Self>) {
-        if runs.last().is_none_or(|last_event_index| last_event_index.offset_of(self.0) != self.1) {
+        if runs.last().is_none_or(|last_event_index| last_event_index.kafka_offset_of(self.0) != self.1) {
             runs.push(self);
         }
     }
@@ -55,9 +55,10 @@ pub(crate) struct OffsetMap {
 }
 
 impl OffsetMap {
-    /// Returns the Kafka offset of an event. For the next event to copy, this is where to resume reading.
+    /// Returns the Kafka offset of the event with index `event_number` among the copied events. For the next event to
+    /// copy, the result is the offset at which to resume reading.
     pub fn offset_of(&self, event_number: u64) -> Option<KafkaOffset> {
-        self.runs[..self.count_runs_up_to(event_number)].last().map(|run| run.offset_of(event_number))
+        self.runs[..self.count_runs_up_to(event_number)].last().map(|run| run.kafka_offset_of(event_number))
     }
 
     /// Returns the index, among the copied events, of the first event whose Kafka offset is at least `offset`.
@@ -68,7 +69,8 @@ impl OffsetMap {
         later_runs.first().map_or(event_number, |next| event_number.min(next.0))
     }
 
-    /// Returns whether the map already equals `runs`, from their start up to `last_event_number`.
+    /// Returns whether the map agrees with `runs` for every event from the start of the first run up to
+    /// `last_event_number`.
     pub fn matches_runs(&self, runs: &[OffsetRun], last_event_number: u64) -> bool {
         let Some((first_run, other_runs)) = runs.split_first() else { return true };
         self.offset_of(first_run.0) == Some(first_run.1)
@@ -76,7 +78,8 @@ impl OffsetMap {
                 == Some(other_runs)
     }
 
-    /// Replaces the map from the start of `runs` onwards.
+    /// Replaces the end of the map with `runs`: existing runs that start at or after the first of `runs` are removed.
+    /// `undo` reverts the change.
     pub fn apply_runs(&mut self, runs: &[OffsetRun]) {
         let Some(first_run) = runs.first() else { return };
         let kept_run_count = self.runs.partition_point(|run| run.0 < first_run.0);
@@ -85,14 +88,14 @@ impl OffsetMap {
     }
 
     /// Reverts the last `apply_runs`.
-    pub fn undo(&mut self) {
+    pub fn undo_last_apply(&mut self) {
         if let Some((kept_run_count, removed_runs)) = self.undo_state.take() {
             self.runs.truncate(kept_run_count);
             self.runs.extend(removed_runs);
         }
     }
 
-    /// Counts the runs that start at or before `event_number`.
+    /// Counts the runs of consecutive Kafka offsets that start at or before `event_number`.
     fn count_runs_up_to(&self, event_number: u64) -> usize {
         self.runs.partition_point(|run| run.0 <= event_number)
     }
@@ -129,7 +132,7 @@ mod tests {
         assert!(!offset_map.matches_runs(&runs_from(2, &[9, 10]), 3));
         offset_map.apply_runs(&runs_from(2, &[9, 10]));
         assert_eq!(offset_map.runs, runs_from(0, &[0, 1, 9, 10]));
-        offset_map.undo();
+        offset_map.undo_last_apply();
         assert_eq!(offset_map.runs, runs_from(0, &[0, 1, 5, 9]));
     }
 

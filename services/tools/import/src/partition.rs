@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::ImportError;
-use crate::convert::{ConvertError, ConvertedBatch, FetchedRecords, convert};
+use crate::convert::{ConvertError, ConvertedBatch, FetchedRecords, convert_fetched_records};
 use crate::journal::Journal;
-use crate::journal_entry::{CopiedCount, JournalRecord};
+use crate::journal_entry::{CopiedEventCount, JournalRecord};
 use crate::kafka::{FetchResult, KafkaClient, OffsetSpec, TopicPartition};
 use crate::offset_map::{KafkaOffset, OffsetRun};
 use crate::tail::{self, CopyPosition, ProducerSession};
@@ -25,10 +25,11 @@ use crate::tail::{self, CopyPosition, ProducerSession};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SkipOptions {
     /// Skip events that exceed the stream's size limit.
-    pub oversized_events: bool,
+    pub skip_oversized_events: bool,
     /// Skip events that Kafka deleted before they were copied.
-    pub deleted_events: bool,
-    /// Assume that all events deleted from a stream had been imported, and not published by others.
+    pub skip_deleted_events: bool,
+    /// Assume that any events already deleted from the destination stream came from the import, not from other
+    /// publishers.
     pub assume_import_only: bool,
 }
 
@@ -66,16 +67,17 @@ pub(crate) struct PartitionCopier {
 /// The progress of one partition's copy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CopierState {
-    pub tail: CopyPosition,
+    pub tail_position: CopyPosition,
     /// The Kafka offset before which everything is copied.
     pub next_kafka_offset: KafkaOffset,
     pub leader: Option<BrokerId>,
     /// The time since which fetching has failed, and the latest error.
     pub read_error: Option<(Instant, String)>,
-    /// The time at which the count of copied events last changed. `None` while uncounted batches may be in flight.
+    /// When the count of copied events last changed. `None` while batches that the count does not yet include may be in
+    /// flight.
     tail_unchanged_since: Option<Instant>,
-    /// True if the journal may hold an exact count of copied events, which must be invalidated before more events are
-    /// stored.
+    /// Whether the journal may hold an exact count of copied events. That count must be invalidated before more events
+    /// are stored.
     is_checkpointed: bool,
     is_stopped: bool,
 }
@@ -104,7 +106,7 @@ impl PartitionCopier {
             state: Mutex::default(),
             store_lock: false.into(),
         };
-        let recorded_count = copier.recorded_count();
+        let recorded_count = copier.journalled_copied_count();
         copier.state.lock().is_checkpointed = recorded_count.is_exact;
         copier.load_tail(latest, recorded_count).await?;
         Ok(Arc::new(copier))
@@ -118,16 +120,17 @@ impl PartitionCopier {
         self.state.lock().leader = leader;
     }
 
-    /// Returns whether the journal records the Kafka offset at which copying starts. If Kafka deletes uncopied events
-    /// after that offset, they count as lost.
+    /// Returns whether the journal records the Kafka offset at which copying starts. Once that offset is recorded, any
+    /// later event that Kafka deletes before it is copied counts as lost.
     pub fn has_start_offset(&self) -> bool {
-        let copied_events = self.state().tail.copied_events;
+        let copied_events = self.state().tail_position.copied_events;
         self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
             map.offset_of(copied_events).is_some()
         })
     }
 
-    /// Records the Kafka partition's start offset, even if it has no events.
+    /// Records the Kafka partition's start offset, unless one is already recorded. The offset is recorded even for a
+    /// partition with no events.
     pub async fn record_start(&self, start: KafkaOffset) -> Result<(), ImportError> {
         let _guard = self.store_lock.lock().await;
         if self.has_start_offset() { Ok(()) } else { self.skip_to(start).await }
@@ -139,14 +142,14 @@ impl PartitionCopier {
     }
 
     /// Writes the count of copied events to the journal, if nothing was stored for `min_idle_time`.
-    pub async fn checkpoint(&self, min_idle_time: Duration) -> Result<(), ImportError> {
+    pub async fn checkpoint_copied_count(&self, min_idle_time: Duration) -> Result<(), ImportError> {
         let is_checkpoint_due = |state: &CopierState| {
-            let is_recorded = self.recorded_count()
-                == CopiedCount { copied_events: state.tail.copied_events, is_exact: true };
+            let is_recorded = self.journalled_copied_count()
+                == CopiedEventCount { copied_events: state.tail_position.copied_events, is_exact: true };
             !is_recorded && state.tail_unchanged_since.is_some_and(|since| since.elapsed() >= min_idle_time)
         };
-        // A running copier returns early if no checkpoint is due. A stopped copier takes the lock anyway, to wait for
-        // batches in flight.
+        // If no checkpoint is due, a running copier returns without taking the lock. A stopped copier always takes the
+        // lock, in order to wait for the batches in flight.
         let state_before_lock = self.state();
         if !state_before_lock.is_stopped && !is_checkpoint_due(&state_before_lock) {
             return Ok(());
@@ -158,19 +161,22 @@ impl PartitionCopier {
         }
         self.context.journal.check_ownership(self.destination_stream())?;
         self.state.lock().is_checkpointed = true;
-        let record =
-            JournalRecord::Rests { partition: self.lane.partition, copied: state.tail.copied_events };
+        let record = JournalRecord::Rests {
+            partition: self.lane.partition,
+            copied: state.tail_position.copied_events,
+        };
         self.context.journal.append(self.destination_stream(), record).await
     }
 
-    fn recorded_count(&self) -> CopiedCount {
+    fn journalled_copied_count(&self) -> CopiedEventCount {
         self.context.journal.state().copied_count(self.lane.stream, self.lane.partition)
     }
 
-    /// Translates a consumer's Kafka offset into a stream offset, capped at the end of the copied events. It is also
-    /// capped at the first event of another publisher, so the consumer may get duplicates but misses nothing.
+    /// Translates a consumer's Kafka offset into a stream offset. The result is capped at the end of the copied events,
+    /// and at the first event from a publisher other than the import. The consumer may therefore get duplicates, but
+    /// misses no event.
     pub fn translate_offset(&self, next_offset: KafkaOffset) -> Offset {
-        let CopyPosition { copied_events, first_mixed_offset, .. } = self.state().tail;
+        let CopyPosition { copied_events, first_mixed_offset, .. } = self.state().tail_position;
         let event_number =
             self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
                 map.event_number_at(next_offset)
@@ -209,7 +215,7 @@ impl PartitionCopier {
     }
 
     /// Reads the end of the destination partition, so that copying resumes after the events that it already has.
-    async fn load_tail(&self, latest: &Latest, recorded_count: CopiedCount) -> Result<(), ImportError> {
+    async fn load_tail(&self, latest: &Latest, recorded_count: CopiedEventCount) -> Result<(), ImportError> {
         let ImportContext { client, journal, timeout, skip_options, .. } = &*self.context;
         let checkpoint = (recorded_count, skip_options.assume_import_only);
         let tail =
@@ -224,7 +230,7 @@ impl PartitionCopier {
             return Err(ImportError::Input(reason));
         }
         let mut state = self.state.lock();
-        (state.tail, state.next_kafka_offset) = (tail, next_offset.unwrap_or_default());
+        (state.tail_position, state.next_kafka_offset) = (tail, next_offset.unwrap_or_default());
         state.tail_unchanged_since = Some(Instant::now());
         Ok(())
     }
@@ -235,8 +241,12 @@ impl PartitionCopier {
         fetched: FetchedRecords,
         has_stored_batch: &mut bool,
     ) -> Result<(), ImportError> {
-        let conversion =
-            convert(fetched, fetch_offset, self.max_event_bytes, self.context.skip_options.oversized_events);
+        let conversion = convert_fetched_records(
+            fetched,
+            fetch_offset,
+            self.max_event_bytes,
+            self.context.skip_options.skip_oversized_events,
+        );
         for offset in &conversion.skipped_offsets {
             self.context.warn(format!(
                 "skipped an event that is too large: offset {} in {}",
@@ -248,8 +258,8 @@ impl PartitionCopier {
         }
         let mut remaining_batches = &conversion.batches[..];
         while !remaining_batches.is_empty() {
-            // Publish this run's first batch on its own. If the previous import run still has batches in flight, the
-            // request is then stored either entirely or not at all.
+            // Publish this run's first batch in a request of its own. The previous import run may still have batches
+            // in flight, and a single-batch request cannot end up partly stored.
             let batches_to_publish;
             (batches_to_publish, remaining_batches) =
                 remaining_batches.split_at(remaining_batches.len().min(if *has_stored_batch {
@@ -271,16 +281,17 @@ impl PartitionCopier {
             .map_or(Ok(()), |convert_error| Err(self.to_import_error(&convert_error, conversion.next_offset)))
     }
 
-    /// Advances to a later Kafka offset and records the skip in the journal. Otherwise a later run would report lost
-    /// events once Kafka deletes the skipped range.
+    /// Advances to a later Kafka offset and records the skip in the journal. Without that record, a later run would
+    /// report lost events once Kafka deletes the skipped range.
     async fn skip_to(&self, next_offset: KafkaOffset) -> Result<(), ImportError> {
-        let copied_events = self.state().tail.copied_events;
+        let copied_events = self.state().tail_position.copied_events;
         self.record_offsets(vec![OffsetRun(copied_events, next_offset)], copied_events).await?;
         self.state.lock().next_kafka_offset = next_offset;
         Ok(())
     }
 
-    /// Records offset runs in the journal. Returns `false` if they were already recorded.
+    /// Records in the journal how a range of Kafka offsets maps to the stream's offsets. Returns `false` if the journal
+    /// already has this mapping.
     async fn record_offsets(
         &self,
         offset_runs: Vec<OffsetRun>,
@@ -308,7 +319,7 @@ impl PartitionCopier {
         has_stored_batch: bool,
     ) -> Result<bool, ImportError> {
         let ImportContext { client, journal, .. } = &*self.context;
-        let CopyPosition { copied_events, mut session, mut first_mixed_offset } = self.state().tail;
+        let CopyPosition { copied_events, mut session, mut first_mixed_offset } = self.state().tail_position;
         let (mut offset_runs, mut first_event_numbers, mut end_event_number) =
             (Vec::new(), Vec::new(), copied_events);
         for converted_batch in converted_batches {
@@ -327,9 +338,9 @@ impl PartitionCopier {
             self.state.lock().is_checkpointed = false;
         }
         let has_recorded_offsets = self.record_offsets(offset_runs, end_event_number).await?;
-        // The count of copied events is exact at this point, because retention cannot yet have deleted any batch
-        // stored after it.
-        let checkpoint = CopiedCount { copied_events, is_exact: true };
+        // The count of copied events is exact for now. It could become inexact only if retention deleted a batch
+        // stored after this point, and no such batch exists yet.
+        let checkpoint = CopiedEventCount { copied_events, is_exact: true };
         if session.producer(end_event_number).is_none() {
             session = ProducerSession(copied_events);
         }
@@ -361,16 +372,18 @@ impl PartitionCopier {
             };
             journal.refresh().await?;
             journal.check_ownership(self.destination_stream())?;
-            let latest = client.latest(&self.stream).await?;
-            self.load_tail(&latest, checkpoint).await?;
+            let end_cursor = client.latest(&self.stream).await?;
+            self.load_tail(&end_cursor, checkpoint).await?;
             match rejection {
                 // Nothing new was stored. If the cluster has expired the idle producer, retry with a new one.
-                Some(error) if self.state().tail.copied_events == copied_events => match error.reason {
-                    Reason::ProducerExpired if session != ProducerSession(copied_events) => {
-                        session = ProducerSession(copied_events)
+                Some(error) if self.state().tail_position.copied_events == copied_events => {
+                    match error.reason {
+                        Reason::ProducerExpired if session != ProducerSession(copied_events) => {
+                            session = ProducerSession(copied_events)
+                        }
+                        _ => return Err(SdkError::Refused(error).into()),
                     }
-                    _ => return Err(SdkError::Refused(error).into()),
-                },
+                }
                 _ if has_recorded_offsets && !has_stored_batch => {
                     journal
                         .append(
@@ -378,7 +391,7 @@ impl PartitionCopier {
                             JournalRecord::Undo { partition: self.lane.partition },
                         )
                         .await?;
-                    return self.load_tail(&latest, checkpoint).await.map(|()| false);
+                    return self.load_tail(&end_cursor, checkpoint).await.map(|()| false);
                 }
                 _ => return Ok(false),
             }
@@ -403,7 +416,7 @@ impl PartitionCopier {
             }
         }
         let mut state = self.state.lock();
-        (state.tail, state.next_kafka_offset) =
+        (state.tail_position, state.next_kafka_offset) =
             (CopyPosition { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
         state.tail_unchanged_since = Some(Instant::now());
         Ok(true)
@@ -422,7 +435,7 @@ impl PartitionCopier {
                     fetch_offset.0,
                     log_start_offset.0 - 1
                 );
-                if !self.context.skip_options.deleted_events {
+                if !self.context.skip_options.skip_deleted_events {
                     return Err(ImportError::Rejected(format!(
                         "{message}. Increase the topic's retention, then add --skip-dropped to continue \
                          without the deleted events"
@@ -464,7 +477,7 @@ impl PartitionCopier {
                     "the event at {location} has {bytes} bytes and {headers} headers, but stream {stream} \
                      accepts at most {max_bytes} bytes and {} headers. All earlier events were copied; skip \
                      such events with --skip-too-large{raise_limit_hint}",
-                    meridian_batch::Limits::DEFAULT.event_headers
+                    meridian_batch::Limits::DEFAULT.max_headers_per_event
                 ))
             }
             ConvertError::OldFormat => ImportError::Input(format!(

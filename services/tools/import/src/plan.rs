@@ -18,14 +18,14 @@ use crate::partition::{ImportContext, SkipOptions};
 use crate::selection::ImportSelection;
 use crate::settings::KafkaSettings;
 
-/// The stream label that names the region running the import. It is not kept in the journal, because journal entries
-/// from another region may arrive too late to prevent a second import.
+/// The stream label that names the region running the import. The region is recorded in a label instead of the import
+/// journal, because journal entries from another region may arrive too late to prevent a second import.
 const IMPORT_REGION_LABEL: &str = "kafka-import";
 /// The shortest retention that a stream can have.
 const MIN_RETENTION_MS: u64 = 60_000;
-/// Kafka's default `max.message.bytes`, from version 2.5 and before 2.5. A stream's default limit is about the same, so
-/// these values need no size limit label.
-const KAFKA_DEFAULT_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
+/// Kafka's two defaults for `max.message.bytes`: the first since version 2.5, the second before. A stream's default
+/// limit is about the same, so a topic with either value needs no size limit label.
+const KAFKA_DEFAULT_MESSAGE_LIMITS: [&str; 2] = ["1048588", "1000012"];
 /// How long planning retries until all partition leaders are reachable.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of topics planned concurrently, each over its own connection.
@@ -37,7 +37,7 @@ pub struct ImportPlan {
     pub topics: Vec<TopicPlan>,
     /// The groups that have positions in these topics.
     pub groups: Vec<String>,
-    pub(crate) planner: Planner,
+    pub(crate) planner: ImportPlanner,
 }
 
 /// The changes that an import would make for one topic.
@@ -55,7 +55,7 @@ pub struct TopicPlan {
     /// The settings that the stream has, or will be created with.
     pub settings: v1::StreamSettings,
     pub(crate) source: SourceTopic,
-    /// The version of the stream's settings, or 0 if it does not exist.
+    /// The version of the destination stream's settings, or 0 if the stream does not exist.
     settings_version: u64,
 }
 
@@ -85,7 +85,7 @@ pub enum DestinationState {
 }
 
 /// Plans topics and creates their streams.
-pub(crate) struct Planner {
+pub(crate) struct ImportPlanner {
     pub context: Arc<ImportContext>,
     pub selection: ImportSelection,
     /// The id of the Meridian cluster.
@@ -94,11 +94,11 @@ pub(crate) struct Planner {
 }
 
 impl ImportPlan {
-    /// Inspects Kafka and Meridian to plan the import. `timeout` is how long either may be unreachable once the import
-    /// runs.
+    /// Inspects Kafka and Meridian to plan the import. `timeout` is how long either system may be unreachable while the
+    /// import runs.
     ///
     /// # Errors
-    /// [`ImportError`]. A topic's conflict is recorded in its plan and is not an error yet.
+    /// [`ImportError`]. A conflict for a topic does not fail this call, but is recorded in the topic's plan.
     pub async fn new(
         settings: KafkaSettings,
         selection: ImportSelection,
@@ -129,8 +129,12 @@ impl ImportPlan {
             skip_options,
             warnings: Default::default(),
         });
-        let planner =
-            Planner { context, selection, cluster_uuid: topology.cluster_uuid, region: topology.region };
+        let planner = ImportPlanner {
+            context,
+            selection,
+            cluster_uuid: topology.cluster_uuid,
+            region: topology.region,
+        };
         let started_at = Instant::now();
         loop {
             match planner.plan_all_topics(&kafka_topics).await {
@@ -150,7 +154,7 @@ impl ImportPlan {
     }
 }
 
-impl Planner {
+impl ImportPlanner {
     pub fn take_warnings(&self) -> Vec<String> {
         std::mem::take(&mut self.context.warnings.lock())
     }
@@ -196,7 +200,7 @@ impl Planner {
         });
         let mut groups = match self.selection.no_groups {
             true => Vec::new(),
-            false => kafka.groups(|name| self.selection.includes_group(name)).await?,
+            false => kafka.fetch_groups(|name| self.selection.includes_group(name)).await?,
         };
         self.context.warnings.lock().extend(share_group_warning(&groups));
         groups.retain(|group| group.positions.keys().any(|partition| end_offsets.contains_key(partition)));
@@ -240,7 +244,7 @@ impl Planner {
             none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
             plan.settings = stream_settings(plan.partitions, &kafka.fetch_topic_config(name).await?);
-            return self.check_earlier_import(plan).await;
+            return self.check_not_imported_elsewhere(plan).await;
         };
         (plan.settings, plan.settings_version) = (row.settings.unwrap_or_default(), row.version);
         let has_events =
@@ -250,21 +254,21 @@ impl Planner {
         let recorded_source =
             journal.state().stream(StreamId(row.id)).map(|stream_state| stream_state.source.clone());
         plan.state = classify_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
-        self.check_earlier_import(plan).await
+        self.check_not_imported_elsewhere(plan).await
     }
 
     /// Checks that a topic with a new or empty destination stream was not already imported into another stream.
-    async fn check_earlier_import(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
-        let earlier_streams = self.context.journal.state().destination_streams(&plan.source);
-        if earlier_streams.is_empty()
+    async fn check_not_imported_elsewhere(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
+        let previously_imported_streams = self.context.journal.state().destination_streams(&plan.source);
+        if previously_imported_streams.is_empty()
             || !matches!(plan.state, DestinationState::New | DestinationState::Empty)
         {
             return Ok(plan);
         }
         let streams = self.context.client.admin().list_streams().await?;
-        match check_second_import(
+        match check_duplicate_import(
             &plan,
-            &earlier_streams,
+            &previously_imported_streams,
             streams,
             self.selection.renames.contains_key(&plan.topic),
         ) {
@@ -314,7 +318,8 @@ impl Planner {
         Ok(name)
     }
 
-    /// Creates the stream, or adds the partitions that it needs, and labels it with this region. Returns its id.
+    /// Creates the topic's stream, or adds missing partitions to the stream, and records the importing region in a
+    /// stream label. Returns the stream's id.
     pub async fn prepare_stream(&self, plan: &TopicPlan) -> Result<StreamId, ImportError> {
         let admin = self.context.client.admin();
         let mut settings = plan.settings.clone();
@@ -337,7 +342,7 @@ impl Planner {
 }
 
 /// Returns a warning that lists the share groups, which are not imported. Groups without members are listed too,
-/// because they may have been stopped in order to switch.
+/// because their consumers may have been stopped only for the migration to Meridian.
 fn share_group_warning(groups: &[KafkaGroup]) -> Option<String> {
     let share_group_names: Vec<&str> =
         groups.iter().filter(|group| group.is_share_group).map(|group| group.name.as_str()).collect();
@@ -352,9 +357,9 @@ fn share_group_warning(groups: &[KafkaGroup]) -> Option<String> {
     })
 }
 
-/// Checks whether the topic was already imported into one of `earlier_streams` that still exists. If so, returns a
-/// warning if `is_renamed`, and otherwise an error, because the user probably forgot a `--rename`.
-fn check_second_import(
+/// Guards against importing a topic twice. If one of `earlier_streams` still exists, returns an error, because the user
+/// probably forgot a `--rename`. If `is_renamed` is set, returns a warning instead.
+fn check_duplicate_import(
     plan: &TopicPlan,
     earlier_streams: &[StreamId],
     streams: Vec<v1::Stream>,
@@ -433,7 +438,7 @@ fn stream_settings(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings
         .map(|policy_list| (CleanupPolicy::LABEL.to_owned(), policy_list.clone()));
     let max_bytes = configs
         .get("max.message.bytes")
-        .filter(|bytes| !KAFKA_DEFAULT_MESSAGE_BYTES.contains(&bytes.as_str()));
+        .filter(|bytes| !KAFKA_DEFAULT_MESSAGE_LIMITS.contains(&bytes.as_str()));
     let max_bytes = max_bytes.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
     v1::StreamSettings {
         partitions,
@@ -452,11 +457,11 @@ mod tests {
 
     use super::*;
 
-    fn source(id: u128) -> SourceTopic {
+    fn source_topic(id: u128) -> SourceTopic {
         SourceTopic { cluster: "c".into(), topic: "t".into(), id: Uuid::from_u128(id) }
     }
 
-    fn plan(settings: v1::StreamSettings) -> TopicPlan {
+    fn new_topic_plan(settings: v1::StreamSettings) -> TopicPlan {
         let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), DestinationState::New);
         TopicPlan {
             topic,
@@ -465,27 +470,27 @@ mod tests {
             offset_count: 0,
             state,
             settings,
-            source: source(1),
+            source: source_topic(1),
             settings_version: 1,
         }
     }
 
     #[test]
-    fn forgotten_rename_does_not_import_twice() {
-        let import_again = |earlier_stream_id, is_renamed| {
+    fn omitting_rename_option_does_not_import_topic_twice() {
+        let plan_reimport = |earlier_stream_id, is_renamed| {
             let name = Some(v1::StreamRef { stream: "first".into(), ..Default::default() });
             let streams = vec![v1::Stream { id: 7, name, ..Default::default() }];
-            check_second_import(
-                &plan(v1::StreamSettings::default()),
+            check_duplicate_import(
+                &new_topic_plan(v1::StreamSettings::default()),
                 &[StreamId(earlier_stream_id)],
                 streams,
                 is_renamed,
             )
         };
-        let reason = import_again(7, false).unwrap_err();
+        let reason = plan_reimport(7, false).unwrap_err();
         assert!(reason.contains("--rename t=first") && reason.contains("--rename t=t"), "{reason}");
-        assert!(import_again(7, true).unwrap().unwrap().contains("importing it again into stream t"));
-        assert_eq!(import_again(6, false), Ok(None), "the first copy was deleted");
+        assert!(plan_reimport(7, true).unwrap().unwrap().contains("importing it again into stream t"));
+        assert_eq!(plan_reimport(6, false), Ok(None), "the first copy was deleted");
     }
 
     #[test]
@@ -521,20 +526,23 @@ mod tests {
 
     #[test]
     fn stream_inherits_topic_size_limit() {
-        let label = |bytes: &str| {
+        let size_label_for = |bytes: &str| {
             let configs = [("max.message.bytes".to_owned(), bytes.to_owned())].into();
             stream_settings(1, &configs).labels.remove(MESSAGE_BYTES_LABEL)
         };
-        assert_eq!(label("10485760").as_deref(), Some("10485760"));
-        assert_eq!(label("1048588"), None);
+        assert_eq!(size_label_for("10485760").as_deref(), Some("10485760"));
+        assert_eq!(size_label_for("1048588"), None);
     }
 
     #[test]
     fn summarises_config_other_than_retention() {
         let summarise_config = |policy: &str, bytes: &str| {
             let configs = [("cleanup.policy", policy), ("max.message.bytes", bytes)];
-            plan(stream_settings(1, &configs.map(|(name, value)| (name.into(), value.into())).into()))
-                .config_summary()
+            new_topic_plan(stream_settings(
+                1,
+                &configs.map(|(name, value)| (name.into(), value.into())).into(),
+            ))
+            .config_summary()
         };
         assert!(summarise_config("delete", "1048588").is_empty());
         let joined_summary = summarise_config("compact", "3000000").join(" and ");
@@ -547,13 +555,18 @@ mod tests {
     #[test]
     fn detects_conflicting_streams() {
         let classify_test_stream = |partitions, recorded_source: Option<u128>, has_events, region: &str| {
-            // An empty region stands for a stream that no import has labelled.
+            // In this test, an empty `region` builds a stream without the label that an import would have set.
             let labels = (!region.is_empty())
                 .then(|| (IMPORT_REGION_LABEL.to_owned(), "us".to_owned()))
                 .into_iter()
                 .collect();
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
-            classify_stream(&plan(settings), recorded_source.map(source).as_ref(), has_events, region)
+            classify_stream(
+                &new_topic_plan(settings),
+                recorded_source.map(source_topic).as_ref(),
+                has_events,
+                region,
+            )
         };
         assert_eq!(classify_test_stream(4, None, false, "us"), DestinationState::Empty);
         assert_eq!(classify_test_stream(4, Some(2), false, "us"), DestinationState::Empty);

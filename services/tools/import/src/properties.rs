@@ -14,7 +14,7 @@ pub(crate) fn parse(text: &str) -> Properties {
             continue;
         }
         let mut line = first_line.to_owned();
-        while is_continued(&line) {
+        while ends_with_continuation(&line) {
             line.truncate(line.trim_end().len() - 1);
             let Some(next) = lines.next() else { break };
             line += next;
@@ -33,7 +33,7 @@ pub(crate) fn parse(text: &str) -> Properties {
 
 /// Returns whether a line continues on the next one. Whitespace after the backslash is tolerated, because it is
 /// invisible.
-fn is_continued(line: &str) -> bool {
+fn ends_with_continuation(line: &str) -> bool {
     line.trim_end().chars().rev().take_while(|last| *last == '\\').count() % 2 == 1
 }
 

@@ -33,7 +33,7 @@ pub struct ImportSelection {
     /// The stream name of each topic that is renamed.
     pub renames: BTreeMap<String, StreamName>,
     /// Patterns that select groups. If empty, all groups are selected.
-    pub groups: Vec<Pattern>,
+    pub group_patterns: Vec<Pattern>,
     /// If set, no groups are imported.
     pub no_groups: bool,
     /// Groups that match these patterns are created as global groups.
@@ -50,7 +50,7 @@ impl ImportSelection {
     }
 
     pub(crate) fn includes_group(&self, name: &str) -> bool {
-        self.groups.is_empty() || matches_any(&self.groups, name)
+        self.group_patterns.is_empty() || matches_any(&self.group_patterns, name)
     }
 
     pub(crate) fn is_global_group(&self, group: &str) -> bool {
@@ -69,7 +69,7 @@ impl ImportSelection {
         for (option, patterns, names, kind) in [
             ("--include", &self.include, imported_topics, "imported topic"),
             ("--exclude", &self.exclude, all_topics, "topic"),
-            ("--groups", &self.groups, groups, "group with committed offsets in the imported topics"),
+            ("--groups", &self.group_patterns, groups, "group with committed offsets in the imported topics"),
             (
                 "--global-groups",
                 &self.global_groups,
@@ -145,7 +145,7 @@ mod tests {
     fn warns_about_unmatched_patterns() {
         let selection = ImportSelection {
             include: vec!["orders".parse().unwrap(), "ordres.*".parse().unwrap()],
-            groups: vec!["biling".parse().unwrap()],
+            group_patterns: vec!["biling".parse().unwrap()],
             ..ImportSelection::default()
         };
         let unmatched_patterns =

@@ -1,5 +1,5 @@
-//! Reads Kafka connection settings from the options and files that Kafka's own tools take. Error messages never include
-//! a password.
+//! Reads Kafka connection settings from the same options and files that Kafka's own tools accept. Error messages never
+//! include a password.
 
 use std::fmt;
 use std::io::Read as _;
@@ -63,13 +63,13 @@ impl KafkaSettings {
         let Some(file) = file else {
             return Self::parse_settings(servers, &Properties::new()).map_err(ImportError::Input);
         };
-        let file_error = |reason: String| ImportError::Input(format!("{}: {reason}", file.display()));
+        let to_file_error = |reason: String| ImportError::Input(format!("{}: {reason}", file.display()));
         let bytes =
-            std::fs::read(file).map_err(|error| file_error(format!("cannot read the file: {error}")))?;
+            std::fs::read(file).map_err(|error| to_file_error(format!("cannot read the file: {error}")))?;
         // If the file is not valid Unicode, read it as Latin-1, as Java does.
         let properties_text = meridian_files::decode_text(&bytes)
             .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
-        Self::parse_settings(servers, &properties::parse(&properties_text)).map_err(file_error)
+        Self::parse_settings(servers, &properties::parse(&properties_text)).map_err(to_file_error)
     }
 
     fn parse_settings(bootstrap_servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
@@ -149,12 +149,12 @@ fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
             ));
         }
     }
-    let file = |keys: &[&str]| first_value(properties, keys).map(PathBuf::from);
+    let path_of = |keys: &[&str]| first_value(properties, keys).map(PathBuf::from);
     let files = TlsFiles {
-        ca: file(&["ssl.ca.location", "ssl.truststore.location"]),
-        certificate: file(&["ssl.certificate.location", "ssl.keystore.location"]),
-        key: file(&["ssl.key.location", "ssl.keystore.location"]),
-        crl: file(&["ssl.crl.location"]),
+        ca: path_of(&["ssl.ca.location", "ssl.truststore.location"]),
+        certificate: path_of(&["ssl.certificate.location", "ssl.keystore.location"]),
+        key: path_of(&["ssl.key.location", "ssl.keystore.location"]),
+        crl: path_of(&["ssl.crl.location"]),
     };
     if let Some(store) = files.ca.as_deref().filter(|file| is_java_keystore(file)) {
         return Err(format!(

@@ -8,10 +8,10 @@ use meridian_sdk::{Client, ConsumerOptions, Latest, StartFrom, StoredItem};
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 
 use crate::ImportError;
-use crate::journal_entry::CopiedCount;
+use crate::journal_entry::CopiedEventCount;
 
-/// Imports use producer ids from this value up to twice this value. They cannot collide with ids issued by nodes, which
-/// have the node's number in higher bits.
+/// The first producer ID for imports, which use the range from this value to twice this value. An ID issued by a node
+/// cannot be in that range, because it has the node's ID in its higher bits.
 const PRODUCER_ID_BASE: u64 = 1 << 47;
 
 /// A range of copied events that are all published under one producer id. The value is the index of the range's first
@@ -31,8 +31,8 @@ impl ProducerSession {
         })
     }
 
-    /// Returns a batch's producer session and the index of its first event among the copied events, or `None` if no
-    /// import sent it.
+    /// Returns the producer session that sent `batch`, and the index of the batch's first event among the partition's
+    /// copied events. Returns `None` if the batch was not sent by an import.
     fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
         let batch_view = BatchView::new(batch).ok()?;
         let session_start = u64::try_from(batch_view.producer_id().0)
@@ -49,12 +49,12 @@ pub(crate) struct CopyPosition {
     /// The number of copied events, which is also the index of the next event to copy.
     pub copied_events: u64,
     pub session: ProducerSession,
-    /// The stream offset at which events of other publishers start to interleave. From there on, a copied event's index
-    /// differs from its stream offset.
+    /// The stream offset at which other publishers' events start to interleave with the imported events. From this
+    /// offset on, an imported event's index among the imported events differs from its stream offset.
     pub first_mixed_offset: Option<Offset>,
 }
 
-/// The state of a backward search from the end of a lane.
+/// The state of a backward search from the end of a lane, which finds how far an earlier import copied.
 #[derive(Debug, Default)]
 struct TailSearch {
     /// The producer session of the last imported batch, and the number of events copied up to its end.
@@ -89,7 +89,7 @@ impl TailSearch {
     fn to_copy_position(
         &self,
         end_offset: Offset,
-        recorded_count: CopiedCount,
+        recorded_count: CopiedEventCount,
         assume_import_only: bool,
     ) -> Option<CopyPosition> {
         if let Some((session, copied_events)) = self.last_imported_batch {
@@ -116,14 +116,14 @@ impl TailSearch {
     }
 }
 
-/// Reads this region's lane backwards from its end, in growing offset ranges, until it knows how many events are
-/// copied.
+/// Determines how many events have already been imported, by reading this region's lane backwards from its end in
+/// growing offset ranges.
 pub(crate) async fn read_tail(
     client: &Client,
     stream: &str,
     partition: Partition,
     Latest { cursor, confirmed: origin }: &Latest,
-    (recorded_count, assume_import_only): (CopiedCount, bool),
+    (recorded_count, assume_import_only): (CopiedEventCount, bool),
     timeout: Duration,
 ) -> Result<CopyPosition, ImportError> {
     let end_offset = cursor.next(*origin, partition);
@@ -183,8 +183,9 @@ mod tests {
 
     use super::*;
 
-    /// Runs the search over batches of ten events that start at `first_offset`. Each element of `batches` is the index
-    /// of an imported batch's first event, or `None` for another publisher's batch.
+    /// Runs a `TailSearch` over consecutive batches of ten events each, starting at `first_offset`. Each element of
+    /// `batches` describes one batch: the index of its first event within the import, or `None` if another publisher
+    /// wrote the batch.
     fn search_batches(first_offset: u64, batches: &[Option<u64>]) -> Option<(u64, Option<u64>)> {
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&Event::default()).unwrap();
@@ -201,14 +202,14 @@ mod tests {
         }
         let tail = search.to_copy_position(
             Offset(first_offset + 10 * batches.len() as u64),
-            CopiedCount::default(),
+            CopiedEventCount::default(),
             false,
         )?;
         Some((tail.copied_events, tail.first_mixed_offset.map(|from| from.0)))
     }
 
     #[test]
-    fn last_batch_gives_copied_count() {
+    fn copied_count_is_derived_from_last_batch() {
         assert_eq!(search_batches(0, &[]), Some((0, None)));
         assert_eq!(search_batches(0, &[Some(0), Some(10)]), Some((20, None)));
     }
@@ -221,7 +222,7 @@ mod tests {
             search
                 .to_copy_position(
                     Offset(end_offset),
-                    CopiedCount { copied_events: 10, is_exact },
+                    CopiedEventCount { copied_events: 10, is_exact },
                     assume_import_only,
                 )
                 .map(|tail| tail.copied_events)

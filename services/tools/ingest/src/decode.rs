@@ -15,7 +15,7 @@ const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 const UTF_8_BOM: &[u8] = &[0xef, 0xbb, 0xbf];
 const UTF_16LE_BOM: &[u8] = &[0xff, 0xfe];
 const UTF_16BE_BOM: &[u8] = &[0xfe, 0xff];
-/// The UTF-32 byte order marks are the UTF-16 marks with two zero bytes after or before them.
+/// The little-endian UTF-32 byte order mark. It begins with the little-endian UTF-16 mark, so it must be checked first.
 const UTF_32LE_BOM: &[u8] = &[0xff, 0xfe, 0, 0];
 const UTF_32BE_BOM: &[u8] = &[0, 0, 0xfe, 0xff];
 
@@ -50,8 +50,8 @@ pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
     Ok(Box::new(Transcoder::new(bytes, encoding)))
 }
 
-/// Returns the first bytes and a reader for the whole input. Reads at least two bytes, and enough to tell the
-/// `signatures` apart.
+/// Peeks at the input: returns up to four of its first bytes, and a reader that yields the whole input from the start.
+/// Reads at least two bytes, and more while the bytes so far could be the start of one of `signatures`.
 fn peek_prefix(mut bytes: BoxedReader, signatures: &[&[u8]]) -> io::Result<(Vec<u8>, BoxedReader)> {
     let mut prefix = vec![0; READ_BUFFER_BYTES];
     let mut prefix_len = 0;
@@ -94,8 +94,8 @@ impl Read for Transcoder {
         while self.decoded_text.fill_buf()?.is_empty() && !self.is_eof {
             let read_len = self.source.read(&mut self.raw_buffer)?;
             self.is_eof = read_len == 0;
-            let capacity = self.decoder.max_utf8_buffer_length_without_replacement(read_len);
-            let mut text = String::with_capacity(capacity.unwrap_or_default());
+            let max_utf8_bytes = self.decoder.max_utf8_buffer_length_without_replacement(read_len);
+            let mut text = String::with_capacity(max_utf8_bytes.unwrap_or_default());
             let raw_bytes = &self.raw_buffer[..read_len];
             let (result, _) =
                 self.decoder.decode_to_string_without_replacement(raw_bytes, &mut text, self.is_eof);
@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    fn read(bytes: &[u8]) -> io::Result<String> {
+    fn decode_to_string(bytes: &[u8]) -> io::Result<String> {
         let decode_all = |bytes: BoxedReader| -> io::Result<String> {
             let mut read_len = String::new();
             utf8_reader(bytes)?.read_to_string(&mut read_len)?;
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn detects_encoding_by_bom_or_zero_bytes() {
-        assert_eq!(read(SAMPLE_TEXT.as_bytes()).unwrap(), SAMPLE_TEXT);
+        assert_eq!(decode_to_string(SAMPLE_TEXT.as_bytes()).unwrap(), SAMPLE_TEXT);
         let text_with_bom = format!("\u{feff}{SAMPLE_TEXT}");
         for bytes in [
             text_with_bom.clone().into_bytes(),
@@ -159,17 +159,18 @@ mod tests {
             encode_utf_16(SAMPLE_TEXT, u16::to_le_bytes),
             encode_utf_16(SAMPLE_TEXT, u16::to_be_bytes),
         ] {
-            assert_eq!(read(&bytes).unwrap(), SAMPLE_TEXT, "{:?}", &bytes[..4]);
+            assert_eq!(decode_to_string(&bytes).unwrap(), SAMPLE_TEXT, "{:?}", &bytes[..4]);
         }
         for short_text in ["", "1", "1\n"] {
-            assert_eq!(read(short_text.as_bytes()).unwrap(), short_text);
+            assert_eq!(decode_to_string(short_text.as_bytes()).unwrap(), short_text);
         }
-        let utf_32: Vec<u8> = text_with_bom.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
-        assert!(read(&utf_32).unwrap_err().to_string().contains("UTF-32"));
+        let utf_32_bytes: Vec<u8> =
+            text_with_bom.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
+        assert!(decode_to_string(&utf_32_bytes).unwrap_err().to_string().contains("UTF-32"));
         let mut truncated_utf_16 = encode_utf_16(&text_with_bom, u16::to_le_bytes);
         truncated_utf_16.pop();
         assert!(
-            read(&truncated_utf_16)
+            decode_to_string(&truncated_utf_16)
                 .unwrap_err()
                 .to_string()
                 .contains("detected as UTF-16LE but contains invalid bytes")
@@ -185,11 +186,11 @@ mod tests {
             encoder.finish().unwrap();
             zstd.extend(zstd::encode_all(text.as_bytes(), 1).unwrap());
         }
-        assert_eq!(read(&gzip).unwrap(), "1\n2\n3\n");
-        assert_eq!(read(&zstd).unwrap(), "1\n2\n3\n");
+        assert_eq!(decode_to_string(&gzip).unwrap(), "1\n2\n3\n");
+        assert_eq!(decode_to_string(&zstd).unwrap(), "1\n2\n3\n");
         for compressed in [&mut gzip, &mut zstd] {
             compressed.truncate(compressed.len() - 3);
-            assert!(read(compressed).is_err(), "the input is truncated");
+            assert!(decode_to_string(compressed).is_err(), "the input is truncated");
         }
     }
 }

@@ -33,7 +33,7 @@ pub struct EventRow<'a> {
     hlc: String,
     timestamp: u64,
     #[serde(flatten)]
-    key: Key<'a>,
+    key: JsonEventKey<'a>,
     #[serde(flatten)]
     value: Value<'a>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -44,7 +44,7 @@ pub struct EventRow<'a> {
 }
 
 #[derive(Serialize)]
-enum Key<'a> {
+enum JsonEventKey<'a> {
     #[serde(rename = "key")]
     Text(Option<&'a str>),
     #[serde(rename = "key_base64")]
@@ -106,7 +106,7 @@ impl<'a> EventRow<'a> {
             offset: event.offset.0,
             hlc: event.hlc.to_string(),
             timestamp: event.timestamp.0,
-            key: text_or_base64(event.key.as_deref(), Key::Text, Key::Base64),
+            key: text_or_base64(event.key.as_deref(), JsonEventKey::Text, JsonEventKey::Base64),
             value: text_or_base64(event.value.as_deref(), Value::Text, Value::Base64),
             headers: headers.collect(),
             may_be_repeated: false,
@@ -171,7 +171,7 @@ fn deserialize_raw_json<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'d
 /// Returns whether `text` is a complete row of `consume --with-metadata` output.
 pub fn is_metadata_row(text: &[u8]) -> bool {
     let Ok(row) = serde_json::from_slice::<InputRow<'_>>(text) else { return false };
-    let is_event = row.offset.is_some()
+    let has_event_fields = row.offset.is_some()
         && row.hlc.is_some()
         && row.timestamp.is_some()
         && row.key.is_some() != row.key_base64.is_some()
@@ -179,7 +179,7 @@ pub fn is_metadata_row(text: &[u8]) -> bool {
     text.starts_with(b"{")
         && row.partition.is_some()
         && row.origin.is_some()
-        && (is_event || (row.gap && row.reason.is_some()))
+        && (has_event_fields || (row.gap && row.reason.is_some()))
 }
 
 /// Parses a row of `consume --with-metadata` output into an event, or returns `None` for a gap row. For a key or value,
@@ -233,7 +233,7 @@ fn parse_timestamp(raw_json: &RawValue) -> Result<Option<Timestamp>, ValueError>
         return Ok(Some(Timestamp(ms)));
     }
     let Some(text) = raw_to_bytes(raw_json)? else { return Ok(None) };
-    match timestamp::parse_absolute(&String::from_utf8_lossy(&text)) {
+    match timestamp::parse_absolute_time(&String::from_utf8_lossy(&text)) {
         Ok(time) => Ok(Some(time)),
         Err(reason) => row_error(format!("field \"timestamp\": {reason}")),
     }
@@ -331,18 +331,22 @@ mod tests {
         }
     }
 
-    fn optional_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
-        let text = ".{0,12}".prop_map(String::into_bytes);
-        prop_oneof![Just(None), text.prop_map(Some), prop::collection::vec(any::<u8>(), 0..12).prop_map(Some)]
+    fn any_optional_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
+        let text_strategy = ".{0,12}".prop_map(String::into_bytes);
+        prop_oneof![
+            Just(None),
+            text_strategy.prop_map(Some),
+            prop::collection::vec(any::<u8>(), 0..12).prop_map(Some)
+        ]
     }
 
     proptest! {
         /// Publishing a printed row reproduces the same event.
         #[test]
         fn event_round_trips(
-            key in optional_bytes(),
-            value in optional_bytes(),
-            headers in prop::collection::vec(("[a-c]|.{0,5}", optional_bytes()), 0..4),
+            key in any_optional_bytes(),
+            value in any_optional_bytes(),
+            headers in prop::collection::vec(("[a-c]|.{0,5}", any_optional_bytes()), 0..4),
             time in prop_oneof![any::<u64>(), 0..10_u64],
         ) {
             let headers: Vec<Header> =

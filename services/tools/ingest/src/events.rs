@@ -16,18 +16,20 @@ use crate::event_json;
 const MAX_CHUNK_EVENTS: usize = 256;
 const MAX_CHUNK_BYTES: usize = 128 * 1024;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
-/// Maximum number of events searched for a requested field before anything is published.
+/// Maximum number of events to read ahead, before publishing starts, to check that a requested field occurs in the
+/// input.
 const MAX_FIELD_SEARCH_EVENTS: usize = 1000;
 const MAX_FIELD_SEARCH_BYTES: usize = 8 * EVENT_BYTES;
-/// How many times larger an event may be in the file than when published, because of whitespace, escapes and base64.
-const MAX_ENCODING_FACTOR: usize = 8;
+/// Maximum ratio of an event's size in the input file to its published size. Whitespace, escapes and base64 make the
+/// event larger in the file.
+const MAX_INPUT_EXPANSION_FACTOR: usize = 8;
 
 /// Hint appended to errors for input that may be plain text.
-const TEXT_HINT: &str = "; use `meridian publish --text` to publish plain text lines unchanged";
+const PLAIN_TEXT_HINT: &str = "; use `meridian publish --text` to publish plain text lines unchanged";
 
 /// The reason why reading ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ReadEnd {
+pub enum ReadEndReason {
     /// The whole input was read.
     Complete,
     /// The next value is not a valid event.
@@ -62,10 +64,10 @@ impl EventReader {
             text_reader: None,
             buffer: vec![0; READ_BUFFER_BYTES],
             splitter: match options.format {
-                InputFormat::Text => ValueSplitter::for_lines(MAX_ENCODING_FACTOR * max_event_bytes),
+                InputFormat::Text => ValueSplitter::for_lines(MAX_INPUT_EXPANSION_FACTOR * max_event_bytes),
                 input_format => ValueSplitter::new(
                     input_format == InputFormat::Verbatim,
-                    MAX_ENCODING_FACTOR * max_event_bytes,
+                    MAX_INPUT_EXPANSION_FACTOR * max_event_bytes,
                 ),
             },
             key_field_found: options.allow_missing_fields || options.fields.key_field.is_none(),
@@ -78,8 +80,8 @@ impl EventReader {
     }
 
     /// Returns the next events, stopping when the chunk is full, more input is needed, or the input ends. If a key or
-    /// timestamp field was requested, the first events are held back until one has it.
-    pub fn next_chunk(&mut self) -> (Vec<InputEvent>, Option<ReadEnd>) {
+    /// timestamp field was requested, no events are returned until some event contains that field.
+    pub fn next_chunk(&mut self) -> (Vec<InputEvent>, Option<ReadEndReason>) {
         let (mut chunk, mut chunk_bytes) = (Vec::new(), 0);
         loop {
             let read_end = match self.splitter.next() {
@@ -89,7 +91,7 @@ impl EventReader {
                         chunk.extend(parsed);
                         None
                     }
-                    Err(input_error) => Some(ReadEnd::Invalid(input_error)),
+                    Err(input_error) => Some(ReadEndReason::Invalid(input_error)),
                 },
                 SplitResult::NeedMore if chunk.is_empty() || self.lacks_requested_field() => {
                     self.is_buffering.store(!chunk.is_empty(), Ordering::Relaxed);
@@ -110,14 +112,14 @@ impl EventReader {
                         there_are(self.values_read, "event")
                     );
                     let (line_number, events_before) = (self.splitter.line_number(), 0);
-                    Some(ReadEnd::Invalid(InputError {
+                    Some(ReadEndReason::Invalid(InputError {
                         line_number,
                         reason,
                         events_before,
                         is_skippable: false,
                     }))
                 }
-                SplitResult::End => Some(ReadEnd::Complete),
+                SplitResult::End => Some(ReadEndReason::Complete),
                 SplitResult::Invalid(syntax_error)
                     if syntax_error.is_line_delimited && self.values_read < self.options.skip_events =>
                 {
@@ -126,14 +128,14 @@ impl EventReader {
                     None
                 }
                 SplitResult::Invalid(SyntaxError { line_number: parsed, reason, is_line_delimited }) => {
-                    // Detect other formats only at the start of the input. After valid values, the error is just
-                    // invalid JSON.
+                    // Check for another input format only at the start of the input. Once a valid value has been read,
+                    // report the error simply as invalid JSON.
                     let prefix: &[u8] = if self.values_read == 0 { self.splitter.remaining() } else { b"" };
                     let format_hint = format::conversion_hint(prefix);
                     let can_be_skipped = is_line_delimited && format_hint.is_none();
                     let mut reason = format_hint.map_or(reason, str::to_owned);
                     if (is_line_delimited || format_hint.is_some()) && format::may_be_text(prefix) {
-                        reason += TEXT_HINT;
+                        reason += PLAIN_TEXT_HINT;
                     }
                     Some(self.invalid_input(parsed, reason, can_be_skipped))
                 }
@@ -180,8 +182,8 @@ impl EventReader {
         };
         let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
-            // Skip detection of `consume --with-metadata` rows if a key or timestamp field was requested, because that
-            // field refers to the whole JSON object.
+            // Detect input in the format of `consume --with-metadata`, unless the user named a key or timestamp field.
+            // Naming a field implies that the whole JSON object is the event's value.
             let is_metadata_row = fields.key_field.is_none()
                 && fields.time_field.is_none()
                 && event_json::is_metadata_row(&text);
@@ -199,7 +201,7 @@ impl EventReader {
                 self.key_field_found |= field_values.has_key;
                 self.time_field_found |= field_values.has_time;
                 let value = Some(compact_json(text));
-                Event { key: field_values.key, value, timestamp: field_values.time, ..Event::default() }
+                Event { key: field_values.key, value, timestamp: field_values.event_time, ..Event::default() }
             }
         };
         event.headers.extend_from_slice(headers);
@@ -212,8 +214,13 @@ impl EventReader {
         Ok(Some(InputEvent { line_number, event_number: self.values_read, event }))
     }
 
-    fn invalid_input(&self, line_number: u64, reason: String, is_skippable: bool) -> ReadEnd {
-        ReadEnd::Invalid(InputError { line_number, reason, events_before: self.values_read, is_skippable })
+    fn invalid_input(&self, line_number: u64, reason: String, is_skippable: bool) -> ReadEndReason {
+        ReadEndReason::Invalid(InputError {
+            line_number,
+            reason,
+            events_before: self.values_read,
+            is_skippable,
+        })
     }
 
     /// Returns whether a requested key or timestamp field has not appeared in any event yet.
@@ -221,12 +228,13 @@ impl EventReader {
         !(self.key_field_found && self.time_field_found)
     }
 
-    /// Returns the chunk, or an error and no events if none of them has the requested key or timestamp field.
+    /// Checks that the requested key and timestamp fields occur in the input. Returns `chunk` unchanged if so. If no
+    /// event has one of those fields, returns no events and an error.
     fn check_fields(
         &mut self,
         chunk: Vec<InputEvent>,
-        end: Option<ReadEnd>,
-    ) -> (Vec<InputEvent>, Option<ReadEnd>) {
+        end: Option<ReadEndReason>,
+    ) -> (Vec<InputEvent>, Option<ReadEndReason>) {
         self.is_buffering.store(false, Ordering::Relaxed);
         let Some(first_event) = chunk.first().filter(|_| self.lacks_requested_field()) else {
             return (chunk, end);
@@ -257,7 +265,7 @@ impl EventReader {
             events_before: first_event.event_number - 1,
             is_skippable: false,
         };
-        (Vec::new(), Some(ReadEnd::Invalid(input_error)))
+        (Vec::new(), Some(ReadEndReason::Invalid(input_error)))
     }
 }
 
@@ -318,8 +326,8 @@ mod tests {
             lines.extend(chunk);
             match end {
                 None => {}
-                Some(ReadEnd::Complete) => return (lines, None),
-                Some(ReadEnd::Invalid(input_error)) => return (lines, Some(input_error)),
+                Some(ReadEndReason::Complete) => return (lines, None),
+                Some(ReadEndReason::Invalid(input_error)) => return (lines, Some(input_error)),
             }
         }
     }
@@ -406,19 +414,22 @@ mod tests {
 
     #[test]
     fn reads_text_mode_and_suggests_it_for_plain_text() {
-        let text = ReadOptions { format: InputFormat::Text, ..ReadOptions::default() };
-        let (lines, input_error) = read_with(b"hello, w\xf6rld\n{\"a\":\n", text);
-        let values: Vec<Event> = lines.into_iter().map(|line| line.event).collect();
-        assert_eq!(values, [Event::new(&b"hello, w\xf6rld"[..]), Event::new("{\"a\":")]);
+        let text_options = ReadOptions { format: InputFormat::Text, ..ReadOptions::default() };
+        let (lines, input_error) = read_with(b"hello, w\xf6rld\n{\"a\":\n", text_options);
+        let events: Vec<Event> = lines.into_iter().map(|line| line.event).collect();
+        assert_eq!(events, [Event::new(&b"hello, w\xf6rld"[..]), Event::new("{\"a\":")]);
         assert_eq!(input_error, None);
-        let suggests_text = |text: &str| read(text).1.unwrap().reason.ends_with(TEXT_HINT);
-        for text in ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"] {
-            assert!(suggests_text(text), "{text}");
+        let has_text_hint =
+            |text_options: &str| read(text_options).1.unwrap().reason.ends_with(PLAIN_TEXT_HINT);
+        for text_options in
+            ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"]
+        {
+            assert!(has_text_hint(text_options), "{text_options}");
         }
         for json in
             ["{\"a\":1,}\n", "{a: 1}\n", "'{\"a\":1}'\n", "[1,2\n", "\"a\n", "1\nhello\n", "PAR1\u{0}"]
         {
-            assert!(!suggests_text(json), "{json}");
+            assert!(!has_text_hint(json), "{json}");
         }
     }
 
@@ -448,7 +459,7 @@ mod tests {
         // Endless input without a newline.
         let mut endless_reader = event_reader(io::repeat(b'1'), ReadOptions::default());
         assert!(
-            matches!(endless_reader.next_chunk(), (lines, Some(ReadEnd::Invalid(InputError { line_number: 1, .. }))) if lines.is_empty())
+            matches!(endless_reader.next_chunk(), (lines, Some(ReadEndReason::Invalid(InputError { line_number: 1, .. }))) if lines.is_empty())
         );
     }
 
@@ -492,7 +503,7 @@ mod tests {
             read_with(&text, ReadOptions { allow_missing_fields: true, ..with_key_field("custmer") }).1,
             None
         );
-        // Events that arrive one at a time are buffered until one has the field.
+        // Events that arrive one at a time are buffered until an event contains the key field.
         let incremental_input =
             io::Cursor::new("{\"a\":1}\n").chain(io::Cursor::new("{\"b\":1}\n")).chain(io::repeat(b' '));
         let mut incremental_input = event_reader(incremental_input, with_key_field("b"));

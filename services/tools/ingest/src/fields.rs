@@ -28,7 +28,7 @@ pub enum ValueError {
     /// The key field is an array or an object.
     #[error("field {0:?} cannot be used as a key: expected a string, a number, true, false or null")]
     Key(String),
-    /// The value is not a valid event with metadata.
+    /// The value is not a valid event in the format of `consume --with-metadata`.
     #[error("invalid event (expected the format of consume --with-metadata): {0}")]
     Row(String),
     /// The time field is not a valid time.
@@ -52,7 +52,7 @@ pub struct FieldValues {
     /// null or missing.
     pub key: Option<Bytes>,
     /// The event's timestamp. `None` if the field is null or missing.
-    pub time: Option<Timestamp>,
+    pub event_time: Option<Timestamp>,
     /// Whether the key field is present, even if null.
     pub has_key: bool,
     /// Whether the time field is present, even if null.
@@ -69,23 +69,23 @@ impl FieldNames {
             return Ok(FieldValues::default());
         }
         let mut deserializer = serde_json::Deserializer::from_str(json_text);
-        let [key, time] = FieldsVisitor(field_names)
+        let [key, parsed_time] = FieldsVisitor(field_names)
             .deserialize(&mut deserializer)
             .map_err(|error| from_json_error(&error))?;
         let mut field_values =
-            FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
+            FieldValues { has_key: key.is_some(), has_time: parsed_time.is_some(), ..FieldValues::default() };
         if let (Some(raw), Some(name)) = (key, &self.key_field) {
             field_values.key = raw_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {
                 return Err(ValueError::Key(name.clone()));
             }
         }
-        if let (Some(raw), Some(name)) = (time, &self.time_field) {
-            let time_error = |reason| ValueError::Time(name.clone(), reason);
+        if let (Some(raw), Some(name)) = (parsed_time, &self.time_field) {
+            let to_time_error = |reason| ValueError::Time(name.clone(), reason);
             let json_text = raw_to_bytes(raw)?;
-            let time =
-                json_text.map(|json_text| timestamp::parse_absolute(&String::from_utf8_lossy(&json_text)));
-            field_values.time = time.transpose().map_err(time_error)?;
+            let parsed_time = json_text
+                .map(|json_text| timestamp::parse_absolute_time(&String::from_utf8_lossy(&json_text)));
+            field_values.event_time = parsed_time.transpose().map_err(to_time_error)?;
         }
         Ok(field_values)
     }
@@ -152,7 +152,7 @@ impl<'de> Visitor<'de> for FieldsVisitor<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut fields = [None; 2];
-        while let Some(matches) = map.next_key_seed(NameMatcher(self.0))? {
+        while let Some(matches) = map.next_key_seed(FieldNameMatcher(self.0))? {
             if matches == [false; 2] {
                 map.next_value::<IgnoredAny>()?;
                 continue;
@@ -195,10 +195,10 @@ impl<'de> Visitor<'de> for FieldsVisitor<'_> {
     }
 }
 
-/// Compares an unescaped field name with each of two expected names.
-struct NameMatcher<'a>([Option<&'a str>; 2]);
+/// Deserialises a JSON field name and reports, for each of two expected names, whether the field has that name.
+struct FieldNameMatcher<'a>([Option<&'a str>; 2]);
 
-impl<'de> DeserializeSeed<'de> for NameMatcher<'_> {
+impl<'de> DeserializeSeed<'de> for FieldNameMatcher<'_> {
     type Value = [bool; 2];
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<[bool; 2], D::Error> {
@@ -206,7 +206,7 @@ impl<'de> DeserializeSeed<'de> for NameMatcher<'_> {
     }
 }
 
-impl Visitor<'_> for NameMatcher<'_> {
+impl Visitor<'_> for FieldNameMatcher<'_> {
     type Value = [bool; 2];
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -235,27 +235,27 @@ mod tests {
             .map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
     }
 
-    fn ok_key(text: &str) -> Result<Option<String>, ValueError> {
+    fn expected_key(text: &str) -> Result<Option<String>, ValueError> {
         Ok(Some(text.to_owned()))
     }
 
     #[test]
     fn extracts_key_from_field() {
-        assert_eq!(extract_key_text(r#"{"a":1,"k":"N14228"}"#), ok_key("N14228"));
-        assert_eq!(extract_key_text(r#"{"k":""}"#), ok_key(""));
-        assert_eq!(extract_key_text(r#"{"k":"a\"b\u00e9\n"}"#), ok_key("a\"bé\n"));
-        assert_eq!(extract_key_text(r#"{"k":true}"#), ok_key("true"));
+        assert_eq!(extract_key_text(r#"{"a":1,"k":"N14228"}"#), expected_key("N14228"));
+        assert_eq!(extract_key_text(r#"{"k":""}"#), expected_key(""));
+        assert_eq!(extract_key_text(r#"{"k":"a\"b\u00e9\n"}"#), expected_key("a\"bé\n"));
+        assert_eq!(extract_key_text(r#"{"k":true}"#), expected_key("true"));
         assert_eq!(extract_key_text(r#"{"k":null}"#), Ok(None));
         assert_eq!(extract_key_text(r#"{"a":{"k":1}}"#), Ok(None));
-        assert_eq!(extract_key_text(r#"{"k":1,"k":2}"#), ok_key("2"));
-        assert_eq!(extract_key_text(r#"{"\u006b":1}"#), ok_key("1"));
-        assert_eq!(extract_key_text("  {\"k\" : 7 }\r"), ok_key("7"));
+        assert_eq!(extract_key_text(r#"{"k":1,"k":2}"#), expected_key("2"));
+        assert_eq!(extract_key_text(r#"{"\u006b":1}"#), expected_key("1"));
+        assert_eq!(extract_key_text("  {\"k\" : 7 }\r"), expected_key("7"));
     }
 
     #[test]
     fn numeric_key_keeps_its_text() {
         for number in ["0", "-0", "1.0", "1.50", "1e3", "1E+3", "123456789012345678901234567890"] {
-            assert_eq!(extract_key_text(&format!(r#"{{"k":{number}}}"#)), ok_key(number));
+            assert_eq!(extract_key_text(&format!(r#"{{"k":{number}}}"#)), expected_key(number));
         }
     }
 
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn extracts_timestamp_from_field() {
-        let time = |line: &str, key: Option<&str>| {
+        let extract_fields = |line: &str, key: Option<&str>| {
             let names = FieldNames { key_field: key.map(str::to_owned), time_field: Some("t".to_owned()) };
             names.extract(line.as_bytes())
         };
@@ -285,18 +285,26 @@ mod tests {
             "1709553600000",
             "\"1709553600\"",
         ] {
-            let result = time(&format!(r#"{{"k":1,"t":{noon_text}}}"#), Some("k")).unwrap();
+            let result = extract_fields(&format!(r#"{{"k":1,"t":{noon_text}}}"#), Some("k")).unwrap();
             assert_eq!(
-                (result.time, result.key),
+                (result.event_time, result.key),
                 (Some(Timestamp(1_709_553_600_000)), Some(Bytes::from("1"))),
                 "{noon_text}"
             );
         }
-        assert_eq!(time(r#"{"t":5}"#, Some("t")).unwrap().key, Some(Bytes::from("5")), "one field for both");
-        let null_time = time(r#"{"t":null}"#, None).unwrap();
-        assert!(null_time.time.is_none() && null_time.has_time && !time("{}", None).unwrap().has_time);
+        assert_eq!(
+            extract_fields(r#"{"t":5}"#, Some("t")).unwrap().key,
+            Some(Bytes::from("5")),
+            "one field for both"
+        );
+        let null_time = extract_fields(r#"{"t":null}"#, None).unwrap();
+        assert!(
+            null_time.event_time.is_none()
+                && null_time.has_time
+                && !extract_fields("{}", None).unwrap().has_time
+        );
         for invalid_time in [r#""noon""#, "true", "{}", "-5"] {
-            let result = time(&format!(r#"{{"t":{invalid_time}}}"#), None).unwrap_err().to_string();
+            let result = extract_fields(&format!(r#"{{"t":{invalid_time}}}"#), None).unwrap_err().to_string();
             assert!(result.contains(r#"field "t""#), "{invalid_time}: {result}");
         }
     }
@@ -320,7 +328,7 @@ mod tests {
         #[test]
         fn string_key_round_trips(text in ".*") {
             let line = serde_json::to_string(&serde_json::json!({ "a": 1, "k": text })).unwrap();
-            prop_assert_eq!(extract_key_text(&line), ok_key(&text));
+            prop_assert_eq!(extract_key_text(&line), expected_key(&text));
         }
     }
 }

@@ -71,7 +71,7 @@ pub fn conversion_hint(text: &[u8]) -> Option<&'static str> {
              STREAM --file - (with Debian's yq: yq . FILE)",
         ),
         (
-            is_log,
+            looks_like_log_file,
             "the input looks like a plain text log; convert each line to a JSON object with jq -cR \
              '{line: .}' FILE | meridian publish STREAM --file -",
         ),
@@ -109,7 +109,7 @@ fn is_yaml(text: &[u8]) -> bool {
         let line = line.trim_start().trim_start_matches("- ");
         let Some((name, after_colon)) = line.split_once(':') else { return false };
         let is_yaml_key_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-./".contains(&byte);
-        // A leading level such as `INFO:` indicates a log, not YAML.
+        // A line that starts with a log level, such as `INFO:`, is a log line, not YAML.
         !name.is_empty()
             && name.bytes().all(is_yaml_key_byte)
             && name.bytes().any(|byte| byte.is_ascii_alphabetic())
@@ -125,9 +125,9 @@ fn is_yaml(text: &[u8]) -> bool {
 const LOG_LEVELS: [&str; 9] =
     ["TRACE", "DEBUG", "INFO", "NOTICE", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL"];
 
-/// Returns whether the first line looks like a log line. It starts with a time, has a level among its first words, or
-/// has a bracketed time as in web server logs.
-fn is_log(text: &[u8]) -> bool {
+/// Returns whether the first line of `text` looks like a log line: one that starts with a time, has a log level among
+/// its first words, or has a bracketed time as in web server logs.
+fn looks_like_log_file(text: &[u8]) -> bool {
     let lines = leading_lines(text);
     let Some(line) = lines.first() else { return false };
     let is_month = |word: &str| {
@@ -156,15 +156,15 @@ fn is_log(text: &[u8]) -> bool {
 
 /// Returns whether the first line is a CSV header: names with a common separator and no JSON syntax.
 fn is_csv(text: &[u8]) -> bool {
-    let line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
-    let line = String::from_utf8_lossy(line);
+    let first_line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
+    let first_line = String::from_utf8_lossy(first_line);
     let is_yaml_key_byte = |name: &str| {
         let name = name.trim().trim_matches('"');
         !name.is_empty() && !name.contains(['{', '}', '[', ']', '"'])
     };
     ['\t', ';', ',']
         .into_iter()
-        .any(|separator| line.contains(separator) && line.split(separator).all(is_yaml_key_byte))
+        .any(|separator| first_line.contains(separator) && first_line.split(separator).all(is_yaml_key_byte))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use meridian_sdk::{Event, Header, Trace};
 use meridian_terminal::exit::Failure;
 use tokio::sync::mpsc;
 
-use self::events::{EventReader, ReadEnd};
+use self::events::{EventReader, ReadEndReason};
 
 pub use self::fields::{FieldNames, ValueError};
 
@@ -93,7 +93,7 @@ pub struct Input {
     /// Whether the input was detected as `consume --with-metadata` output.
     pub has_metadata: Arc<AtomicBool>,
     /// Whether the first events are being held back until one has the requested key or timestamp field.
-    pub is_buffering: Arc<AtomicBool>,
+    pub is_holding_back_events: Arc<AtomicBool>,
     reader: decode::BoxedReader,
 }
 
@@ -104,11 +104,11 @@ impl Input {
         if name == "-" {
             return Ok(Self::new("stdin".to_owned(), None, io::stdin()));
         }
-        let read_error = |error: io::Error| Failure::input(format!("cannot read {name}: {error}"));
-        let file = File::open(path).map_err(read_error)?;
-        let metadata = file.metadata().map_err(read_error)?;
+        let to_read_error = |error: io::Error| Failure::bad_input(format!("cannot read {name}: {error}"));
+        let file = File::open(path).map_err(to_read_error)?;
+        let metadata = file.metadata().map_err(to_read_error)?;
         if metadata.is_dir() {
-            return Err(Failure::input(format!("{name} is a directory; specify a file, or - for stdin")));
+            return Err(Failure::bad_input(format!("{name} is a directory; specify a file, or - for stdin")));
         }
         let file_size_bytes = metadata.is_file().then_some(metadata.len());
         Ok(Self::new(name, file_size_bytes, file))
@@ -122,7 +122,7 @@ impl Input {
             size_bytes,
             bytes_read,
             has_metadata: Arc::default(),
-            is_buffering: Arc::default(),
+            is_holding_back_events: Arc::default(),
             reader,
         }
     }
@@ -131,7 +131,7 @@ impl Input {
     pub fn spawn_reader(self, options: ReadOptions) -> mpsc::Receiver<Result<Vec<InputEvent>, InputError>> {
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         std::thread::spawn(move || {
-            let mut events = EventReader::new(self.reader, options, Arc::clone(&self.is_buffering));
+            let mut events = EventReader::new(self.reader, options, Arc::clone(&self.is_holding_back_events));
             loop {
                 let (chunk, end) = events.next_chunk();
                 self.has_metadata
@@ -142,8 +142,8 @@ impl Input {
                 }
                 match end {
                     None => {}
-                    Some(ReadEnd::Complete) => return,
-                    Some(ReadEnd::Invalid(error)) => {
+                    Some(ReadEndReason::Complete) => return,
+                    Some(ReadEndReason::Invalid(error)) => {
                         let _ = sender.blocking_send(Err(error));
                         return;
                     }

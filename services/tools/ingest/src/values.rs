@@ -43,17 +43,17 @@ pub enum SplitResult {
 }
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-const UNCLOSED_ARRAY: &str =
+const UNCLOSED_ARRAY_MESSAGE: &str =
     "the input ends before the array is closed; the input may be truncated or still being written";
-const MISSING_COMMA: &str = "missing comma between two array elements";
-const TRAILING_COMMA: &str = "trailing comma after the last array element; remove it";
-const COMMA_AFTER_VALUE: &str =
+const MISSING_COMMA_MESSAGE: &str = "missing comma between two array elements";
+const TRAILING_COMMA_MESSAGE: &str = "trailing comma after the last array element; remove it";
+const COMMA_AFTER_VALUE_MESSAGE: &str =
     "unexpected comma after the value; remove the comma, or put all values in one JSON array ([...])";
 
 /// The splitter's position within an array that is being split into elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ArrayState {
-    /// Not inside such an array.
+    /// Not inside an array that is being split into its elements.
     Outside,
     /// After the opening bracket.
     Start,
@@ -70,7 +70,7 @@ pub struct ValueSplitter {
     line_number: u64,
     column: usize,
     /// Whether arrays are split into their elements. `None` until the first value decides it.
-    split_arrays: Option<bool>,
+    should_split_arrays: Option<bool>,
     array_state: ArrayState,
     /// Whether every value so far was exactly one line. `None` before the first value.
     is_line_delimited: Option<bool>,
@@ -79,23 +79,24 @@ pub struct ValueSplitter {
     /// Maximum length of a value's text, in bytes.
     max_value_bytes: usize,
     /// Buffer length in bytes at the last parse attempt that found no complete value.
-    incomplete_len: usize,
+    last_incomplete_buffer_len: usize,
 }
 
 impl ValueSplitter {
-    /// Creates a JSON splitter. With `is_verbatim`, arrays are never split.
+    /// Creates a splitter for JSON input. If `is_verbatim` is set, an array is returned as one value instead of being
+    /// split into its elements.
     pub fn new(is_verbatim: bool, max_value_bytes: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
             is_eof: false,
             line_number: 1,
             column: 0,
-            split_arrays: is_verbatim.then_some(false),
+            should_split_arrays: is_verbatim.then_some(false),
             array_state: ArrayState::Outside,
             is_line_delimited: None,
             is_plain_text_mode: false,
             max_value_bytes,
-            incomplete_len: 0,
+            last_incomplete_buffer_len: 0,
         }
     }
 
@@ -119,7 +120,6 @@ impl ValueSplitter {
         self.buffer.trim_ascii_start()
     }
 
-    /// Returns the current line number.
     pub fn line_number(&self) -> u64 {
         self.line_number
     }
@@ -132,7 +132,7 @@ impl ValueSplitter {
     /// Returns the next value, if one is complete.
     pub fn next(&mut self) -> SplitResult {
         // Avoid parsing a long value from its start again for every small piece that arrives.
-        let (buffered_len, scanned_len) = (self.buffer.len(), self.incomplete_len);
+        let (buffered_len, scanned_len) = (self.buffer.len(), self.last_incomplete_buffer_len);
         let should_parse_again =
             self.is_eof || buffered_len >= 2 * scanned_len || self.buffer[scanned_len..].contains(&b'\n');
         if !should_parse_again && buffered_len <= self.max_value_bytes {
@@ -142,16 +142,16 @@ impl ValueSplitter {
             return self.next_line();
         }
         loop {
-            let value_start = match self.seek_value() {
+            let value_start = match self.skip_to_next_value() {
                 Ok(value_start) => value_start,
                 Err(next) => return next,
             };
             let is_array = self.array_state == ArrayState::Outside && self.buffer[value_start] == b'[';
             let should_split = self
-                .split_arrays
+                .should_split_arrays
                 .or_else(|| if is_array { self.should_split_array(value_start) } else { Some(false) });
-            let Some(should_split) = should_split else { return self.need_more() };
-            self.split_arrays = Some(should_split);
+            let Some(should_split) = should_split else { return self.request_more_input() };
+            self.should_split_arrays = Some(should_split);
             if should_split && is_array {
                 self.is_line_delimited = Some(false);
                 self.discard(value_start + 1);
@@ -160,8 +160,8 @@ impl ValueSplitter {
             }
             return match end_of_value(&self.buffer[value_start..]) {
                 Ok(end) => self.take_value(value_start, value_start + end),
-                Err(error) if error.is_eof() && !self.is_eof => self.need_more(),
-                Err(_) => self.syntax_error(None),
+                Err(error) if error.is_eof() && !self.is_eof => self.request_more_input(),
+                Err(_) => self.report_syntax_error(None),
             };
         }
     }
@@ -171,7 +171,7 @@ impl ValueSplitter {
         loop {
             let (end, next_line_start) = match self.line_end() {
                 Some(end) => (end, end + 1),
-                None if !self.is_eof => return self.need_more(),
+                None if !self.is_eof => return self.request_more_input(),
                 None if self.buffer.is_empty() => return SplitResult::End,
                 None => (self.buffer.len(), self.buffer.len()),
             };
@@ -184,7 +184,7 @@ impl ValueSplitter {
     }
 
     /// Skips whitespace and array punctuation, and returns the byte offset at which the next value starts.
-    fn seek_value(&mut self) -> Result<usize, SplitResult> {
+    fn skip_to_next_value(&mut self) -> Result<usize, SplitResult> {
         loop {
             let whitespace_len = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             // Discard only whole blank lines, because a value on its own line keeps its leading whitespace.
@@ -202,24 +202,31 @@ impl ValueSplitter {
             }
             let Some(byte) = self.buffer.get(start).copied() else {
                 return Err(match (self.is_eof, self.array_state) {
-                    (false, _) => self.need_more(),
+                    (false, _) => self.request_more_input(),
                     (true, ArrayState::Outside) => SplitResult::End,
-                    (true, _) => self.syntax_error(Some(UNCLOSED_ARRAY)),
+                    (true, _) => self.report_syntax_error(Some(UNCLOSED_ARRAY_MESSAGE)),
                 });
             };
             self.array_state = match (self.array_state, byte) {
                 (ArrayState::Start | ArrayState::AfterElement, b']') => ArrayState::Outside,
                 (ArrayState::AfterElement, b',') => ArrayState::AfterComma,
-                (ArrayState::AfterElement, _) => return Err(self.syntax_error(Some(MISSING_COMMA))),
-                (ArrayState::AfterComma, b']') => return Err(self.syntax_error(Some(TRAILING_COMMA))),
+                (ArrayState::AfterElement, _) => {
+                    return Err(self.report_syntax_error(Some(MISSING_COMMA_MESSAGE)));
+                }
+                (ArrayState::AfterComma, b']') => {
+                    return Err(self.report_syntax_error(Some(TRAILING_COMMA_MESSAGE)));
+                }
                 _ => return Ok(start),
             };
             self.discard(start + 1);
         }
     }
 
-    /// Returns whether a leading array should be split into its elements, or `None` if more input is needed. It is
-    /// split if it spans several lines or is the whole input, but not if it is one line of many.
+    /// Returns whether a JSON array at the start of the input should be split into its elements, or `None` if more
+    /// input is needed to decide.
+    ///
+    /// The array is split if it spans several lines or is the whole input. An array on one line that is followed by
+    /// other lines is not split.
     fn should_split_array(&self, start: usize) -> Option<bool> {
         let text = &self.buffer[start..];
         let line = self.line_end().map_or(text, |end| &self.buffer[start..end]);
@@ -239,23 +246,24 @@ impl ValueSplitter {
         let whitespace_len =
             trailing_bytes.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
         match (self.array_state, trailing_bytes.get(whitespace_len).copied()) {
-            (_, None) if !self.is_eof => self.need_more(),
+            (_, None) if !self.is_eof => self.request_more_input(),
             (ArrayState::Outside, None | Some(b'\n')) => {
                 let is_whole_line = self.column == 0 && !self.buffer[..end].contains(&b'\n');
                 self.is_line_delimited = Some(is_whole_line && self.is_line_delimited != Some(false));
                 // A value on its own line is returned unchanged, except for the line ending.
                 let line_ending_len =
                     trailing_bytes[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
-                let text = if is_whole_line { 0..end + whitespace_len - line_ending_len } else { start..end };
-                self.emit(text, end + whitespace_len)
+                let value_range =
+                    if is_whole_line { 0..end + whitespace_len - line_ending_len } else { start..end };
+                self.emit(value_range, end + whitespace_len)
             }
             // Objects and arrays need no separator, since some systems write them back to back.
             (ArrayState::Outside, Some(b'{' | b'[')) if matches!(self.buffer[start], b'{' | b'[') => {
                 self.is_line_delimited = Some(false);
                 self.emit(start..end, end)
             }
-            (ArrayState::Outside, Some(b',')) => self.syntax_error(Some(COMMA_AFTER_VALUE)),
-            (ArrayState::Outside, Some(_)) => self.syntax_error(None),
+            (ArrayState::Outside, Some(b',')) => self.report_syntax_error(Some(COMMA_AFTER_VALUE_MESSAGE)),
+            (ArrayState::Outside, Some(_)) => self.report_syntax_error(None),
             _ => {
                 self.array_state = ArrayState::AfterElement;
                 self.emit(start..end, end)
@@ -266,12 +274,12 @@ impl ValueSplitter {
     /// Returns the bytes in `value_range` as the next value, and consumes the first `consumed_len` bytes of the buffer.
     fn emit(&mut self, value_range: std::ops::Range<usize>, consumed_len: usize) -> SplitResult {
         let line_number = self.line_number;
-        self.track_position(consumed_len);
+        self.advance_line_and_column(consumed_len);
         let text = self.buffer.split_to(consumed_len).freeze().slice(value_range);
         SplitResult::Value(RawInputValue { line_number, text })
     }
 
-    fn need_more(&mut self) -> SplitResult {
+    fn request_more_input(&mut self) -> SplitResult {
         if self.buffer.len() > self.max_value_bytes {
             let reason = format!(
                 "the JSON value is too large for an event: it exceeds {} bytes",
@@ -283,24 +291,24 @@ impl ValueSplitter {
                 is_line_delimited: false,
             });
         }
-        self.incomplete_len = self.buffer.len();
+        self.last_incomplete_buffer_len = self.buffer.len();
         SplitResult::NeedMore
     }
 
-    /// Reports an error at the current position, with `message` or else the parser's message.
-    fn syntax_error(&mut self, message: Option<&str>) -> SplitResult {
-        let error = parse_error(&self.buffer);
+    /// Reports a syntax error at the current position. Uses the JSON parser's message if `message` is `None`.
+    fn report_syntax_error(&mut self, message: Option<&str>) -> SplitResult {
+        let error = find_json_error(&self.buffer);
         // Wait for the rest of the line before reporting the error, because that gives a better message and a
         // truncated number may still become valid.
         let newline_count = self.buffer.iter().filter(|byte| **byte == b'\n').count();
         let is_in_last_line =
             error.as_ref().filter(|_| message.is_none()).map_or(1, Error::line) > newline_count;
         if is_in_last_line && !self.is_eof && self.buffer.len() <= self.max_value_bytes {
-            return self.need_more();
+            return self.request_more_input();
         }
         // If the input has one value per line, parse only the current line, so that the error does not point into a
         // later line.
-        let line_error = parse_error(&self.buffer[..self.line_end().unwrap_or(self.buffer.len())]);
+        let line_error = find_json_error(&self.buffer[..self.line_end().unwrap_or(self.buffer.len())]);
         let is_truncated = line_error.as_ref().is_some_and(Error::is_eof);
         let is_line_delimited =
             self.array_state == ArrayState::Outside && self.is_line_delimited.unwrap_or(!is_truncated);
@@ -325,19 +333,19 @@ impl ValueSplitter {
     }
 
     fn discard(&mut self, byte_count: usize) {
-        self.track_position(byte_count);
+        self.advance_line_and_column(byte_count);
         bytes::Buf::advance(&mut self.buffer, byte_count);
     }
 
     /// Advances the line and column past bytes that are about to be consumed.
-    fn track_position(&mut self, byte_count: usize) {
+    fn advance_line_and_column(&mut self, byte_count: usize) {
         let consumed_bytes = &self.buffer[..byte_count];
         self.line_number += consumed_bytes.iter().filter(|byte| **byte == b'\n').count() as u64;
         self.column = match consumed_bytes.iter().rposition(|byte| *byte == b'\n') {
             Some(last_newline) => byte_count - last_newline - 1,
             None => self.column + byte_count,
         };
-        self.incomplete_len = 0;
+        self.last_incomplete_buffer_len = 0;
     }
 }
 
@@ -349,7 +357,7 @@ fn end_of_value(text: &[u8]) -> Result<usize, Error> {
 }
 
 /// Returns the parse error if `text` is not exactly one JSON value.
-fn parse_error(text: &[u8]) -> Option<Error> {
+fn find_json_error(text: &[u8]) -> Option<Error> {
     let mut json = Deserializer::from_slice(text);
     IgnoredAny::deserialize(&mut json).and_then(|_| json.end()).err()
 }

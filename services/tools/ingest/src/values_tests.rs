@@ -7,11 +7,11 @@ use super::*;
 const MAX_VALUE_BYTES: usize = 100;
 
 /// Feeds `parts` one at a time, draining the values in between, and returns the values and the final error.
-fn read_with(is_verbatim: bool, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
-    read_from(ValueSplitter::new(is_verbatim, MAX_VALUE_BYTES), parts)
+fn read_with_mode(is_verbatim: bool, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
+    split_parts(ValueSplitter::new(is_verbatim, MAX_VALUE_BYTES), parts)
 }
 
-fn read_from(mut splitter: ValueSplitter, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
+fn split_parts(mut splitter: ValueSplitter, parts: &[&str]) -> (Vec<(u64, String)>, Option<SyntaxError>) {
     let mut read_values = Vec::new();
     let mut parts = parts.iter();
     loop {
@@ -30,7 +30,7 @@ fn read_from(mut splitter: ValueSplitter, parts: &[&str]) -> (Vec<(u64, String)>
 }
 
 fn read(text: &str) -> (Vec<(u64, String)>, Option<SyntaxError>) {
-    read_with(false, &[text])
+    read_with_mode(false, &[text])
 }
 
 fn split_texts(text: &str) -> Vec<String> {
@@ -52,13 +52,13 @@ fn returns_line_unchanged_without_line_ending() {
 #[test]
 fn text_mode_returns_any_line() {
     for parts in [&["hello\n\n {\"a\":\r\n[1\n\r\nend"][..], &["hel", "lo\n\n {\"a\":\r", "\n[1\n\r\nend"]] {
-        let (lines, final_error) = read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), parts);
+        let (lines, final_error) = split_parts(ValueSplitter::for_lines(MAX_VALUE_BYTES), parts);
         let expected = [(1, "hello"), (3, " {\"a\":"), (4, "[1"), (6, "end")];
         assert_eq!(lines, expected.map(|(line, text)| (line, text.to_owned())));
         assert_eq!(final_error, None);
     }
     let (lines, final_error) =
-        read_from(ValueSplitter::for_lines(MAX_VALUE_BYTES), &["a\n", &"x".repeat(2 * MAX_VALUE_BYTES)]);
+        split_parts(ValueSplitter::for_lines(MAX_VALUE_BYTES), &["a\n", &"x".repeat(2 * MAX_VALUE_BYTES)]);
     assert_eq!((lines.len(), final_error.map(|error| error.line_number)), (1, Some(2)));
 }
 
@@ -83,7 +83,7 @@ fn splits_array_unless_line_delimited() {
     assert_eq!(split_texts("{}\n[{}]\n"), ["{}", "[{}]"]);
     let long_array = format!("[{}1]\n2", "1,".repeat(MAX_VALUE_BYTES));
     assert_eq!(split_texts(&long_array).len(), MAX_VALUE_BYTES + 2, "no line of events is so long");
-    let (verbatim_values, _) = read_with(true, &["[{\"a\":1},{\"a\":2}]"]);
+    let (verbatim_values, _) = read_with_mode(true, &["[{\"a\":1},{\"a\":2}]"]);
     assert_eq!(verbatim_values, [(1, r#"[{"a":1},{"a":2}]"#.to_owned())]);
 }
 
@@ -133,10 +133,10 @@ fn reports_error_position_and_skippability() {
         ),
         ("[{},{\"a\":01}]", 0, 1, "invalid JSON: invalid number (column 11)", true),
         ("[{},\n{\"a\":01}]", 1, 2, "invalid JSON: invalid number (column 7)", false),
-        ("{}\n1,2\n", 1, 2, COMMA_AFTER_VALUE, true),
-        ("[{},\n{},]", 2, 2, TRAILING_COMMA, false),
-        ("[{}\n{}]", 1, 2, MISSING_COMMA, false),
-        ("[{},{}", 2, 1, UNCLOSED_ARRAY, false),
+        ("{}\n1,2\n", 1, 2, COMMA_AFTER_VALUE_MESSAGE, true),
+        ("[{},\n{},]", 2, 2, TRAILING_COMMA_MESSAGE, false),
+        ("[{}\n{}]", 1, 2, MISSING_COMMA_MESSAGE, false),
+        ("[{},{}", 2, 1, UNCLOSED_ARRAY_MESSAGE, false),
         ("[1,2,]\n[3,4]\n", 0, 1, "invalid JSON: expected value (column 6)", true),
     ] {
         assert_eq!(
@@ -167,7 +167,7 @@ fn rejects_unterminated_value_over_limit() {
 }
 
 proptest! {
-    /// Each of several lines is returned unchanged, even if it is an array.
+    /// In input with several lines, each line is returned unchanged as one value, even if the line is a JSON array.
     #[test]
     fn preserves_line_delimited_values(
         lines in prop::collection::vec(r#" ?(\{"a": ?[0-9]\}|[0-9]|\[1, 2\]|\[\{\}\]|"x y"|null) ?"#, 2..6),
@@ -184,6 +184,6 @@ proptest! {
     ) {
         let text = lines.join(separator);
         let split_index = split_index.min(text.len());
-        prop_assert_eq!(read_with(false, &[&text[..split_index], &text[split_index..]]), read(&text));
+        prop_assert_eq!(read_with_mode(false, &[&text[..split_index], &text[split_index..]]), read(&text));
     }
 }

@@ -7,7 +7,7 @@ use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage, PrincipalName};
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::human::escape;
+use meridian_terminal::human::escape_control_chars;
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{TenantName, Timestamp};
@@ -29,7 +29,7 @@ pub struct Args {
     #[arg(long)]
     json: bool,
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: ClusterTarget,
@@ -52,7 +52,7 @@ pub async fn run(args: Args) -> Outcome {
         exit = signals.wait() => return Ok(exit),
     };
     if !args.json {
-        output::line(format_columns(["TIME", "PRINCIPAL", "SOURCE", "METHOD", "RESOURCE"], "OUTCOME"))?;
+        output::print_line(format_columns(["TIME", "PRINCIPAL", "SOURCE", "METHOD", "RESOURCE"], "OUTCOME"))?;
     }
     history.iter().try_for_each(|record| print_record(record, &args))?;
     if !args.follow {
@@ -84,7 +84,7 @@ async fn read_history(
         let item = tokio::time::timeout(timeout, consumer.next()).await.map_err(|_| {
             let message = "timed out reading the audit log; this region may not have all audit records. Run `meridian \
              node list` to check for nodes that are down";
-            Failure { exit: Exit::Unreachable, message: message.to_owned() }
+            Failure { exit_code: Exit::Unreachable, message: message.to_owned() }
         })?;
         match item? {
             Item::Event(event) => {
@@ -152,7 +152,7 @@ fn print_record(record: &AuditRecord, args: &Args) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    if args.json { output::line(&record.json) } else { output::line(format_record(record)) }
+    if args.json { output::print_line(&record.json) } else { output::print_line(format_record(record)) }
 }
 
 fn format_record(record: &AuditRecord) -> String {
@@ -160,13 +160,14 @@ fn format_record(record: &AuditRecord) -> String {
     // Show only the RPC method name, which is unique even without its service name.
     let call = event.call.as_deref().map(|call| call.rsplit('.').next().unwrap_or(call));
     let optional_columns = [event.principal.as_deref(), event.from.as_deref(), call, event.on.as_deref()];
-    let [principal, source, call, resource] = optional_columns.map(|text| escape(text.unwrap_or("-")));
-    let mut outcome = escape(event.outcome.as_deref().unwrap_or("unknown"));
+    let [principal, source, call, resource] =
+        optional_columns.map(|text| escape_control_chars(text.unwrap_or("-")));
+    let mut outcome = escape_control_chars(event.outcome.as_deref().unwrap_or("unknown"));
     if event.count > 1 {
-        outcome += &format!(" ({} times)", human::count(event.count));
+        outcome += &format!(" ({} times)", human::format_count(event.count));
     }
     if event.details != Value::Null {
-        outcome += &format!("  {}", escape(&event.details.to_string()));
+        outcome += &format!("  {}", escape_control_chars(&event.details.to_string()));
     }
     format_columns(
         [&timestamp::format_utc(record.started_ms), &principal, &source, &call, &resource],

@@ -53,7 +53,7 @@ pub struct Init {
     #[arg(long, value_name = "DOMAIN", default_value = "meridian.internal")]
     trust_domain: String,
     /// Validity period of the CA.
-    #[arg(long, value_name = "TIME", default_value = "3650d", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "3650d", value_parser = human::parse_duration)]
     valid_for: Duration,
 }
 
@@ -77,7 +77,7 @@ struct SigningArgs {
     #[command(flatten)]
     ca: CaDirArgs,
     /// Validity period of the certificate.
-    #[arg(long, value_name = "TIME", default_value = "365d", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "365d", value_parser = human::parse_duration)]
     valid_for: Duration,
 }
 
@@ -164,7 +164,7 @@ impl CaDirArgs {
     fn open(&self) -> Result<AuthorityDir, Failure> {
         if !AuthorityDir::exists(&self.dir) {
             let dir = self.dir.display();
-            return Err(Failure::input(format!(
+            return Err(Failure::bad_input(format!(
                 "no CA found in {dir}; create one with `meridian pki init`, or set --dir"
             )));
         }
@@ -207,7 +207,7 @@ fn unix_millis(time: SystemTime) -> u64 {
 fn init(args: &Init) -> Outcome {
     let dir = &args.ca.dir;
     if AuthorityDir::exists(dir) {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "{} already contains a CA, and a new CA would invalidate the existing certificates; choose \
              another --dir",
             dir.display()
@@ -261,14 +261,14 @@ struct NodeCertificateRequest {
 
 impl PartialNodeConfig {
     fn read(path: &Path) -> Result<Self, Failure> {
-        let file_error =
-            |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
-        let text = meridian_files::read_text(path).map_err(|error| file_error(&error))?;
-        toml::from_str(&text).map_err(|error| file_error(&error))
+        let to_file_error =
+            |error: &dyn std::fmt::Display| Failure::bad_input(format!("{}: {error}", path.display()));
+        let text = meridian_files::read_text(path).map_err(|error| to_file_error(&error))?;
+        toml::from_str(&text).map_err(|error| to_file_error(&error))
     }
 
     /// Returns the nodes with these IDs, or all nodes if `ids` is empty.
-    fn node_requests(&self, ids: &[u32]) -> Result<Vec<NodeCertificateRequest>, Failure> {
+    fn certificate_hosts_by_node(&self, ids: &[u32]) -> Result<Vec<NodeCertificateRequest>, Failure> {
         let cluster = self.cluster.uuid;
         let local_node =
             self.node.as_ref().and_then(|section| Some((section.id, section.advertise_client.as_deref()?)));
@@ -277,7 +277,7 @@ impl PartialNodeConfig {
         let known_ids: BTreeSet<u32> = nodes.iter().map(|(id, _)| *id).collect();
         if let Some(id) = ids.iter().find(|id| !known_ids.contains(id)) {
             let known_ids = known_ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
-            return Err(Failure::input(format!(
+            return Err(Failure::bad_input(format!(
                 "node {id} is not in the configuration file, which lists nodes {known_ids}"
             )));
         }
@@ -293,25 +293,25 @@ impl PartialNodeConfig {
 }
 
 fn url_host(url: &str) -> Result<String, Failure> {
-    meridian_wire::endpoint_host(url).map_err(Failure::input)
+    meridian_wire::endpoint_host(url).map_err(Failure::bad_input)
 }
 
 fn issue_nodes(args: &Node) -> Outcome {
-    let requests = match &args.config {
-        Some(file) => PartialNodeConfig::read(file)?.node_requests(&args.nodes)?,
+    let certificate_requests = match &args.config {
+        Some(file) => PartialNodeConfig::read(file)?.certificate_hosts_by_node(&args.nodes)?,
         None => {
             // clap guarantees that `--cluster-uuid` is present.
             let cluster = args.cluster_uuid.unwrap_or_default();
-            let node = |id: &u32| NodeCertificateRequest {
+            let request_for_node = |id: &u32| NodeCertificateRequest {
                 node: NodeName { cluster, node: NodeId(*id) },
                 hosts: Vec::new(),
             };
-            args.nodes.iter().map(node).collect()
+            args.nodes.iter().map(request_for_node).collect()
         }
     };
     let authority = args.signing.ca.open()?;
     let mut issued_certificates = Vec::new();
-    for NodeCertificateRequest { node, mut hosts } in requests {
+    for NodeCertificateRequest { node, mut hosts } in certificate_requests {
         hosts.extend(args.host.iter().cloned());
         let summary =
             format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
@@ -325,7 +325,7 @@ fn issue_nodes(args: &Node) -> Outcome {
         for file in [authority.certificate_path(), authority.crl_path()] {
             let destination = node_dir.join(file.file_name().unwrap_or_default());
             std::fs::copy(&file, &destination)
-                .map_err(|error| Failure::input(format!("{}: {error}", destination.display())))?;
+                .map_err(|error| Failure::bad_input(format!("{}: {error}", destination.display())))?;
         }
         eprintln!("{}: {summary}", node_dir.display());
     }
@@ -334,14 +334,15 @@ fn issue_nodes(args: &Node) -> Outcome {
         "copy each node's certificate directory to that node, as a directory named `{NODE_TLS_DIR}` next \
          to node.toml. Make the directory readable only by the node's user. Then add this to node.toml:"
     );
-    output::text(&format!("\n[tls]\n{}", tls_section()?))?;
+    output::print_text(&format!("\n[tls]\n{}", tls_section()?))?;
     Ok(Exit::Ok)
 }
 
 /// Returns the `[tls]` settings for certificates in `NODE_TLS_DIR`, omitting default values.
 fn tls_section() -> Result<String, Failure> {
-    let to_toml =
-        |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
+    let to_toml = |section: &TlsSection| {
+        toml::to_string(section).map_err(|error| Failure::bad_input(error.to_string()))
+    };
     let configured_toml =
         to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
     let default_toml = to_toml(&TlsSection::default())?;
@@ -353,17 +354,17 @@ fn tls_section() -> Result<String, Failure> {
 
 /// Issues one certificate, and prints and returns the paths of the certificate and its key.
 fn issue_certificate(
-    signing: &SigningArgs,
+    signing_args: &SigningArgs,
     subject: &CertificateSubject,
     name: &str,
 ) -> Result<(PathBuf, PathBuf), Failure> {
-    let authority = signing.ca.open()?;
-    let issued_certificates = authority.issue(subject, signing.valid_for, name)?;
+    let authority = signing_args.ca.open()?;
+    let issued_certificates = authority.issue_certificate(subject, signing_args.valid_for, name)?;
     let files = issued_certificates.files.clone();
     let (certificate, key) = (files.certificate.unwrap_or_default(), files.key.unwrap_or_default());
     eprintln!("{}: certificate", certificate.display());
     eprintln!("{}: private key, readable only by you", key.display());
-    signing.ca.print_renewal_notes(&[issued_certificates]);
+    signing_args.ca.print_renewal_notes(&[issued_certificates]);
     Ok((certificate, key))
 }
 
@@ -374,7 +375,7 @@ fn issue_principal(
 ) -> Outcome {
     let name = args.name.strip_prefix(&format!("{principal_kind}:")).unwrap_or(&args.name);
     let principal = PrincipalName::new(format!("{principal_kind}:{name}"))
-        .map_err(|error| Failure::input(error.to_string()))?;
+        .map_err(|error| Failure::bad_input(error.to_string()))?;
     let (certificate, key) =
         issue_certificate(&args.signing, &to_subject(name.to_owned()), &format!("{principal_kind}-{name}"))?;
     eprintln!(
@@ -409,7 +410,7 @@ fn show(args: &Show) -> Outcome {
         let validity_status =
             if is_revoked() { "revoked" } else { validity_state(&certificate_names, SystemTime::now()) };
         if args.json {
-            output::json(&serde_json::json!({
+            output::print_json(&serde_json::json!({
                 "file": file,
                 "for": certificate_names.to_string(),
                 "uris": certificate_names.uris,
@@ -422,7 +423,7 @@ fn show(args: &Show) -> Outcome {
             }))?;
             continue;
         }
-        output::line(format_args!(
+        output::print_line(format_args!(
             "{}: {certificate_names}, {validity_status}, from {} until {}, serial number {}",
             file.display(),
             timestamp::format_utc(valid_from_ms),
@@ -463,19 +464,20 @@ mod tests {
             { id = 2, region = "eu", peer = "http://b.example:7501", client = "https://b.example:7401" },
         ]"#;
 
-    fn node_requests(ids: &[u32]) -> Result<Vec<(u32, Vec<String>)>, String> {
+    fn certificate_hosts_by_node(ids: &[u32]) -> Result<Vec<(u32, Vec<String>)>, String> {
         let file: PartialNodeConfig = toml::from_str(FILE).unwrap();
-        let requests = file.node_requests(ids).map_err(|failure| failure.message)?;
+        let requests = file.certificate_hosts_by_node(ids).map_err(|failure| failure.message)?;
         Ok(requests.into_iter().map(|requests| (requests.node.node.0, requests.hosts)).collect())
     }
 
     #[test]
     fn reads_nodes_and_hosts_from_config() {
-        let host = |host: &str| vec![host.to_owned()];
-        let all_nodes = vec![(1, host("10.0.0.1")), (2, host("b.example")), (4, host("d.example"))];
-        assert_eq!(node_requests(&[]), Ok(all_nodes));
-        assert_eq!(node_requests(&[2]), Ok(vec![(2, host("b.example"))]));
-        assert!(node_requests(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));
+        let single_host = |host: &str| vec![host.to_owned()];
+        let all_nodes =
+            vec![(1, single_host("10.0.0.1")), (2, single_host("b.example")), (4, single_host("d.example"))];
+        assert_eq!(certificate_hosts_by_node(&[]), Ok(all_nodes));
+        assert_eq!(certificate_hosts_by_node(&[2]), Ok(vec![(2, single_host("b.example"))]));
+        assert!(certificate_hosts_by_node(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));
     }
 
     #[test]
@@ -483,15 +485,15 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("pki");
         let run_pki = |run_pki: &str| {
-            let words =
+            let command_line =
                 run_pki.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
             #[derive(clap::Parser)]
             struct TestCli {
                 #[command(subcommand)]
                 command: Command,
             }
-            let words = ["pki"].into_iter().chain(words);
-            run(<TestCli as clap::Parser>::try_parse_from(words).unwrap().command)
+            let command_line = ["pki"].into_iter().chain(command_line);
+            run(<TestCli as clap::Parser>::try_parse_from(command_line).unwrap().command)
                 .map_err(|failure| failure.message)
         };
         assert!(run_pki("issue service billing --dir DIR").unwrap_err().contains("meridian pki init"));
@@ -501,20 +503,29 @@ mod tests {
         run_pki("issue user ada@example.com --dir DIR").unwrap();
         run_pki("issue server lb.example.com 10.0.0.9 --dir DIR").unwrap();
         assert!(run_pki("issue service no/name --dir DIR").unwrap_err().contains("invalid principal"));
-        let names = |file: &str| CertificateNames::from_file(&dir.join(file)).unwrap();
-        assert_eq!(names("service-billing.crt").principal().as_deref(), Some("service:billing"));
-        assert_eq!(names("user-ada@example.com.crt").principal().as_deref(), Some("user:ada@example.com"));
-        assert_eq!(names("server-lb.example.com.crt").to_string(), "lb.example.com, 10.0.0.9");
+        let read_certificate_names = |file: &str| CertificateNames::from_file(&dir.join(file)).unwrap();
+        assert_eq!(
+            read_certificate_names("service-billing.crt").principal().as_deref(),
+            Some("service:billing")
+        );
+        assert_eq!(
+            read_certificate_names("user-ada@example.com.crt").principal().as_deref(),
+            Some("user:ada@example.com")
+        );
+        assert_eq!(
+            read_certificate_names("server-lb.example.com.crt").to_string(),
+            "lb.example.com, 10.0.0.9"
+        );
 
         run_pki(
             "issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR",
         )
         .unwrap();
-        assert_eq!(names("node-3/peer.crt").node().unwrap().node, NodeId(3));
-        assert_eq!(names("node-3/client.crt").dns_names, ["c.example", "localhost"]);
+        assert_eq!(read_certificate_names("node-3/peer.crt").node().unwrap().node, NodeId(3));
+        assert_eq!(read_certificate_names("node-3/client.crt").dns_names, ["c.example", "localhost"]);
         assert!(dir.join("node-3/ca.crt").exists() && dir.join("node-3/ca.crl").exists());
 
-        let (billing, day) = (names("service-billing.crt"), Duration::from_secs(24 * 3600));
+        let (billing, day) = (read_certificate_names("service-billing.crt"), Duration::from_secs(24 * 3600));
         let times_to_check = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
         assert_eq!(
             times_to_check.map(|time| validity_state(&billing, time)),

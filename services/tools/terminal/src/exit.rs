@@ -50,7 +50,7 @@ pub enum Exit {
 /// The error of a failed command.
 #[derive(Debug)]
 pub struct Failure {
-    pub exit: Exit,
+    pub exit_code: Exit,
     /// The problem and how to fix it. Empty if everything has already been printed.
     pub message: String,
 }
@@ -60,8 +60,8 @@ pub type Outcome = Result<Exit, Failure>;
 
 impl Failure {
     /// Creates a failure for a usage error or invalid input.
-    pub fn input(message: impl Into<String>) -> Self {
-        Self { exit: Exit::BadInput, message: message.into() }
+    pub fn bad_input(message: impl Into<String>) -> Self {
+        Self { exit_code: Exit::BadInput, message: message.into() }
     }
 }
 
@@ -77,7 +77,7 @@ pub fn set_auth_advice(advice: String) {
 impl From<SdkError> for Failure {
     fn from(error: SdkError) -> Self {
         Self {
-            exit: client_exit_code(&error),
+            exit_code: client_exit_code(&error),
             message: error_message(&error, Some(&error), AUTH_ADVICE.get()),
         }
     }
@@ -87,7 +87,7 @@ impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
         let client_error = if let PublishError::Client(error) = &error { Some(error) } else { None };
         Self {
-            exit: publish_exit_code(&error),
+            exit_code: publish_exit_code(&error),
             message: error_message(&error, client_error, AUTH_ADVICE.get()),
         }
     }
@@ -118,27 +118,27 @@ fn error_message(
 
 impl From<ConsumeError> for Failure {
     fn from(error: ConsumeError) -> Self {
-        let exit = match &error {
+        let exit_code = match &error {
             ConsumeError::Client(error) => client_exit_code(error),
             ConsumeError::OtherStream { .. } => Exit::BadInput,
             ConsumeError::Hole { .. } | ConsumeError::Damaged { .. } => Exit::CheckFailed,
             ConsumeError::Protocol(_) => Exit::Rejected,
         };
         let client_error = if let ConsumeError::Client(error) = &error { Some(error) } else { None };
-        Self { exit, message: error_message(&error, client_error, AUTH_ADVICE.get()) }
+        Self { exit_code, message: error_message(&error, client_error, AUTH_ADVICE.get()) }
     }
 }
 
 impl From<TlsError> for Failure {
     fn from(error: TlsError) -> Self {
-        Self::input(error.to_string())
+        Self::bad_input(error.to_string())
     }
 }
 
 /// Rephrases settings errors to name command-line options instead of the fields of `Settings`.
 impl From<SettingsError> for Failure {
     fn from(error: SettingsError) -> Self {
-        Self::input(match error {
+        Self::bad_input(match error {
             SettingsError::Client(error) => return error.into(),
             SettingsError::NoCluster => {
                 "no cluster specified: add --cluster DIR/cluster.json (and --region NAME) or --endpoint \
@@ -171,7 +171,7 @@ impl From<GroupError> for Failure {
         match error {
             GroupError::Client(error) => error.into(),
             GroupError::Consume(error) => error.into(),
-            error => Self { exit: Exit::Rejected, message: error.to_string() },
+            error => Self { exit_code: Exit::Rejected, message: error.to_string() },
         }
     }
 }
@@ -222,7 +222,7 @@ pub fn exit_with_outcome(outcome: Outcome) -> ! {
             if !failure.message.is_empty() {
                 eprintln!("meridian: {}", failure.message);
             }
-            failure.exit
+            failure.exit_code
         }
     };
     if exit == Exit::Terminated {
@@ -240,8 +240,8 @@ pub fn exit_immediately(exit: Exit) -> ! {
     unsafe { nix::libc::_exit(exit as i32) }
 }
 
-/// Terminates the process with SIGTERM as if it had not been caught, because service managers distinguish a signal from
-/// an exit code.
+/// Terminates the process with an uncaught SIGTERM. Service managers treat termination by this signal differently from
+/// an exit with an error code.
 #[allow(unsafe_code, reason = "the standard library sets no signal handlers")]
 pub fn exit_by_sigterm() {
     // SAFETY: this only restores the default handler.
@@ -263,12 +263,12 @@ mod tests {
         let rejection = SdkError::Refused(ApiError::new(Reason::StreamNotFound, "no stream of that name"));
         let unreachable_error =
             SdkError::Unreachable { endpoints: "a".into(), waited: Duration::ZERO, last: "b".into() };
-        assert_eq!(Failure::from(rejection.clone()).exit, Exit::Rejected);
+        assert_eq!(Failure::from(rejection.clone()).exit_code, Exit::Rejected);
         let limit_error = SdkError::Refused(ApiError::new(Reason::BadPartitionCount, "at most 1024"));
-        assert_eq!(Failure::from(limit_error).exit, Exit::BadInput);
-        assert_eq!(Failure::from(unreachable_error).exit, Exit::Unreachable);
-        assert_eq!(Failure::from(SdkError::NoEndpoints).exit, Exit::BadInput);
-        assert_eq!(Failure::from(PublishError::Client(rejection.clone())).exit, Exit::Rejected);
+        assert_eq!(Failure::from(limit_error).exit_code, Exit::BadInput);
+        assert_eq!(Failure::from(unreachable_error).exit_code, Exit::Unreachable);
+        assert_eq!(Failure::from(SdkError::NoEndpoints).exit_code, Exit::BadInput);
+        assert_eq!(Failure::from(PublishError::Client(rejection.clone())).exit_code, Exit::Rejected);
         let abandoned_error = PublishError::Abandoned {
             earlier: std::sync::Arc::new(PublishError::Stalled {
                 waited: Duration::ZERO,
@@ -279,7 +279,7 @@ mod tests {
             }),
             stored: Stored::Unknown,
         };
-        assert_eq!(Failure::from(abandoned_error).exit, Exit::Unreachable);
+        assert_eq!(Failure::from(abandoned_error).exit_code, Exit::Unreachable);
     }
 
     #[test]

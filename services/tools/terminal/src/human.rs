@@ -5,7 +5,7 @@ use std::time::Duration;
 pub use meridian_types::parse_bytes;
 
 /// Formats a number with thousands separators, such as `336,776`.
-pub fn count(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped_digits = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
@@ -24,7 +24,7 @@ pub fn events(number: u64) -> String {
 
 /// Formats a count with a noun in singular or plural, such as `2 lanes`.
 pub fn pluralise(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+    format!("{} {noun}{}", format_count(number), if number == 1 { "" } else { "s" })
 }
 
 /// Joins words as `a, b or c`.
@@ -40,13 +40,13 @@ pub fn join_with_or(words: impl IntoIterator<Item = &'static str>) -> String {
 
 /// Formats a size in binary units, such as `1.5 KiB`.
 pub fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    const MS_PER_UNIT: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
     let mut scaled_size = bytes as f64 / 1024.0;
-    let mut unit = UNITS[0];
-    for larger_unit in &UNITS[1..] {
+    let mut unit = MS_PER_UNIT[0];
+    for larger_unit in &MS_PER_UNIT[1..] {
         if scaled_size < 1024.0 {
             break;
         }
@@ -69,9 +69,9 @@ pub fn format_duration(time: Duration) -> String {
 
 /// Formats a duration as [`parse_time`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
 pub fn exact_time(time: Duration) -> String {
-    const UNITS: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    const MS_PER_UNIT: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let duration_ms = time.as_millis();
-    let (unit_ms, unit) = UNITS
+    let (unit_ms, unit) = MS_PER_UNIT
         .into_iter()
         .find(|(unit_ms, _)| duration_ms > 0 && duration_ms.is_multiple_of(*unit_ms))
         .unwrap_or((1, "ms"));
@@ -79,7 +79,7 @@ pub fn exact_time(time: Duration) -> String {
 }
 
 /// Formats an approximate duration compactly: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.
-pub fn approx_time(time: Duration) -> String {
+pub fn format_approx_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0..10 => format!("{:.1} s", time.as_secs_f64()),
@@ -93,7 +93,7 @@ pub fn approx_time(time: Duration) -> String {
 /// Formats a number in about six characters: `9,999`, `238k`, `1.2M`.
 pub fn short_count(number: u64) -> String {
     match number {
-        0..10_000 => count(number),
+        0..10_000 => format_count(number),
         10_000..1_000_000 => format!("{}k", number / 1_000),
         1_000_000..100_000_000 => format!("{:.1}M", number as f64 / 1e6),
         _ => format!("{}M", number / 1_000_000),
@@ -104,7 +104,7 @@ pub fn short_count(number: u64) -> String {
 ///
 /// # Errors
 /// Returns a message that describes the accepted forms.
-pub fn parse_time(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = split_unit(text);
     let unit_secs = match unit {
         "ms" => 0.001,
@@ -138,7 +138,7 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Escapes control characters, so that untrusted text cannot move the terminal's cursor or fake another line.
-pub fn escape(text: &str) -> String {
+pub fn escape_control_chars(text: &str) -> String {
     let escape_char = |c: char| {
         let escaped = c.escape_debug();
         let is_printable = escaped.len() == 1 || matches!(c, '"' | '\'' | '\\');
@@ -149,7 +149,7 @@ pub fn escape(text: &str) -> String {
 
 /// Like `escape`, but keeps line breaks and tabs.
 pub fn escape_lines(text: &str) -> String {
-    let escape_line = |escape_line: &str| escape_line.split('\t').map(escape).collect::<Vec<_>>().join("\t");
+    let escape_line = |line: &str| line.split('\t').map(escape_control_chars).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(escape_line).collect::<Vec<_>>().join("\n")
 }
 
@@ -166,7 +166,10 @@ mod tests {
 
     #[test]
     fn formats_counts_sizes_and_durations() {
-        assert_eq!([count(0), count(999), count(1000), count(336_776)], ["0", "999", "1,000", "336,776"]);
+        assert_eq!(
+            [format_count(0), format_count(999), format_count(1000), format_count(336_776)],
+            ["0", "999", "1,000", "336,776"]
+        );
         assert_eq!([bytes(5), bytes(1536), bytes(83 << 20)], ["5 B", "1.5 KiB", "83.0 MiB"]);
         assert_eq!(format_duration(Duration::from_micros(250)), "250 µs");
         assert_eq!(format_duration(Duration::from_millis(12)), "12.0 ms");
@@ -179,7 +182,7 @@ mod tests {
 
     #[test]
     fn formats_approximate_values_compactly() {
-        let format_approx = |seconds: f64| approx_time(Duration::from_secs_f64(seconds));
+        let format_approx = |seconds: f64| format_approx_duration(Duration::from_secs_f64(seconds));
         let formatted = [0.25, 9.9, 119.0, 120.0, 7_199.0, 7_200.0, 90_000.0, 1e7].map(format_approx);
         assert_eq!(formatted, ["0.2 s", "9.9 s", "119 s", "2 min", "119 min", "2 h", "25 h", "115 d"]);
         let formatted = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(short_count);
@@ -194,17 +197,17 @@ mod tests {
     #[test]
     fn exact_time_round_trips() {
         for text in ["7d", "36h", "90m", "61s", "1500ms", "0ms"] {
-            assert_eq!(exact_time(parse_time(text).unwrap()), text);
+            assert_eq!(exact_time(parse_duration(text).unwrap()), text);
         }
     }
 
     #[test]
     fn parse_time_requires_number_and_known_unit() {
-        assert_eq!(parse_time("2m"), Ok(Duration::from_secs(120)));
-        assert_eq!(parse_time("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(parse_time("1.5s"), Ok(Duration::from_millis(1500)));
+        assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
+        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         for invalid_text in ["", "2", "m", "-1s", "2 fortnights", "1e400s"] {
-            assert!(parse_time(invalid_text).is_err(), "{invalid_text:?}");
+            assert!(parse_duration(invalid_text).is_err(), "{invalid_text:?}");
         }
     }
 }

@@ -10,19 +10,19 @@ use crate::exit::{Exit, Failure};
 use crate::human;
 
 /// Prints a line.
-pub fn line(text: impl fmt::Display) -> Result<(), Failure> {
+pub fn print_line(text: impl fmt::Display) -> Result<(), Failure> {
     writeln!(io::stdout().lock(), "{text}").map_err(write_failure)
 }
 
 /// Prints text without adding a newline.
-pub fn text(text: &str) -> Result<(), Failure> {
+pub fn print_text(text: &str) -> Result<(), Failure> {
     io::stdout().lock().write_all(text.as_bytes()).map_err(write_failure)
 }
 
 /// Prints untrusted file contents unchanged, or with control characters escaped if stdout is a terminal.
 pub fn file(bytes: &[u8]) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
-        return text(&human::escape_lines(&String::from_utf8_lossy(bytes)));
+        return print_text(&human::escape_lines(&String::from_utf8_lossy(bytes)));
     }
     io::stdout().lock().write_all(bytes).map_err(write_failure)
 }
@@ -33,21 +33,21 @@ pub struct Page(String);
 
 impl Page {
     /// Appends a line.
-    pub fn line(&mut self, text: impl fmt::Display) {
+    pub fn print_line(&mut self, text: impl fmt::Display) {
         // Writing to a `String` cannot fail.
         let _ = fmt::Write::write_fmt(&mut self.0, format_args!("{text}\n"));
     }
 
     /// Returns all lines, each ending in a newline.
-    pub fn text(&self) -> &str {
+    pub fn print_text(&self) -> &str {
         &self.0
     }
 }
 
 /// Prints a value as one line of JSON.
-pub fn json(value: &impl serde::Serialize) -> Result<(), Failure> {
-    let text = serde_json::to_string(value).map_err(|error| Failure::input(error.to_string()))?;
-    line(text)
+pub fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
+    let text = serde_json::to_string(value).map_err(|error| Failure::bad_input(error.to_string()))?;
+    print_line(text)
 }
 
 /// Completes when the process reading stdout closes the pipe. Without this, a command that has nothing to print would
@@ -72,7 +72,7 @@ pub async fn stdout_closed() {
 /// Converts a stdout write error to a `Failure`. A broken pipe counts as success.
 pub fn write_failure(error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::BrokenPipe {
-        return Failure { exit: Exit::Ok, message: String::new() };
+        return Failure { exit_code: Exit::Ok, message: String::new() };
     }
-    Failure::input(format!("cannot write to stdout: {error}"))
+    Failure::bad_input(format!("cannot write to stdout: {error}"))
 }

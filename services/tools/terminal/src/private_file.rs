@@ -30,7 +30,7 @@ pub fn create_parent_dir(path: &Path) -> Result<(), Failure> {
 }
 
 fn io_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::input(format!("{}: {error}", path.display()))
+    Failure::bad_input(format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -27,14 +27,14 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
     let read_result = stdin().read_line(&mut answer);
     match read_result {
         Ok(_) if is_yes(&answer) => Ok(()),
-        _ => Err(Failure::input("cancelled because you did not answer \"yes\"; nothing was changed")),
+        _ => Err(Failure::bad_input("cancelled because you did not answer \"yes\"; nothing was changed")),
     }
 }
 
 /// Fails if "no" was piped to a non-interactive command.
 pub fn abort_on_piped_no() -> Result<(), Failure> {
     match peek_stdin() {
-        Ok(answer) if is_no(&answer) => Err(Failure::input(
+        Ok(answer) if is_negative_answer(&answer) => Err(Failure::bad_input(
             "cancelled because standard input contains the answer \"no\"; nothing was changed. Use --yes \
              to ignore standard input",
         )),
@@ -75,7 +75,7 @@ fn is_yes(answer: &str) -> bool {
 }
 
 /// Returns whether the first line is `n` or `no`.
-fn is_no(input: &[u8]) -> bool {
+fn is_negative_answer(input: &[u8]) -> bool {
     let line = input.split(|byte| *byte == b'\n').next().unwrap_or_default();
     ["n", "no"]
         .iter()
@@ -93,8 +93,18 @@ mod tests {
     }
 
     #[test]
-    fn detects_no_only_as_whole_first_line() {
-        assert!(is_no(b"n\n") && is_no(b" No \r\n") && is_no(b"n") && is_no(b"no\nn\n"));
-        assert!(!is_no(b"") && !is_no(b"\nn\n") && !is_no(b"orders\n") && !is_no(b"north\n"));
+    fn answer_is_negative_only_if_first_line_is_n_or_no() {
+        assert!(
+            is_negative_answer(b"n\n")
+                && is_negative_answer(b" No \r\n")
+                && is_negative_answer(b"n")
+                && is_negative_answer(b"no\nn\n")
+        );
+        assert!(
+            !is_negative_answer(b"")
+                && !is_negative_answer(b"\nn\n")
+                && !is_negative_answer(b"orders\n")
+                && !is_negative_answer(b"north\n")
+        );
     }
 }

@@ -27,17 +27,17 @@ impl Default for ReadProgress {
 impl ReadProgress {
     /// Starts the display.
     pub fn new() -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = ProgressBar::new(0);
+        let progress_bar = std::io::stderr().is_terminal().then(|| {
+            let progress_bar = ProgressBar::new(0);
             if let Ok(style) =
                 ProgressStyle::with_template("{elapsed_precise} [{wide_bar}] {percent:>3}% {msg}")
             {
-                bar.set_style(style.progress_chars("=> "));
+                progress_bar.set_style(style.progress_chars("=> "));
             }
-            bar
+            progress_bar
         });
         let now = Instant::now();
-        Self { bar, started_at: now, last_printed_at: Mutex::new(now) }
+        Self { bar: progress_bar, started_at: now, last_printed_at: Mutex::new(now) }
     }
 
     /// Shows the progress of a stream's verification.

@@ -12,10 +12,10 @@ use crate::exit::{Exit, Failure, exit_by_sigterm, exit_immediately};
 /// Time after a signal before a client command is forced to exit, since it may be blocked writing its output.
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Records the first signal. A second signal exits the process immediately.
+/// Records the first termination signal that the process receives. A second signal exits the process immediately.
 #[derive(Clone)]
 pub struct Signals {
-    stop: CancellationToken,
+    stop_token: CancellationToken,
     first_signal_exit: Arc<OnceLock<Exit>>,
 }
 
@@ -26,18 +26,18 @@ impl Signals {
         Self::new(CancellationToken::new(), Some(EXIT_GRACE_PERIOD))
     }
 
-    /// Starts listening for signals, for a command that shuts down slowly. The first signal cancels `stop`, and the
-    /// shutdown has no deadline.
+    /// Starts listening for SIGTERM and SIGINT. The first signal cancels `stop`. The shutdown then has no deadline,
+    /// which suits a command that is slow to stop.
     pub fn cancel_on_signal(stop: CancellationToken) -> Result<Self, Failure> {
         Self::new(stop, None)
     }
 
-    fn new(stop: CancellationToken, grace_period: Option<Duration>) -> Result<Self, Failure> {
-        let listen_error =
-            |error: std::io::Error| Failure::input(format!("cannot listen for signals: {error}"));
-        let mut sigterm = signal(SignalKind::terminate()).map_err(listen_error)?;
-        let mut sigint = signal(SignalKind::interrupt()).map_err(listen_error)?;
-        let signals = Self { stop, first_signal_exit: Arc::default() };
+    fn new(stop_token: CancellationToken, grace_period: Option<Duration>) -> Result<Self, Failure> {
+        let to_listen_failure =
+            |error: std::io::Error| Failure::bad_input(format!("cannot listen for signals: {error}"));
+        let mut sigterm = signal(SignalKind::terminate()).map_err(to_listen_failure)?;
+        let mut sigint = signal(SignalKind::interrupt()).map_err(to_listen_failure)?;
+        let signals = Self { stop_token, first_signal_exit: Arc::default() };
         let task_signals = signals.clone();
         tokio::spawn(async move {
             let mut next_signal = async || {
@@ -46,15 +46,15 @@ impl Signals {
                     _ = sigint.recv() => Exit::Interrupted,
                 }
             };
-            let first_signal_exit = next_signal().await;
-            let _ = task_signals.first_signal_exit.set(first_signal_exit);
-            task_signals.stop.cancel();
+            let first_signal_exit_code = next_signal().await;
+            let _ = task_signals.first_signal_exit.set(first_signal_exit_code);
+            task_signals.stop_token.cancel();
             if let Some(grace_period) = grace_period {
-                let exit = timeout(grace_period, next_signal()).await.unwrap_or(first_signal_exit);
-                if exit == Exit::Terminated {
+                let exit_code = timeout(grace_period, next_signal()).await.unwrap_or(first_signal_exit_code);
+                if exit_code == Exit::Terminated {
                     exit_by_sigterm();
                 }
-                exit_immediately(exit);
+                exit_immediately(exit_code);
             }
             next_signal().await;
             exit_immediately(Exit::Interrupted);
@@ -67,9 +67,9 @@ impl Signals {
         self.first_signal_exit.get().copied()
     }
 
-    /// Waits for a signal and returns its exit code.
+    /// Waits for a signal, and returns the process exit code that corresponds to the signal.
     pub async fn wait(&self) -> Exit {
-        self.stop.cancelled().await;
+        self.stop_token.cancelled().await;
         self.received_exit_code().unwrap_or(Exit::Interrupted)
     }
 }

@@ -12,7 +12,7 @@ use crate::exit::Failure;
 /// The minimum similarity, from 0 to 1, at which a name counts as a typo of a keyword. It allows about one wrong letter
 /// in seven.
 const MIN_TYPO_SIMILARITY: f64 = 0.8;
-/// Maximum time that an error is delayed to look up suggestions.
+/// Timeout for looking up suggestions to add to an error message. The error is not shown until the lookup ends.
 pub const SUGGESTION_LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// An error that may carry a node's rejection reason.
@@ -66,23 +66,23 @@ pub fn is_typo(word: &str, intended: &str) -> bool {
 
 /// Builds the error for a region that does not exist.
 pub fn unknown_region_error(name: &str, regions: &[&str]) -> Failure {
-    meridian_sdk::settings::cluster_file::unknown_region(name, regions).into()
+    meridian_sdk::settings::cluster_file::unknown_region_error(name, regions).into()
 }
 
 /// Converts a stream request's error into a `Failure` that suggests similar names if the stream does not exist.
-pub async fn for_stream<T>(
+pub async fn with_stream_suggestions<T>(
     admin: &Admin,
     name: &str,
     result: Result<T, impl HasReason>,
 ) -> Result<T, Failure> {
     match result {
         Ok(result) => Ok(result),
-        Err(error) => Err(stream_failure(admin, name, error).await),
+        Err(error) => Err(failure_with_stream_suggestions(admin, name, error).await),
     }
 }
 
 /// Converts an error about a stream, and suggests similar names if the stream does not exist.
-pub async fn stream_failure(admin: &Admin, name: &str, error: impl HasReason) -> Failure {
+pub async fn failure_with_stream_suggestions(admin: &Admin, name: &str, error: impl HasReason) -> Failure {
     let is_missing = error.reason() == Some(Reason::StreamNotFound);
     let mut failure: Failure = error.into();
     if is_missing
@@ -94,8 +94,9 @@ pub async fn stream_failure(admin: &Admin, name: &str, error: impl HasReason) ->
     failure
 }
 
-/// Converts the result of a request about a consumer group, and suggests similar group or stream names.
-pub async fn for_group<T>(
+/// Converts the error of a request about a consumer group into a `Failure`. If the group or stream was not found, the
+/// failure suggests similar names.
+pub async fn with_group_suggestions<T>(
     admin: &Admin,
     stream: &str,
     name: &str,
@@ -104,7 +105,7 @@ pub async fn for_group<T>(
     let error = match result {
         Ok(result) => return Ok(result),
         Err(error) if error.reason() == Some(Reason::GroupNotFound) => error,
-        Err(error) => return Err(stream_failure(admin, stream, error).await),
+        Err(error) => return Err(failure_with_stream_suggestions(admin, stream, error).await),
     };
     let mut failure = Failure::from(error);
     if let Ok(Ok(groups)) =
@@ -118,7 +119,11 @@ pub async fn for_group<T>(
 
 /// Converts the result of a request about a grant or an API key, and suggests similar names for an unknown service
 /// account or tenant.
-pub async fn for_grant<T>(admin: &Admin, grant: &Grant, result: Result<T, SdkError>) -> Result<T, Failure> {
+pub async fn suggest_for_grant<T>(
+    admin: &Admin,
+    grant: &Grant,
+    result: Result<T, SdkError>,
+) -> Result<T, Failure> {
     let error = match result {
         Ok(result) => return Ok(result),
         Err(error) => error,

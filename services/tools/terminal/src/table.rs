@@ -13,14 +13,16 @@ pub enum Column<'a> {
 }
 
 /// Appends a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
-pub fn append(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
-    let format_cell = |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::escape(cell) };
+pub fn append_table(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
+    let format_cell =
+        |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::escape_control_chars(cell) };
     let header =
         columns.iter().map(|(Column::Text(name) | Column::Number(name))| format_cell(&name.to_uppercase()));
     let mut lines: Vec<Vec<String>> = vec![header.collect()];
     lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| format_cell(cell)).collect()));
-    let width = |index: usize| lines.iter().filter_map(|line| Some(line.get(index)?.chars().count())).max();
-    let column_widths: Vec<usize> = (0..columns.len()).map(|index| width(index).unwrap_or(0)).collect();
+    let width_of =
+        |index: usize| lines.iter().filter_map(|line| Some(line.get(index)?.chars().count())).max();
+    let column_widths: Vec<usize> = (0..columns.len()).map(|index| width_of(index).unwrap_or(0)).collect();
     for line in &lines {
         let cells = line.iter().zip(columns).zip(&column_widths).map(|((cell, column), width)| {
             let padding = " ".repeat(width - cell.chars().count());
@@ -29,14 +31,14 @@ pub fn append(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<I
                 Column::Number(_) => format!("{padding}{cell}"),
             }
         });
-        page.line(cells.collect::<Vec<_>>().join("  ").trim_end());
+        page.print_line(cells.collect::<Vec<_>>().join("  ").trim_end());
     }
 }
 
 /// Returns a page that contains only the table.
-pub fn page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> Page {
+pub fn table_page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> Page {
     let mut page = Page::default();
-    append(&mut page, columns, rows);
+    append_table(&mut page, columns, rows);
     page
 }
 
@@ -48,12 +50,14 @@ mod tests {
     #[test]
     fn aligns_columns_and_escapes_cells() {
         let rows = [["größer", "1.50", ""], ["a\u{1b}[2J\n", "100.00", "x"]];
-        let page =
-            page(&[Text("team"), Number("cost"), Text("note")], rows.map(|row| row.map(String::from).into()));
+        let page = table_page(
+            &[Text("team"), Number("cost"), Text("note")],
+            rows.map(|row| row.map(String::from).into()),
+        );
         let expected_output = r"TEAM            COST  NOTE
 größer          1.50  -
 a\u{1b}[2J\n  100.00  x
 ";
-        assert_eq!(page.text(), expected_output);
+        assert_eq!(page.print_text(), expected_output);
     }
 }

@@ -38,7 +38,7 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
 ///
 /// # Errors
 /// Returns a message that describes the accepted forms.
-pub fn parse_absolute(text: &str) -> Result<Timestamp, String> {
+pub fn parse_absolute_time(text: &str) -> Result<Timestamp, String> {
     parse_time(text.trim(), &format!("expected {ACCEPTED_TIME_FORMATS}"))
 }
 
@@ -59,7 +59,7 @@ fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
     if text.starts_with(|first: char| first.is_ascii_digit())
         && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
     {
-        return parse_unix(text).ok_or_else(|| format!("invalid time {text:?}: {hint}"));
+        return parse_unix_timestamp(text).ok_or_else(|| format!("invalid time {text:?}: {hint}"));
     }
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         return to_timestamp(text, time);
@@ -78,7 +78,7 @@ fn to_timestamp(text: &str, time: jiff::Timestamp) -> Result<Timestamp, String> 
 
 /// Parses Unix seconds, milliseconds, microseconds or nanoseconds, distinguished by magnitude. Each unit covers the
 /// years 1973 to 5138. Seconds may have a fraction.
-fn parse_unix(text: &str) -> Option<Timestamp> {
+fn parse_unix_timestamp(text: &str) -> Option<Timestamp> {
     const UNIX_SECONDS_LIMIT: u64 = 100_000_000_000;
     const UNIX_MILLIS_LIMIT: u64 = UNIX_SECONDS_LIMIT * 1000;
     const UNIX_MICROS_LIMIT: u64 = UNIX_MILLIS_LIMIT * 1000;
@@ -89,13 +89,13 @@ fn parse_unix(text: &str) -> Option<Timestamp> {
     {
         return None;
     }
-    let ms = match integer_part {
+    let unix_ms = match integer_part {
         ..UNIX_SECONDS_LIMIT => integer_part * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?,
         UNIX_SECONDS_LIMIT..UNIX_MILLIS_LIMIT => integer_part,
         UNIX_MILLIS_LIMIT..UNIX_MICROS_LIMIT => integer_part / 1000,
         _ => integer_part / 1_000_000,
     };
-    Some(Timestamp(ms))
+    Some(Timestamp(unix_ms))
 }
 
 #[cfg(test)]

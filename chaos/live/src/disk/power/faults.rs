@@ -7,8 +7,8 @@ use parking_lot::{Condvar, Mutex};
 
 /// The way in which blocked syncs complete when released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReleaseMode {
-    /// The syncs are performed.
+pub enum SyncReleaseMode {
+    /// The blocked syncs proceed normally.
     Sync,
     /// The syncs report success without effect. Use this when their callers have been killed.
     Abandon,
@@ -19,7 +19,7 @@ pub enum ReleaseMode {
 pub enum SyncOutcome {
     /// The sync is performed.
     Sync,
-    /// The sync fails with EIO, and later syncs do not write its blocks.
+    /// The sync fails with EIO. The blocks that it should have written are not written by later syncs either.
     Fail,
     /// The sync reports success without effect.
     Abandon,
@@ -33,9 +33,9 @@ struct SyncFaultRules {
     delay_rule: Option<(String, Duration)>,
     block_pattern: Option<String>,
     ignore_pattern: Option<String>,
-    release_mode: Option<ReleaseMode>,
-    blocked_syncs: u64,
-    /// Set during a power loss, when no sync has an effect, including those in progress.
+    release_mode: Option<SyncReleaseMode>,
+    blocked_sync_count: u64,
+    /// Whether a power loss is being simulated. While set, syncs have no effect, even those already in progress.
     losing_power: bool,
 }
 
@@ -53,7 +53,7 @@ impl SyncFaults {
     }
 
     /// Returns the number of injected failures.
-    pub fn failed_count(&self) -> u64 {
+    pub fn failed_sync_count(&self) -> u64 {
         self.rules.lock().failed_syncs
     }
 
@@ -68,7 +68,7 @@ impl SyncFaults {
     }
 
     /// Stops ignoring syncs. Data from earlier ignored syncs stays unsynced.
-    pub fn stop_ignoring(&self) {
+    pub fn stop_ignoring_syncs(&self) {
         self.rules.lock().ignore_pattern = None;
     }
 
@@ -80,11 +80,11 @@ impl SyncFaults {
 
     /// Returns the number of syncs that are currently blocked.
     pub fn blocked_count(&self) -> u64 {
-        self.rules.lock().blocked_syncs
+        self.rules.lock().blocked_sync_count
     }
 
     /// Releases the blocked syncs and stops blocking new ones.
-    pub fn release(&self, mode: ReleaseMode) {
+    pub fn release(&self, mode: SyncReleaseMode) {
         let mut rules = self.rules.lock();
         (rules.block_pattern, rules.release_mode) = (None, Some(mode));
         self.rules_changed.notify_all();
@@ -96,21 +96,22 @@ impl SyncFaults {
         self.rules_changed.notify_all();
     }
 
-    /// Restores normal operation and clears the block rule.
+    /// Ends the simulated power loss, and removes the rule that blocks syncs.
     pub fn end_power_loss(&self) {
         let mut rules = self.rules.lock();
         (rules.losing_power, rules.block_pattern) = (false, None);
     }
 
     /// Returns whether a sync of `path` may be delayed or blocked, and so needs its own thread.
-    pub fn may_wait(&self, path: &Path) -> bool {
+    pub fn may_delay_sync(&self, path: &Path) -> bool {
         let path = path.to_string_lossy();
         let rules = self.rules.lock();
         let is_blocked = rules.block_pattern.as_ref().is_some_and(|pattern| path.contains(pattern));
         is_blocked || rules.delay_rule.as_ref().is_some_and(|(pattern, _)| path.contains(pattern))
     }
 
-    /// Applies the rules to a sync of `path`, waiting as long as they require.
+    /// Decides the outcome of a sync of `path` from the injected fault rules. Blocks the thread while a rule delays or
+    /// blocks the sync.
     pub fn await_outcome(&self, path: &Path) -> SyncOutcome {
         let path = path.to_string_lossy();
         let mut rules = self.rules.lock();
@@ -125,9 +126,10 @@ impl SyncFaults {
         if rules.ignore_pattern.as_ref().is_some_and(|pattern| path.contains(pattern)) {
             return SyncOutcome::Abandon;
         }
-        if let Some((_, delay)) = rules.delay_rule.as_ref().filter(|(pattern, _)| path.contains(pattern)) {
-            let delay = *delay;
-            parking_lot::MutexGuard::unlocked(&mut rules, || std::thread::sleep(delay));
+        if let Some((_, sync_delay)) = rules.delay_rule.as_ref().filter(|(pattern, _)| path.contains(pattern))
+        {
+            let sync_delay = *sync_delay;
+            parking_lot::MutexGuard::unlocked(&mut rules, || std::thread::sleep(sync_delay));
         }
         if rules.losing_power {
             return SyncOutcome::Abandon;
@@ -135,14 +137,14 @@ impl SyncFaults {
         if rules.block_pattern.as_ref().is_none_or(|pattern| !path.contains(pattern)) {
             return SyncOutcome::Sync;
         }
-        rules.blocked_syncs += 1;
+        rules.blocked_sync_count += 1;
         while rules.block_pattern.is_some() && !rules.losing_power {
             self.rules_changed.wait(&mut rules);
         }
-        rules.blocked_syncs -= 1;
+        rules.blocked_sync_count -= 1;
         match rules.release_mode {
             _ if rules.losing_power => SyncOutcome::Abandon,
-            Some(ReleaseMode::Abandon) => SyncOutcome::Abandon,
+            Some(SyncReleaseMode::Abandon) => SyncOutcome::Abandon,
             _ => SyncOutcome::Sync,
         }
     }
@@ -160,20 +162,20 @@ mod tests {
         let faults = SyncFaults::default();
         prepare(&faults);
         std::thread::scope(|scope| {
-            let sync = scope.spawn(|| faults.await_outcome(Path::new("volume/volume-1")));
+            let sync_thread = scope.spawn(|| faults.await_outcome(Path::new("volume/volume-1")));
             while !has_started(&faults) {
                 std::thread::yield_now();
             }
             faults.begin_power_loss();
-            sync.join().unwrap()
+            sync_thread.join().unwrap()
         })
     }
 
     #[test]
     fn power_loss_abandons_sync_in_progress() {
-        let slow = Duration::from_millis(30);
+        let sync_delay = Duration::from_millis(30);
         assert_eq!(
-            outcome_at_power_loss(|faults| faults.delay_syncs(Some(("volume", slow))), |_| true),
+            outcome_at_power_loss(|faults| faults.delay_syncs(Some(("volume", sync_delay))), |_| true),
             SyncOutcome::Abandon
         );
         assert_eq!(

@@ -26,18 +26,18 @@ const FALLOC_KEEP_SIZE: i32 = 1;
 /// Implements FUSE's `Filesystem` for a file tree.
 pub struct FuseAdapter(pub Arc<FileTree>);
 
-fn attributes(metadata: &Metadata, len: u64, inode: u64) -> FileAttr {
+fn to_file_attr(metadata: &Metadata, len: u64, inode: u64) -> FileAttr {
     let kind = metadata.file_type();
-    let time = |seconds: i64, nanos: i64| {
+    let to_system_time = |seconds: i64, nanos: i64| {
         UNIX_EPOCH + Duration::new(u64::try_from(seconds).unwrap_or(0), u32::try_from(nanos).unwrap_or(0))
     };
     FileAttr {
         ino: INodeNo(inode),
         size: len,
         blocks: len.div_ceil(512),
-        atime: time(metadata.atime(), metadata.atime_nsec()),
-        mtime: time(metadata.mtime(), metadata.mtime_nsec()),
-        ctime: time(metadata.ctime(), metadata.ctime_nsec()),
+        atime: to_system_time(metadata.atime(), metadata.atime_nsec()),
+        mtime: to_system_time(metadata.mtime(), metadata.mtime_nsec()),
+        ctime: to_system_time(metadata.ctime(), metadata.ctime_nsec()),
         crtime: UNIX_EPOCH,
         kind: if kind.is_dir() {
             FileType::Directory
@@ -58,22 +58,22 @@ fn attributes(metadata: &Metadata, len: u64, inode: u64) -> FileAttr {
     }
 }
 
-fn errno(error: &io::Error) -> Errno {
+fn to_errno(error: &io::Error) -> Errno {
     error.raw_os_error().map_or(Errno::EIO, Errno::from_i32)
 }
 
 fn reply_empty(reply: ReplyEmpty, result: io::Result<()>) {
     match result {
         Ok(()) => reply.ok(),
-        Err(error) => reply.error(errno(&error)),
+        Err(error) => reply.error(to_errno(&error)),
     }
 }
 
 impl FuseAdapter {
     fn reply_attr(&self, inode: u64, reply: ReplyAttr) {
         match self.0.metadata(inode) {
-            Ok((metadata, len)) => reply.attr(&KERNEL_CACHE_TTL, &attributes(&metadata, len, inode)),
-            Err(error) => reply.error(errno(&error)),
+            Ok((metadata, len)) => reply.attr(&KERNEL_CACHE_TTL, &to_file_attr(&metadata, len, inode)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -85,7 +85,7 @@ impl FuseAdapter {
         sync: impl FnOnce(&FileTree) -> io::Result<()> + Send + 'static,
     ) {
         let tree = Arc::clone(&self.0);
-        if tree.faults.may_wait(path) {
+        if tree.faults.may_delay_sync(path) {
             std::thread::spawn(move || reply_empty(reply, sync(&tree)));
         } else {
             reply_empty(reply, sync(&tree));
@@ -97,9 +97,9 @@ impl Filesystem for FuseAdapter {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         match self.0.lookup(parent.0, Path::new(name)) {
             Ok((metadata, len)) => {
-                reply.entry(&KERNEL_CACHE_TTL, &attributes(&metadata, len, metadata.ino()), Generation(0))
+                reply.entry(&KERNEL_CACHE_TTL, &to_file_attr(&metadata, len, metadata.ino()), Generation(0))
             }
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -129,16 +129,16 @@ impl Filesystem for FuseAdapter {
         let mode_result = mode.map_or(Ok(()), |mode| self.0.set_mode(inode.0, mode));
         match size_result.and(mode_result) {
             Ok(()) => self.reply_attr(inode.0, reply),
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
         match self.0.create_dir(parent.0, Path::new(name), mode & !umask) {
             Ok(metadata) => {
-                reply.entry(&KERNEL_CACHE_TTL, &attributes(&metadata, 4096, metadata.ino()), Generation(0))
+                reply.entry(&KERNEL_CACHE_TTL, &to_file_attr(&metadata, 4096, metadata.ino()), Generation(0))
             }
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -170,7 +170,7 @@ impl Filesystem for FuseAdapter {
         match self.0.open(inode.0, flags.0 & O_TRUNC != 0) {
             // Omit KEEP_CACHE, so that the kernel drops pages read before a power loss.
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -187,12 +187,12 @@ impl Filesystem for FuseAdapter {
         match self.0.create(parent.0, Path::new(name), mode & !umask) {
             Ok((handle, metadata)) => reply.created(
                 &KERNEL_CACHE_TTL,
-                &attributes(&metadata, 0, metadata.ino()),
+                &to_file_attr(&metadata, 0, metadata.ino()),
                 Generation(0),
                 FileHandle(handle),
                 FopenFlags::empty(),
             ),
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -209,7 +209,7 @@ impl Filesystem for FuseAdapter {
     ) {
         match self.0.read(handle.0, offset, size as usize) {
             Ok(bytes) => reply.data(&bytes),
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -227,7 +227,7 @@ impl Filesystem for FuseAdapter {
     ) {
         match self.0.write(handle.0, data, offset, flags.0 & O_DSYNC != 0) {
             Ok(()) => reply.written(data.len() as u32),
-            Err(error) => reply.error(errno(&error)),
+            Err(error) => reply.error(to_errno(&error)),
         }
     }
 
@@ -264,7 +264,7 @@ impl Filesystem for FuseAdapter {
         let listing = self.0.path(inode.0).and_then(|path| std::fs::read_dir(self.0.backing_path(&path)));
         let listing = match listing {
             Ok(listing) => listing,
-            Err(error) => return reply.error(errno(&error)),
+            Err(error) => return reply.error(to_errno(&error)),
         };
         let dot_entries = [".", ".."].map(|name| (INodeNo(ROOT_INODE), FileType::Directory, name.into()));
         let mut entries: Vec<_> = listing
@@ -299,7 +299,7 @@ impl Filesystem for FuseAdapter {
                 stats.f_namemax as u32,
                 stats.f_frsize as u32,
             ),
-            Err(error) => reply.error(errno(&error.into())),
+            Err(error) => reply.error(to_errno(&error.into())),
         }
     }
 

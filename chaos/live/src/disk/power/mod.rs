@@ -24,16 +24,17 @@ use rand::rngs::StdRng;
 use crate::error::{ChaosError, Context as _};
 use crate::shell::run;
 
-pub use faults::ReleaseMode;
+pub use faults::SyncReleaseMode;
 use fuse::FuseAdapter;
 use tree::FileTree;
 
 /// File system name in the mount table, used to find leftover mounts.
 const FS_NAME: &str = "mlive-power";
-/// Several threads, so that a sync waiting for the disk does not block other requests.
+/// The number of threads that serve FUSE requests. More than one, so that a sync waiting for the disk does not block
+/// other requests.
 const FUSE_THREADS: usize = 4;
 
-/// The unsynced data that a power loss discards.
+/// How much of the unsynced data a simulated power loss discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerLoss {
     /// All unsynced data is lost.
@@ -90,8 +91,8 @@ impl PowerLossFs {
         &self.mount_point
     }
 
-    /// Turns in-progress syncs into no-ops. Call it right after killing the processes that use this file system;
-    /// otherwise a process killed during a sync exits only after the sync has completed.
+    /// Turns in-progress syncs into no-ops, because a process that is killed during a sync otherwise exits only after
+    /// the sync has completed. Call this right after killing the processes that use this file system.
     pub fn begin_power_loss(&self) {
         self.tree.faults.begin_power_loss();
     }
@@ -116,23 +117,23 @@ impl PowerLossFs {
     }
 
     /// Returns the number of injected sync failures.
-    pub fn failed_syncs(&self) -> u64 {
-        self.tree.faults.failed_count()
+    pub fn injected_sync_failure_count(&self) -> u64 {
+        self.tree.faults.failed_sync_count()
     }
 
     /// Delays syncs of paths that contain the given text. `None` removes the delay.
-    pub fn slow_syncs(&self, slow: Option<(&str, Duration)>) {
+    pub fn set_sync_delay(&self, slow: Option<(&str, Duration)>) {
         self.tree.faults.delay_syncs(slow);
     }
 
-    /// Makes syncs of paths that contain `pattern` succeed without effect. No application can survive this, so the
-    /// checks must detect it.
+    /// Makes syncs of paths that contain `pattern` succeed without making any data durable. No application can survive
+    /// this fault, so the invariant checks must detect the resulting data loss.
     pub fn ignore_syncs(&self, pattern: &str) {
         self.tree.faults.ignore_syncs(pattern);
     }
 
     pub fn stop_ignoring_syncs(&self) {
-        self.tree.faults.stop_ignoring();
+        self.tree.faults.stop_ignoring_syncs();
     }
 
     /// Blocks syncs of paths that contain `pattern` until `release_syncs` is called.
@@ -141,12 +142,12 @@ impl PowerLossFs {
     }
 
     /// Returns the number of syncs that are currently blocked.
-    pub fn blocked_syncs(&self) -> u64 {
+    pub fn blocked_sync_count(&self) -> u64 {
         self.tree.faults.blocked_count()
     }
 
     /// Unblocks all blocked syncs.
-    pub fn release_syncs(&self, mode: ReleaseMode) {
+    pub fn release_syncs(&self, mode: SyncReleaseMode) {
         self.tree.faults.release(mode);
     }
 
@@ -163,7 +164,7 @@ impl PowerLossFs {
 
 impl Drop for PowerLossFs {
     fn drop(&mut self) {
-        self.tree.faults.release(ReleaseMode::Sync);
+        self.tree.faults.release(SyncReleaseMode::Sync);
         if let Some(session) = self.session.take() {
             let _ = run("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
             drop(session);

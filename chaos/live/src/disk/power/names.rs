@@ -31,9 +31,10 @@ enum UndoAction {
 pub struct NameTable {
     root: PathBuf,
     paths: HashMap<u64, PathBuf>,
-    /// Undo records, oldest first, each with the directory whose sync discards it.
+    /// The actions that revert unsynced name changes on a power loss, oldest first. Each action is paired with a
+    /// directory, and is discarded when that directory is synced.
     undo_log: Vec<(PathBuf, UndoAction)>,
-    trash_count: u64,
+    trashed_file_count: u64,
 }
 
 impl NameTable {
@@ -44,7 +45,7 @@ impl NameTable {
             fs::remove_dir_all(&trash_dir)?;
         }
         fs::create_dir(&trash_dir)?;
-        Ok(Self { root: root.to_owned(), paths: HashMap::new(), undo_log: Vec::new(), trash_count: 0 })
+        Ok(Self { root: root.to_owned(), paths: HashMap::new(), undo_log: Vec::new(), trashed_file_count: 0 })
     }
 
     /// Resolves `path` against the backing directory.
@@ -95,7 +96,7 @@ impl NameTable {
         Ok(())
     }
 
-    /// Makes the changes in `directory` durable. Returns the inodes that this deleted permanently.
+    /// Makes the name changes in `directory` durable. Returns the inodes of the files whose deletion is now permanent.
     pub fn sync(&mut self, directory: &Path) -> io::Result<Vec<u64>> {
         let mut deleted_inodes = Vec::new();
         let (durable_changes, unsynced_changes) = std::mem::take(&mut self.undo_log)
@@ -154,11 +155,11 @@ impl NameTable {
 
     /// Moves a file to the trash directory. Open handles stay valid.
     fn move_to_trash(&mut self, path: &Path) -> io::Result<PathBuf> {
-        self.trash_count += 1;
-        let trashed = Path::new(TRASH_DIR).join(self.trash_count.to_string());
-        fs::rename(self.backing_path(path), self.backing_path(&trashed))?;
-        self.update_paths(path, &trashed);
-        Ok(trashed)
+        self.trashed_file_count += 1;
+        let trash_path = Path::new(TRASH_DIR).join(self.trashed_file_count.to_string());
+        fs::rename(self.backing_path(path), self.backing_path(&trash_path))?;
+        self.update_paths(path, &trash_path);
+        Ok(trash_path)
     }
 
     /// Updates the recorded paths after a rename, including those of descendants.

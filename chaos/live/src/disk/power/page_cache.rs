@@ -143,7 +143,7 @@ impl PageCache {
 
     /// Writes the dirty blocks and the length to disk.
     pub fn sync(&mut self, disk: &mut impl BackingStore) -> io::Result<()> {
-        self.apply_len(disk, self.len)?;
+        self.write_len_to_disk(disk, self.len)?;
         for (block_number, block) in std::mem::take(&mut self.dirty_blocks) {
             write_block(disk, block_number, &block[..], self.len)?;
         }
@@ -168,13 +168,16 @@ impl PageCache {
                 self.synced_len.min(self.len.min(self.min_truncated_len))
             };
             if len != self.synced_len || self.min_truncated_len != u64::MAX {
-                self.apply_len(disk, len)?;
+                self.write_len_to_disk(disk, len)?;
             }
             for (block_number, block) in std::mem::take(&mut self.dirty_blocks) {
-                let sectors = rng.random_range(0..=BLOCK_BYTES as usize / SECTOR_BYTES);
+                let written_sector_count = rng.random_range(0..=BLOCK_BYTES as usize / SECTOR_BYTES);
                 if rng.random_bool(0.5) {
-                    let written_len =
-                        if rng.random_bool(0.2) { sectors * SECTOR_BYTES } else { BLOCK_BYTES as usize };
+                    let written_len = if rng.random_bool(0.2) {
+                        written_sector_count * SECTOR_BYTES
+                    } else {
+                        BLOCK_BYTES as usize
+                    };
                     write_block(disk, block_number, &block[..written_len], self.synced_len)?;
                 }
             }
@@ -184,7 +187,7 @@ impl PageCache {
         Ok(())
     }
 
-    fn apply_len(&mut self, disk: &mut impl BackingStore, len: u64) -> io::Result<()> {
+    fn write_len_to_disk(&mut self, disk: &mut impl BackingStore, len: u64) -> io::Result<()> {
         if self.min_truncated_len < self.synced_len {
             disk.set_len(self.min_truncated_len)?;
             self.synced_len = self.min_truncated_len;

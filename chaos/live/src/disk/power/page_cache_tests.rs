@@ -63,9 +63,9 @@ proptest! {
                 CacheOperation::Write { at, len, byte } => {
                     cache.write(&disk, &vec![byte; len], at).unwrap();
                     if len > 0 {
-                        let end = at as usize + len;
-                        visible.resize(visible.len().max(end), 0);
-                        visible[at as usize..end].fill(byte);
+                        let read_end = at as usize + len;
+                        visible.resize(visible.len().max(read_end), 0);
+                        visible[at as usize..read_end].fill(byte);
                     } else {
                         cache.set_len(cache.len().max(visible.len() as u64));
                         visible.resize(cache.len() as usize, 0);
@@ -85,8 +85,8 @@ proptest! {
                     visible.clone_from(&synced);
                 }
                 CacheOperation::Read { at, len } => {
-                    let end = visible.len().min(at as usize + len);
-                    let expected = visible.get(at as usize..end).unwrap_or_default();
+                    let read_end = visible.len().min(at as usize + len);
+                    let expected = visible.get(at as usize..read_end).unwrap_or_default();
                     prop_assert_eq!(cache.read(&disk, at, len).unwrap(), expected);
                 }
             }
@@ -109,16 +109,16 @@ proptest! {
         prop_assert!(cache.is_synced() && cache.len() == disk.len() as u64);
         prop_assert!(disk.len() == cached_len || disk.len() == 10 * BLOCK_BYTES as usize);
         for (number, sector) in disk.chunks(SECTOR_BYTES).enumerate() {
-            let at = (number * SECTOR_BYTES) as u64;
-            let written = blocks.contains(&(at / BLOCK_BYTES));
-            let old = if at < 10 * BLOCK_BYTES { 1 } else { 0 };
-            prop_assert!(sector.iter().all(|byte| *byte == old) || written && sector.iter().all(|byte| *byte == 2));
+            let byte_offset = (number * SECTOR_BYTES) as u64;
+            let is_block_written = blocks.contains(&(byte_offset / BLOCK_BYTES));
+            let old_byte = if byte_offset < 10 * BLOCK_BYTES { 1 } else { 0 };
+            prop_assert!(sector.iter().all(|byte| *byte == old_byte) || is_block_written && sector.iter().all(|byte| *byte == 2));
         }
     }
 }
 
 #[test]
-fn failed_sync_stays_readable_but_is_never_written() {
+fn write_lost_by_failed_sync_stays_readable_but_never_reaches_disk() {
     let (mut cache, mut disk) = (PageCache::new(0), Vec::new());
     cache.write(&disk, b"old", 0).unwrap();
     cache.sync(&mut disk).unwrap();

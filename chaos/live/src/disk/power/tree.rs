@@ -110,7 +110,7 @@ impl FileTree {
         Ok((self.visible_len(inode, &metadata), metadata)).map(|(len, metadata)| (metadata, len))
     }
 
-    /// Returns an inode's metadata and visible length.
+    /// Returns an inode's metadata, and its length including writes that are only in the simulated page cache.
     pub fn metadata(&self, inode: u64) -> io::Result<(fs::Metadata, u64)> {
         let cached_file = self.files_by_inode.lock().get(&inode).cloned();
         let metadata = match &cached_file {
@@ -290,15 +290,15 @@ impl FileTree {
 
     /// Returns the unsynced bytes of files whose path contains `pattern`.
     pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
-        let cached_file: Vec<_> = self.files_by_inode.lock().values().cloned().collect();
-        let names = self.names.lock();
-        let matches_pattern = |cached_file: &&Arc<CachedFile>| {
-            names.path(cached_file.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
+        let cached_files: Vec<_> = self.files_by_inode.lock().values().cloned().collect();
+        let file_names = self.names.lock();
+        let matches_pattern = |cached_files: &&Arc<CachedFile>| {
+            file_names.path(cached_files.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
         };
-        cached_file
+        cached_files
             .iter()
             .filter(matches_pattern)
-            .map(|cached_file| cached_file.page_cache.lock().dirty_bytes())
+            .map(|cached_files| cached_files.page_cache.lock().dirty_bytes())
             .sum()
     }
 
@@ -307,7 +307,8 @@ impl FileTree {
         self.sync_count.load(Ordering::Relaxed)
     }
 
-    /// Simulates a power loss. Names are reverted first, so that files whose name was never durable are simply dropped.
+    /// Simulates a power loss. Unsynced changes to file names are reverted before file contents, so that a file whose
+    /// name was never synced is simply dropped.
     pub fn lose_power<R: Rng>(&self, mut rng: Option<&mut R>) -> io::Result<()> {
         let deleted_inodes = self.names.lock().lose_power()?;
         self.evict(&deleted_inodes);
@@ -322,8 +323,8 @@ impl FileTree {
             };
             cached_file.page_cache.lock().lose_power(&mut BackingFile(&cached_file.file), loss)?;
         }
-        let handles = self.files_by_handle.lock();
-        caches.retain(|inode, _| handles.values().any(|open| open.inode == *inode));
+        let open_files = self.files_by_handle.lock();
+        caches.retain(|inode, _| open_files.values().any(|open| open.inode == *inode));
         Ok(())
     }
 }

@@ -83,16 +83,16 @@ fn api_key_to_wire(key: &StoredKey) -> v1::ApiKey {
 /// Fails if the catalog is unavailable or rejects the change.
 pub async fn add_cluster_owner(
     gateway: &Gateway,
-    key: &ApiKey,
+    stored_key: &ApiKey,
     principal: PrincipalName,
 ) -> Result<(), ApiError> {
     gateway.raise_feature_level(FeatureLevel::Access).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
     let (resource, details) =
-        (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
-    let key = build_stored_key(gateway, key, principal, None).await?;
+        (Some(principal.to_string()), serde_json::json!({ "new_api_key": stored_key.id().to_string() }));
+    let stored_key = build_stored_key(gateway, stored_key, principal, None).await?;
     let apply_changes = async {
-        for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
+        for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(stored_key)] {
             gateway.propose_change(Change::ChangeAccess(change)).await?;
         }
         Ok(())
@@ -101,10 +101,15 @@ pub async fn add_cluster_owner(
         return apply_changes.await;
     }
     // Adding an owner is requested through a file, not an RPC, so the audit record names the CLI command.
-    let call = Some("auth new-owner".to_owned());
-    let event = AuditEvent { call, on: resource, details, ..gateway.audit_event(AuditStage::Requested) };
+    let audited_command = Some("auth new-owner".to_owned());
+    let event = AuditEvent {
+        call: audited_command,
+        on: resource,
+        details,
+        ..gateway.audit_event(AuditStage::Requested)
+    };
     // Boxed so that this rare operation does not enlarge the node's startup future.
-    Box::pin(gateway.run_audited(event, apply_changes, CallOutcome::outcome_of)).await?
+    Box::pin(gateway.run_audited(event, apply_changes, CallOutcome::from_result)).await?
 }
 
 impl AccessApi {
@@ -203,13 +208,13 @@ impl AccessApi {
         let has_description =
             |access: &Access| access.account(&name).is_some_and(|row| !row.description.is_empty());
         if clears_description && has_description(self.0.catalog().state().access()) {
-            let changed = self.commit_access_change(AccessChange::ClearDescription(name.clone())).await?;
-            return Ok(v1::CreateServiceAccountResponse { changed });
+            let was_created = self.commit_access_change(AccessChange::ClearDescription(name.clone())).await?;
+            return Ok(v1::CreateServiceAccountResponse { changed: was_created });
         }
         let (description, created_at) = (request.description, self.0.clock().now());
         let row = ServiceAccountRow { name: name.clone(), description, created_at };
-        let changed = self.commit_access_change(AccessChange::CreateServiceAccount(row)).await?;
-        Ok(v1::CreateServiceAccountResponse { changed })
+        let was_created = self.commit_access_change(AccessChange::CreateServiceAccount(row)).await?;
+        Ok(v1::CreateServiceAccountResponse { changed: was_created })
     }
 
     async fn delete_account(&self, name: &str) -> Result<v1::DeleteServiceAccountResponse, ApiError> {
@@ -236,19 +241,19 @@ impl AccessApi {
         &self,
         home_tenant: Option<v1::HomeTenant>,
     ) -> Result<v1::SetHomeTenantResponse, ApiError> {
-        let v1::HomeTenant { principal, tenant, automatic } = home_tenant.unwrap_or_default();
+        let v1::HomeTenant { principal, tenant, automatic: is_automatic } = home_tenant.unwrap_or_default();
         let principal: PrincipalName = parse_arg(&principal)?;
         let new_home_tenant = if tenant.is_empty() {
             None
         } else {
-            Some(HomeTenant { tenant: parse_arg(&tenant)?, automatic })
+            Some(HomeTenant { tenant: parse_arg(&tenant)?, is_automatic })
         };
         let changed =
             self.commit_access_change(AccessChange::SetHomeTenant(principal, new_home_tenant)).await?;
         Ok(v1::SetHomeTenantResponse { changed })
     }
 
-    fn home_tenants_page(
+    fn list_home_tenants_page(
         &self,
         request: &v1::ListHomeTenantsRequest,
     ) -> Result<v1::ListHomeTenantsResponse, ApiError> {
@@ -258,7 +263,7 @@ impl AccessApi {
             |(principal, new_home_tenant)| v1::HomeTenant {
                 principal: principal.to_string(),
                 tenant: new_home_tenant.tenant.to_string(),
-                automatic: new_home_tenant.automatic,
+                automatic: new_home_tenant.is_automatic,
             },
         );
         let (home_tenants, next_page_token) = paginate(rows, request.page_size, |row| row.principal.clone());
@@ -271,16 +276,16 @@ impl AccessApi {
         let state = self.0.catalog().state();
         let (access, principal) = (state.access(), &grant.principal);
         let Some(tenant) = access.tenant_displaced_by(grant) else { return Ok(()) };
-        let by_cluster_owner = self.0.can_see(&Resource::Cluster);
+        let caller_is_cluster_owner = self.0.can_see(&Resource::Cluster);
         let may_have_running_clients = access.keys().any(|key| key.principal == *principal)
-            || (principal.kind() == PrincipalKind::Service && self.0.config().client_certificates);
-        // Record no home (default) tenant for a principal without clients. Such a principal is still being set up, so
-        // the order of its grants must not matter.
-        if by_cluster_owner && !may_have_running_clients {
+            || (principal.kind() == PrincipalKind::Service && self.0.config().accepts_client_certificates);
+        // Do not record a home (default) tenant for a principal that has no clients yet. Such a principal is still
+        // being set up, and its home tenant must not depend on which grant was created first.
+        if caller_is_cluster_owner && !may_have_running_clients {
             return Ok(());
         }
         if let Some(node) = state.nodes().find(|node| !node.supports_level(FeatureLevel::V0_3)) {
-            if by_cluster_owner {
+            if caller_is_cluster_owner {
                 return Ok(());
             }
             let message = format!(
@@ -293,7 +298,7 @@ impl AccessApi {
         }
         self.0.raise_feature_level(FeatureLevel::V0_3).await?;
         let change =
-            AccessChange::SetHomeTenant(principal.clone(), Some(HomeTenant { tenant, automatic: true }));
+            AccessChange::SetHomeTenant(principal.clone(), Some(HomeTenant { tenant, is_automatic: true }));
         self.0.propose_change(Change::ChangeAccess(change)).await.map(drop)
     }
 
@@ -321,8 +326,8 @@ impl AccessApi {
 
     async fn revoke_key(&self, id: &str) -> Result<v1::RevokeApiKeyResponse, ApiError> {
         let id: KeyId = parse_arg(id)?;
-        let revoked = self.commit_access_change(AccessChange::RevokeApiKey(id)).await?;
-        Ok(v1::RevokeApiKeyResponse { revoked })
+        let was_revoked = self.commit_access_change(AccessChange::RevokeApiKey(id)).await?;
+        Ok(v1::RevokeApiKeyResponse { revoked: was_revoked })
     }
 
     fn list_keys(&self, request: &v1::ListApiKeysRequest) -> Result<v1::ListApiKeysResponse, ApiError> {
@@ -331,7 +336,7 @@ impl AccessApi {
         let rows = state.access().keys_after(last_listed_name).map(|key| {
             // Include uses of the API key that this node has not yet recorded in the catalog, such as the current
             // call.
-            let last_used = self.0.used_keys().last_used(key.id).max(key.last_used);
+            let last_used = self.0.unrecorded_key_uses().last_used(key.id).max(key.last_used);
             api_key_to_wire(&StoredKey { last_used, ..StoredKey::clone(key) })
         });
         let (keys, next_page_token) = paginate(rows, request.page_size, |key| key.id.clone());
@@ -345,15 +350,15 @@ impl AccessApi {
         // been raised for it.
         grant.check().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
         self.preserve_home_tenant(&grant).await?;
-        let created = self.commit_access_change(AccessChange::CreateGrant(grant)).await?;
-        Ok(v1::CreateGrantResponse { created })
+        let was_created = self.commit_access_change(AccessChange::CreateGrant(grant)).await?;
+        Ok(v1::CreateGrantResponse { created: was_created })
     }
 
     async fn delete_grant(&self, grant: Option<v1::Grant>) -> Result<v1::DeleteGrantResponse, ApiError> {
         let grant = parse_grant(grant)?;
         self.0.authorize(&grant.resource)?;
-        let deleted = self.commit_access_change(AccessChange::DeleteGrant(grant)).await?;
-        Ok(v1::DeleteGrantResponse { deleted })
+        let was_deleted = self.commit_access_change(AccessChange::DeleteGrant(grant)).await?;
+        Ok(v1::DeleteGrantResponse { deleted: was_deleted })
     }
 
     fn list_grants(&self, request: &v1::ListGrantsRequest) -> Result<v1::ListGrantsResponse, ApiError> {
@@ -380,63 +385,63 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::CheckAccessRequest>,
     ) -> Result<Response<v1::CheckAccessResponse>, Status> {
-        self.0.respond(self.evaluate_access(request.get_ref()))
+        self.0.to_grpc_response(self.evaluate_access(request.get_ref()))
     }
 
     async fn create_tenant(
         &self,
         request: Request<v1::CreateTenantRequest>,
     ) -> Result<Response<v1::CreateTenantResponse>, Status> {
-        self.0.respond(self.create_tenant(&request.get_ref().name).await)
+        self.0.to_grpc_response(self.create_tenant(&request.get_ref().name).await)
     }
 
     async fn list_tenants(
         &self,
         request: Request<v1::ListTenantsRequest>,
     ) -> Result<Response<v1::ListTenantsResponse>, Status> {
-        self.0.respond(self.list_tenants(request.get_ref()))
+        self.0.to_grpc_response(self.list_tenants(request.get_ref()))
     }
 
     async fn delete_tenant(
         &self,
         request: Request<v1::DeleteTenantRequest>,
     ) -> Result<Response<v1::DeleteTenantResponse>, Status> {
-        self.0.respond(self.delete_tenant(&request.get_ref().name).await)
+        self.0.to_grpc_response(self.delete_tenant(&request.get_ref().name).await)
     }
 
     async fn create_service_account(
         &self,
         request: Request<v1::CreateServiceAccountRequest>,
     ) -> Result<Response<v1::CreateServiceAccountResponse>, Status> {
-        self.0.respond(self.create_account(request.into_inner()).await)
+        self.0.to_grpc_response(self.create_account(request.into_inner()).await)
     }
 
     async fn list_service_accounts(
         &self,
         request: Request<v1::ListServiceAccountsRequest>,
     ) -> Result<Response<v1::ListServiceAccountsResponse>, Status> {
-        self.0.respond(self.list_accounts(request.get_ref()))
+        self.0.to_grpc_response(self.list_accounts(request.get_ref()))
     }
 
     async fn delete_service_account(
         &self,
         request: Request<v1::DeleteServiceAccountRequest>,
     ) -> Result<Response<v1::DeleteServiceAccountResponse>, Status> {
-        self.0.respond(self.delete_account(&request.get_ref().name).await)
+        self.0.to_grpc_response(self.delete_account(&request.get_ref().name).await)
     }
 
     async fn set_home_tenant(
         &self,
         request: Request<v1::SetHomeTenantRequest>,
     ) -> Result<Response<v1::SetHomeTenantResponse>, Status> {
-        self.0.respond(self.update_home_tenant(request.into_inner().home_tenant).await)
+        self.0.to_grpc_response(self.update_home_tenant(request.into_inner().home_tenant).await)
     }
 
     async fn list_home_tenants(
         &self,
         request: Request<v1::ListHomeTenantsRequest>,
     ) -> Result<Response<v1::ListHomeTenantsResponse>, Status> {
-        self.0.respond(self.home_tenants_page(request.get_ref()))
+        self.0.to_grpc_response(self.list_home_tenants_page(request.get_ref()))
     }
 
     async fn create_api_key(
@@ -446,41 +451,41 @@ impl v1::access_service_server::AccessService for AccessApi {
         // If auditing is on, the key id was chosen in advance and is already in the audit record.
         let preassigned_id = request.extensions().get::<NewKeyId>().map(|key| key.0);
         let id = preassigned_id.unwrap_or_else(|| KeyId(rand::random()));
-        self.0.respond(self.create_key(request.get_ref(), id).await)
+        self.0.to_grpc_response(self.create_key(request.get_ref(), id).await)
     }
 
     async fn list_api_keys(
         &self,
         request: Request<v1::ListApiKeysRequest>,
     ) -> Result<Response<v1::ListApiKeysResponse>, Status> {
-        self.0.respond(self.list_keys(request.get_ref()))
+        self.0.to_grpc_response(self.list_keys(request.get_ref()))
     }
 
     async fn revoke_api_key(
         &self,
         request: Request<v1::RevokeApiKeyRequest>,
     ) -> Result<Response<v1::RevokeApiKeyResponse>, Status> {
-        self.0.respond(self.revoke_key(&request.get_ref().id).await)
+        self.0.to_grpc_response(self.revoke_key(&request.get_ref().id).await)
     }
 
     async fn create_grant(
         &self,
         request: Request<v1::CreateGrantRequest>,
     ) -> Result<Response<v1::CreateGrantResponse>, Status> {
-        self.0.respond(self.create_grant(request.into_inner().grant).await)
+        self.0.to_grpc_response(self.create_grant(request.into_inner().grant).await)
     }
 
     async fn list_grants(
         &self,
         request: Request<v1::ListGrantsRequest>,
     ) -> Result<Response<v1::ListGrantsResponse>, Status> {
-        self.0.respond(self.list_grants(request.get_ref()))
+        self.0.to_grpc_response(self.list_grants(request.get_ref()))
     }
 
     async fn delete_grant(
         &self,
         request: Request<v1::DeleteGrantRequest>,
     ) -> Result<Response<v1::DeleteGrantResponse>, Status> {
-        self.0.respond(self.delete_grant(request.into_inner().grant).await)
+        self.0.to_grpc_response(self.delete_grant(request.into_inner().grant).await)
     }
 }

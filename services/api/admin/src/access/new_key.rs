@@ -1,6 +1,7 @@
 //! Builds the catalog row of a new API key: its hash and, once all nodes support SCRAM, its SCRAM verifiers.
 //!
-//! The cluster's feature level is raised for SCRAM by a node that accepts SCRAM clients, not by creating an API key.
+//! Creating an API key never raises the cluster's feature level. Instead, a node that accepts SCRAM clients raises the
+//! feature level to the one that SCRAM needs.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(super) async fn build_stored_key(
     principal: PrincipalName,
     expires_at: Option<Timestamp>,
 ) -> Result<StoredKey, ApiError> {
-    let scram_verifiers = if gateway.catalog().state().has_level(FeatureLevel::Scram) {
+    let scram_verifiers = if gateway.catalog().state().has_feature_level(FeatureLevel::Scram) {
         let (key, principal) = (key.clone(), principal.clone());
         let verifiers = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
         Some(verifiers.map_err(|error| {

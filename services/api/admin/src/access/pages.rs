@@ -23,13 +23,13 @@ mod tests {
 
     #[test]
     fn returns_token_only_if_more_rows_follow() {
-        let first_page = |rows: u32, size: u32| {
+        let summarise_first_page = |rows: u32, size: u32| {
             let (page, next_token) = paginate(0..rows, size, u32::to_string);
             (page.len(), next_token)
         };
-        assert_eq!(first_page(0, 2), (0, String::new()));
-        assert_eq!(first_page(2, 2), (2, String::new()));
-        assert_eq!(first_page(3, 2), (2, "1".to_owned()));
-        assert_eq!(first_page(5000, 4000), (1000, "999".to_owned()));
+        assert_eq!(summarise_first_page(0, 2), (0, String::new()));
+        assert_eq!(summarise_first_page(2, 2), (2, String::new()));
+        assert_eq!(summarise_first_page(3, 2), (2, "1".to_owned()));
+        assert_eq!(summarise_first_page(5000, 4000), (1000, "999".to_owned()));
     }
 }

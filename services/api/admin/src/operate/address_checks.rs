@@ -1,5 +1,6 @@
-//! Checks advertised addresses. Each running node asks other nodes to dial its addresses, so both sides learn of a
-//! wrong address, and a node that is down or partitioned is not reported as misconfigured.
+//! Checks that each node is reachable at its advertised addresses. The node itself asks other nodes to dial those
+//! addresses, so both sides learn of a wrong address. A node that is down or partitioned cannot ask, and so is not
+//! reported as misconfigured.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -29,23 +30,23 @@ use crate::admin::Admin;
 use crate::operate::root_cause::root_cause;
 use meridian_transport::metrics::AddressLabel;
 
-/// Interval between address checks. While no node responds, the delay doubles from `INITIAL_BACKOFF` up to this
+/// Interval between address checks. While no node responds, the delay doubles from `INITIAL_CHECK_DELAY` up to this
 /// interval.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const INITIAL_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of other nodes that are asked to dial this node. An address is reachable if any of them connects.
-const MAX_CHECKING_NODES: usize = 5;
+const MAX_DIALLING_NODES: usize = 5;
 /// Timeout for dialling one advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the addresses that every responding node failed to reach.
-fn unreachable_from_all(responses: &[Vec<UnreachedAddress>]) -> Vec<UnreachedAddress> {
+fn addresses_unreachable_from_all(responses: &[Vec<UnreachedAddress>]) -> Vec<UnreachedAddress> {
     let Some((first_response, other_responses)) = responses.split_first() else { return Vec::new() };
-    let reported_by_all = |entry: &&UnreachedAddress| {
+    let is_reported_by_all = |entry: &&UnreachedAddress| {
         other_responses.iter().all(|other| other.iter().any(|reported| reported.listener == entry.listener))
     };
-    first_response.iter().filter(reported_by_all).cloned().collect()
+    first_response.iter().filter(is_reported_by_all).cloned().collect()
 }
 
 fn listener_audience(listener: Listener) -> &'static str {
@@ -57,12 +58,12 @@ fn listener_audience(listener: Listener) -> &'static str {
 
 /// Dials another node's advertised addresses at that node's request. Rejects calls until `admin` is set during startup.
 #[derive(Clone)]
-pub struct AddressServer {
+pub struct AddressCheckServer {
     admin: Arc<OnceLock<Admin>>,
     peer_validator: PeerValidator,
 }
 
-impl AddressServer {
+impl AddressCheckServer {
     /// Creates a server that accepts only the nodes that pass `peer_validator`.
     pub fn new(admin: Arc<OnceLock<Admin>>, peer_validator: PeerValidator) -> Self {
         Self { admin, peer_validator }
@@ -74,7 +75,7 @@ impl AddressServer {
 }
 
 #[tonic::async_trait]
-impl AddressService for AddressServer {
+impl AddressService for AddressCheckServer {
     async fn check_addresses(
         &self,
         request: Request<v1::Hello>,
@@ -85,9 +86,9 @@ impl AddressService for AddressServer {
         peer.check_compatible(admin.local_node())?;
         (self.peer_validator)(&peer)?;
         let node = peer.identity.node;
-        let unreached = admin.probe_addresses(node).await;
+        let unreached_addresses = admin.probe_addresses(node).await;
         let (newly_unreachable, newly_reachable) =
-            admin.unreachable_addresses().record(node, unreached.clone(), Instant::now());
+            admin.unreachable_addresses().record(node, unreached_addresses.clone(), Instant::now());
         for UnreachedAddress { address, why: failure_reason, .. } in &newly_unreachable {
             tracing::warn!(%node, address, failure_reason, "a running node is unreachable at its advertised address");
         }
@@ -95,20 +96,20 @@ impl AddressService for AddressServer {
             tracing::info!(%node, address, "a node's address is no longer reported as unreachable: the address responds again, or the \
              node has stopped advertising it");
         }
-        Ok(Response::new(v1::CheckAddressesResponse { unreached }))
+        Ok(Response::new(v1::CheckAddressesResponse { unreached: unreached_addresses }))
     }
 }
 
 impl Admin {
-    /// Sets the gauges of unreached addresses.
+    /// Updates the metric that shows which advertised addresses other nodes cannot reach.
     pub(crate) fn update_address_gauges(&self) {
-        let unreached = &self.metrics().unreached_addresses;
-        unreached.clear();
+        let unreached_address_gauges = &self.metrics().unreached_addresses;
+        unreached_address_gauges.clear();
         let now = Instant::now();
         for node in self.catalog().state().nodes() {
             for entry in self.unreachable_addresses().for_node(node.id, now) {
                 let listener = if entry.listener() == Listener::Peer { "peer" } else { "client" };
-                unreached.get_or_create(&AddressLabel { node: node.id.0, listener }).set(1);
+                unreached_address_gauges.get_or_create(&AddressLabel { node: node.id.0, listener }).set(1);
             }
         }
     }
@@ -116,40 +117,44 @@ impl Admin {
     /// Periodically asks other nodes to dial this node's advertised addresses, and logs a warning if none can. Never
     /// returns.
     pub async fn run_address_checks(self) {
-        let mut delay = INITIAL_BACKOFF;
+        let mut next_check_delay = INITIAL_CHECK_DELAY;
         loop {
-            match self.request_checks().await {
+            match self.find_unreached_addresses().await {
                 Some(unreached) => {
                     self.record_local_result(unreached);
-                    delay = CHECK_INTERVAL;
+                    next_check_delay = ADDRESS_CHECK_INTERVAL;
                 }
-                None => delay = (2 * delay).min(CHECK_INTERVAL),
+                None => next_check_delay = (2 * next_check_delay).min(ADDRESS_CHECK_INTERVAL),
             }
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(next_check_delay).await;
         }
     }
 
-    /// Returns this node's addresses that no other node reaches, or `None` if no node responded.
-    async fn request_checks(&self) -> Option<Vec<UnreachedAddress>> {
+    /// Asks other nodes to dial this node's addresses. Returns the addresses that no other node can reach, or `None` if
+    /// no node responded.
+    async fn find_unreached_addresses(&self) -> Option<Vec<UnreachedAddress>> {
         let local_node = self.local_node();
-        let state = self.catalog().state();
-        let local_region = state.node(local_node.node)?.region;
-        let mut other_nodes: Vec<_> = state.nodes().filter(|node| node.id != local_node.node).collect();
+        let catalog_state = self.catalog().state();
+        let local_region = catalog_state.node(local_node.node)?.region;
+        let mut other_nodes: Vec<_> =
+            catalog_state.nodes().filter(|node| node.id != local_node.node).collect();
         if other_nodes.is_empty() {
-            // The only node of a cluster dials itself. It has no peers, so only its client address matters.
-            let mut unreached = self.probe_addresses(local_node.node).await;
-            unreached.retain(|entry| entry.listener() == Listener::Client);
-            return Some(unreached);
+            // In a single-node cluster, the node probes its own addresses. Only the client address matters, because
+            // there are no peers.
+            let mut unreached_addresses = self.probe_addresses(local_node.node).await;
+            unreached_addresses.retain(|entry| entry.listener() == Listener::Client);
+            return Some(unreached_addresses);
         }
         other_nodes.sort_by_key(|node| (node.region != local_region, node.id));
-        let requests = other_nodes.into_iter().take(MAX_CHECKING_NODES).map(|node| async {
+        let requests = other_nodes.into_iter().take(MAX_DIALLING_NODES).map(|node| async {
             let channel = self.channels().channel(node.id).ok()?;
             let mut client = AddressServiceClient::new(channel);
-            let response = tokio::time::timeout(CHECK_TIMEOUT, client.check_addresses(local_node.to_hello()));
+            let response =
+                tokio::time::timeout(ADDRESS_CHECK_TIMEOUT, client.check_addresses(local_node.to_hello()));
             Some(response.await.ok()?.ok()?.into_inner().unreached)
         });
         let responses: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
-        (!responses.is_empty()).then(|| unreachable_from_all(&responses))
+        (!responses.is_empty()).then(|| addresses_unreachable_from_all(&responses))
     }
 
     fn record_local_result(&self, unreached: Vec<UnreachedAddress>) {
@@ -197,8 +202,8 @@ impl Admin {
     async fn probe_address(&self, node: &NodeRow, listener: Listener, address: &str) -> Result<(), String> {
         let channel = match listener {
             Listener::Peer => {
-                let connecting = self.channels().connect_at(node.id, address);
-                connecting.await.map_err(|error| error.reason)?
+                let connect_future = self.channels().connect_at(node.id, address);
+                connect_future.await.map_err(|error| error.reason)?
             }
             Listener::Client | Listener::Unspecified => connect_as_client(address).await?,
         };
@@ -242,18 +247,18 @@ pub(crate) async fn connect_as_client(address: &str) -> Result<Channel, String> 
     let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| root_cause(&error))?;
     let connector = tower::service_fn(|address: Uri| async move {
         let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let tcp = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
+        let tcp_stream = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
         let stream = match address.scheme_str() {
-            Some("https") => meridian_tls::probe(tcp, &host).await.map_err(io::Error::other)?,
-            _ => MaybeTlsStream::plain(tcp),
+            Some("https") => meridian_tls::probe(tcp_stream, &host).await.map_err(io::Error::other)?,
+            _ => MaybeTlsStream::plain(tcp_stream),
         };
         Ok::<_, io::Error>(TokioIo::new(stream))
     });
     endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))
 }
 
-/// Checks only that some Meridian node responds on `channel`, because every call other than the health check needs an
-/// API key.
+/// Checks that a Meridian node responds on `channel`. This does not establish which node it is, because every call
+/// other than the health check needs an API key.
 async fn check_health(channel: Channel) -> Result<(), String> {
     let service = v1::cluster_service_server::SERVICE_NAME.to_owned();
     let response = HealthClient::new(channel).check(HealthCheckRequest { service }).await;
@@ -272,10 +277,13 @@ mod tests {
     fn address_is_reachable_if_any_node_reaches_it() {
         let (peer, client) =
             (unreached_address(Listener::Peer, "p"), unreached_address(Listener::Client, "c"));
-        assert_eq!(unreachable_from_all(&[]), []);
+        assert_eq!(addresses_unreachable_from_all(&[]), []);
         let (both_addresses, client_only) = (vec![peer, client.clone()], vec![client.clone()]);
-        assert_eq!(unreachable_from_all(std::slice::from_ref(&both_addresses)), both_addresses);
-        assert_eq!(unreachable_from_all(&[both_addresses.clone(), client_only.clone()]), client_only);
-        assert_eq!(unreachable_from_all(&[client_only, both_addresses, vec![]]), []);
+        assert_eq!(addresses_unreachable_from_all(std::slice::from_ref(&both_addresses)), both_addresses);
+        assert_eq!(
+            addresses_unreachable_from_all(&[both_addresses.clone(), client_only.clone()]),
+            client_only
+        );
+        assert_eq!(addresses_unreachable_from_all(&[client_only, both_addresses, vec![]]), []);
     }
 }

@@ -8,16 +8,17 @@ use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
 use crate::operate::gauges::set_at_risk_gauges;
-use meridian_reads::backlog::local_at_risk;
-use meridian_reads::backlog::read_at_risk;
-use meridian_reads::backlog::{RiskReport, add_backlog, add_risk};
+use meridian_reads::backlog::compute_risk_report;
+use meridian_reads::backlog::local_data_at_risk;
+use meridian_reads::backlog::{RiskReport, add_backlog, add_data_at_risk};
 use meridian_reads::gather::{GatherResult, unserved_shards};
 
 /// Interval at which this region's shards are checked for new events, to estimate the events' age.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Admin {
-    /// Records when this region's shards grow, so that the age of their events is known. Never returns.
+    /// Periodically records the end of each shard that originates in this region, so that the age of the shards' events
+    /// can be estimated. Never returns.
     pub async fn run_shard_age_sampler(self) {
         let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -25,7 +26,7 @@ impl Admin {
             ticker.tick().await;
             let local_origin = self.host().local_origin();
             for shard in self.host().all_shards().iter().filter(|shard| shard.id.origin == local_origin) {
-                self.reads().shard_ages().observe(shard);
+                self.reads().shard_ages().sample_applied_seq(shard);
             }
         }
     }
@@ -42,38 +43,39 @@ impl Admin {
                 leaderless_count += 1;
             }
         }
-        if let Ok((_, mut at_risk)) = local_at_risk(self.reads(), led_shards).await {
+        if let Ok((_, mut at_risk)) = local_data_at_risk(self.reads(), led_shards).await {
             at_risk.unknown_shards += leaderless_count;
             set_at_risk_gauges(self.metrics(), self.local_node().region.as_str(), &at_risk);
         }
     }
 
     /// Returns the data at risk: what other regions have not yet replicated from any shard of this region.
-    pub(crate) async fn at_risk(&self) -> Result<RiskReport, ApiError> {
+    pub(crate) async fn report_data_at_risk(&self) -> Result<RiskReport, ApiError> {
         let origin = self.host().local_origin();
         let state = self.catalog().state();
         let shard_count = state.region(origin.region).map_or(0, |region| region.shard_count);
-        self.at_risk_for_shards(
+        self.shard_data_at_risk(
             (0..shard_count).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) }),
         )
         .await
     }
 
     /// Returns the data at risk: what other regions have not yet replicated from `shards`.
-    pub(crate) async fn at_risk_for_shards(
+    pub(crate) async fn shard_data_at_risk(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
     ) -> Result<RiskReport, ApiError> {
-        let query_local = |shards| local_at_risk(self.reads(), shards);
+        let query_local = |shards| local_data_at_risk(self.reads(), shards);
         let query_remote = |node, shards: Vec<ShardId>| async move {
-            let response = self.reads().peers().at_risk(node, &shards).await?;
-            let not_hosted = unserved_shards(&response.not_here);
-            Ok(((response.outbound, response.at_risk.unwrap_or_default()), not_hosted))
+            let response = self.reads().peers().query_data_at_risk(node, &shards).await?;
+            let unhosted_shards = unserved_shards(&response.not_here);
+            Ok(((response.outbound, response.at_risk.unwrap_or_default()), unhosted_shards))
         };
         let GatherResult { mut responses, unreachable_shards } =
-            self.reads().gather(shards, Duration::ZERO, query_local, query_remote).await?;
-        // Add an empty report so that every region has a row.
-        responses.push(read_at_risk(self.reads(), &[]));
+            self.reads().gather_from_shards(shards, Duration::ZERO, query_local, query_remote).await?;
+        // Add a report that covers no shards, so that the merged result lists every region even if no node reported on
+        // it.
+        responses.push(compute_risk_report(self.reads(), &[]));
         let (links, mut at_risk) = merge_reports(responses);
         at_risk.unknown_shards += u32::try_from(unreachable_shards.len()).unwrap_or(u32::MAX);
         Ok((links, at_risk))
@@ -93,7 +95,7 @@ fn merge_reports(node_reports: Vec<RiskReport>) -> RiskReport {
             add_backlog(merged_link.backlog.get_or_insert_default(), &link.backlog.unwrap_or_default());
             merged_link.known = merged_link.known.zip(link.known).map(|(left, right)| left && right);
         }
-        add_risk(&mut total_at_risk, &at_risk);
+        add_data_at_risk(&mut total_at_risk, &at_risk);
     }
     (links.into_values().collect(), total_at_risk)
 }

@@ -42,7 +42,7 @@ impl ClusterApi {
     /// unknown, without waiting, because the caller may be diagnosing an outage.
     async fn replication_lag(&self) -> Result<v1::GetLagResponse, ApiError> {
         self.0.check_readable()?;
-        let (outbound, at_risk) = self.0.at_risk().await?;
+        let (outbound, at_risk) = self.0.report_data_at_risk().await?;
         Ok(v1::GetLagResponse { inbound: inbound_links(self.0.reads()), outbound, at_risk: Some(at_risk) })
     }
 
@@ -132,63 +132,63 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         _request: Request<v1::GetLagRequest>,
     ) -> Result<Response<v1::GetLagResponse>, Status> {
-        self.0.gateway().respond(self.replication_lag().await)
+        self.0.gateway().to_grpc_response(self.replication_lag().await)
     }
 
     async fn get_world(
         &self,
         request: Request<v1::GetWorldRequest>,
     ) -> Result<Response<v1::GetWorldResponse>, Status> {
-        self.0.gateway().respond(cluster_overview(&self.0, &request.into_inner()).await)
+        self.0.gateway().to_grpc_response(cluster_overview(&self.0, &request.into_inner()).await)
     }
 
     async fn get_node(
         &self,
         request: Request<v1::GetNodeRequest>,
     ) -> Result<Response<v1::GetNodeResponse>, Status> {
-        self.0.gateway().respond(describe_node(&self.0, &request.into_inner()).await)
+        self.0.gateway().to_grpc_response(describe_node(&self.0, &request.into_inner()).await)
     }
 
     async fn list_lanes(
         &self,
         request: Request<v1::ListLanesRequest>,
     ) -> Result<Response<v1::ListLanesResponse>, Status> {
-        self.0.gateway().respond(self.list_stream_lanes(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.list_stream_lanes(request.into_inner()).await)
     }
 
     async fn get_retention(
         &self,
         request: Request<v1::GetRetentionRequest>,
     ) -> Result<Response<v1::GetRetentionResponse>, Status> {
-        self.0.gateway().respond(self.0.retention_report(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.0.retention_report(request.into_inner()).await)
     }
 
     async fn list_gaps(
         &self,
         request: Request<v1::ListGapsRequest>,
     ) -> Result<Response<v1::ListGapsResponse>, Status> {
-        self.0.gateway().respond(self.0.list_gaps(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.0.list_gaps(request.get_ref()))
     }
 
     async fn skip_transactions(
         &self,
         request: Request<v1::SkipTransactionsRequest>,
     ) -> Result<Response<v1::SkipTransactionsResponse>, Status> {
-        self.0.gateway().respond(self.0.skip_transactions(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.0.skip_transactions(request.into_inner()).await)
     }
 
     async fn digest_lane(
         &self,
         request: Request<v1::DigestLaneRequest>,
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
-        self.0.gateway().respond(self.compute_lane_digest(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.compute_lane_digest(request.into_inner()).await)
     }
 
     async fn digest_lanes(
         &self,
         request: Request<v1::DigestLanesRequest>,
     ) -> Result<Response<DigestResponses>, Status> {
-        self.0.gateway().respond(self.stream_lane_digests(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.stream_lane_digests(request.into_inner()).await)
     }
 
     async fn list_shards(
@@ -208,7 +208,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().respond(self.0.add_node(&request).await)
+        self.0.gateway().to_grpc_response(self.0.add_node(&request).await)
     }
 
     async fn drain_node(
@@ -216,7 +216,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().respond(self.0.drain_node(&request).await)
+        self.0.gateway().to_grpc_response(self.0.drain_node(&request).await)
     }
 
     async fn remove_node(
@@ -224,7 +224,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().respond(self.0.remove_node(&request).await)
+        self.0.gateway().to_grpc_response(self.0.remove_node(&request).await)
     }
 
     async fn move_shard(
@@ -232,7 +232,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::MoveShardRequest>,
     ) -> Result<Response<v1::MoveShardResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().respond(self.0.move_replica(&request).await)
+        self.0.gateway().to_grpc_response(self.0.move_replica(&request).await)
     }
 
     async fn set_replication(
@@ -240,7 +240,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::SetReplicationRequest>,
     ) -> Result<Response<v1::SetReplicationResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().respond(self.0.set_replication(&request).await)
+        self.0.gateway().to_grpc_response(self.0.set_replication(&request).await)
     }
 
     async fn restore_region(
@@ -248,6 +248,6 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::RestoreRegionRequest>,
     ) -> Result<Response<v1::RestoreRegionResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().respond(self.0.restore_region(request).await)
+        self.0.gateway().to_grpc_response(self.0.restore_region(request).await)
     }
 }

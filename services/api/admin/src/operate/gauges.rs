@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::{Atomic, Gauge};
 
 use crate::admin::Admin;
 use crate::operate::group_gauges::update_group_gauges;
-use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SetCounter as _, SourceLabel};
+use meridian_transport::metrics::{GroupLabel, Metrics, RegionLabel, SettableCounter as _, SourceLabel};
 
 /// Updates all scrape-time metrics.
 pub async fn collect_metrics(admin: &Admin) {
@@ -26,7 +26,7 @@ pub async fn collect_metrics(admin: &Admin) {
     set_link_gauges(metrics, &admin.links().statuses());
     admin.gateway().stream_counts().export(&admin.catalog().state(), metrics);
     set_raft_gauges(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
-    let (status, leader) = admin.region().group_status();
+    let (status, leader) = admin.region().placement_group_status();
     set_raft_gauges(metrics, "placement", &status, leader);
     let in_flight_bytes = saturating_i64(admin.gateway().request_budget().used_bytes());
     metrics.requests_in_hand_bytes.set(in_flight_bytes);
@@ -40,8 +40,8 @@ fn update_shard_gauges(admin: &Admin) {
     for shard in admin.host().all_shards() {
         let progress = shard.progress();
         damaged_shards += i64::from(progress.is_damaged && !admin.is_placed_elsewhere(shard.id));
-        stored_bytes += progress.totals.bytes;
-        let (shard_quarantined, shard_repaired) = shard.quarantine_counts();
+        stored_bytes += progress.totals.payload_bytes;
+        let (shard_quarantined, shard_repaired) = shard.damaged_and_repaired_counts();
         quarantined_frames += shard_quarantined;
         repaired_frames += shard_repaired;
     }
@@ -53,7 +53,7 @@ fn update_shard_gauges(admin: &Admin) {
     metrics.leaderless_shards.set(saturating_i64(admin.region().leaderless_shard_count()));
     metrics.disk_full.set(i64::from(admin.host().is_full()));
     let volume = admin.host().volume_usage();
-    metrics.volume_size_bytes.set(saturating_i64(volume.bytes));
+    metrics.volume_size_bytes.set(saturating_i64(volume.total_bytes));
     metrics.volume_dead_bytes.set(saturating_i64(volume.dead_bytes));
     metrics.volume_written_bytes.set(volume.written_bytes);
     metrics.volume_reused_files.set(volume.reused_files);
@@ -83,10 +83,10 @@ pub(crate) fn set_at_risk_gauges(metrics: &Metrics, region: &str, at_risk: &AtRi
 
 fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
     for link in links {
-        let source = link.origin_region.as_ref().map(ToString::to_string).unwrap_or_default();
-        let label = SourceLabel { source };
+        let origin_region_name = link.origin_region.as_ref().map(ToString::to_string).unwrap_or_default();
+        let label = SourceLabel { source: origin_region_name };
         let gauge_if_lag_known = |count| link.is_lag_known.then(|| saturating_i64(count));
-        let age = link.oldest_missing_age.filter(|_| link.is_lag_known);
+        let backlog_age = link.oldest_missing_event_age.filter(|_| link.is_lag_known);
         for (family, flag) in [
             (&metrics.link_backlog_known, link.is_lag_known),
             (&metrics.link_live, link.state == LinkState::Live),
@@ -96,8 +96,16 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
         }
         set_or_remove(&metrics.link_backlog_events, &label, gauge_if_lag_known(link.lag_events));
         set_or_remove(&metrics.link_backlog_bytes, &label, gauge_if_lag_known(link.lag_bytes));
-        set_or_remove(&metrics.link_backlog_seconds, &label, age.map(|age| age.as_secs_f64()));
-        set_or_remove(&metrics.link_backlog_ms, &label, age.map(|age| saturating_i64(age.as_millis())));
+        set_or_remove(
+            &metrics.link_backlog_seconds,
+            &label,
+            backlog_age.map(|backlog_age| backlog_age.as_secs_f64()),
+        );
+        set_or_remove(
+            &metrics.link_backlog_ms,
+            &label,
+            backlog_age.map(|backlog_age| saturating_i64(backlog_age.as_millis())),
+        );
         set_or_remove(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|rtt| rtt.as_secs_f64()));
         metrics.link_faulted_shards.get_or_create(&label).set(saturating_i64(link.faults.len()));
         metrics.link_legs.get_or_create(&label).set(link.extra_connections.into());
@@ -149,12 +157,12 @@ mod tests {
     #[test]
     fn omits_metric_series_whose_value_is_unknown() {
         let metrics = Metrics::default();
-        let exported_backlog = |is_lag_known, oldest_missing_age| {
+        let export_backlog_gauges = |is_lag_known, oldest_missing_event_age| {
             let origin_region = Some(RegionName::new("eu").unwrap());
             let link = LinkStatus {
                 origin_region,
                 is_lag_known,
-                oldest_missing_age,
+                oldest_missing_event_age,
                 lag_events: 7,
                 ..LinkStatus::default()
             };
@@ -165,19 +173,26 @@ mod tests {
                 text.lines().find_map(|line| line.strip_prefix(&name).map(str::to_owned))
             })
         };
-        let text = |value: &str| Some(value.to_owned());
+        let some_string = |value: &str| Some(value.to_owned());
         let age = Some(Duration::from_millis(2_500));
-        assert_eq!(exported_backlog(true, age), [text("1"), text("7"), text("2.5"), text("2500")]);
-        assert_eq!(exported_backlog(false, age), [text("0"), None, None, None]);
-        assert_eq!(exported_backlog(true, None), [text("1"), text("7"), None, None], "a clock was corrected");
+        assert_eq!(
+            export_backlog_gauges(true, age),
+            [some_string("1"), some_string("7"), some_string("2.5"), some_string("2500")]
+        );
+        assert_eq!(export_backlog_gauges(false, age), [some_string("0"), None, None, None]);
+        assert_eq!(
+            export_backlog_gauges(true, None),
+            [some_string("1"), some_string("7"), None, None],
+            "a clock was corrected"
+        );
 
-        let stray_events_line = |value| {
+        let render_stray_events_line = |value| {
             metrics.stray_events.set(value);
             metrics.encode().lines().find(|line| line.starts_with("meridian_stray_events")).map(str::to_owned)
         };
-        assert_eq!(stray_events_line(None), None, "as after a start");
-        assert_eq!(stray_events_line(Some(0)), text("meridian_stray_events 0"));
-        assert_eq!(stray_events_line(None), None);
+        assert_eq!(render_stray_events_line(None), None, "as after a start");
+        assert_eq!(render_stray_events_line(Some(0)), some_string("meridian_stray_events 0"));
+        assert_eq!(render_stray_events_line(None), None);
 
         let at_risk = AtRisk { events: 3, age_unknown: true, unknown_shards: 1, ..AtRisk::default() };
         set_at_risk_gauges(&metrics, "us", &at_risk);
@@ -203,7 +218,7 @@ mod tests {
             snapshot_index: None,
             voters: Vec::new(),
             learners: Vec::new(),
-            is_joint: false,
+            is_joint_consensus: false,
         };
         set_raft_gauges(&metrics, "catalog", &status(Role::Follower, 5), Some(NodeId(2)));
         set_raft_gauges(&metrics, "catalog", &status(Role::Stopped, 0), None);

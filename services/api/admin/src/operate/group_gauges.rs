@@ -21,14 +21,14 @@ use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 /// Maximum number of consumer groups and queues for which metrics are exported.
 const MAX_EXPORTED_GROUPS: usize = 100;
 /// Maximum number of groups whose lag is computed concurrently.
-const MAX_CONCURRENT_LOOKUPS: usize = 16;
+const MAX_CONCURRENT_LAG_LOOKUPS: usize = 16;
 /// Timeout for computing group lag. A slower group's lag is omitted, so that the metrics scrape does not time out.
-const LAG_TIMEOUT: Duration = Duration::from_millis(500);
+const LAG_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a scrape waits for [`refresh_group`]. A later result appears in the next scrape.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A group's position at scrape time.
+/// A group's position at the time when the metrics are scraped.
 struct GroupSnapshot {
     label: StreamGroupLabel,
     stream: Arc<StreamRow>,
@@ -40,8 +40,9 @@ struct GroupSnapshot {
 
 /// The exported values of a group.
 struct GroupMetrics {
-    label: StreamGroupLabel,
-    /// The number of unprocessed events and the age of the oldest in milliseconds, or `None` if unknown.
+    stream_group_label: StreamGroupLabel,
+    /// The number of unprocessed events, and the age of the oldest such event in milliseconds. `None` if the lag is
+    /// unknown.
     lag: Option<(u64, u64)>,
     queue: Option<QueueCounts>,
 }
@@ -49,28 +50,28 @@ struct GroupMetrics {
 /// Sets the gauges of groups and queues.
 pub(super) async fn update_group_gauges(admin: &Admin) {
     let group_cells = oldest_groups(admin);
-    let mut refreshes = Vec::new();
+    let mut refresh_tasks = Vec::new();
     for (coordinator, id, cell) in &group_cells {
-        let refresh = refresh_group(admin.clone(), coordinator.clone(), id.clone(), cell.clone());
-        refreshes.push(tokio::spawn(refresh));
+        let refresh_future = refresh_group(admin.clone(), coordinator.clone(), id.clone(), cell.clone());
+        refresh_tasks.push(tokio::spawn(refresh_future));
     }
-    let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refreshes)).await;
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refresh_tasks)).await;
     let snapshots: Vec<GroupSnapshot> =
         group_cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
-    let deadline = Instant::now() + LAG_TIMEOUT;
+    let deadline = Instant::now() + LAG_QUERY_TIMEOUT;
     let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
-        let GroupSnapshot { label, stream, cursor, queue } = snapshots;
+        let GroupSnapshot { label: stream_group_label, stream, cursor, queue } = snapshots;
         let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor)).await;
         let lag =
             lag.ok().and_then(Result::ok).map(|(_, lag)| unprocessed_count_and_age(&lag, queue.as_ref()));
-        GroupMetrics { label, lag, queue: queue.map(|(_, counts)| counts) }
+        GroupMetrics { stream_group_label, lag, queue: queue.map(|(_, counts)| counts) }
     });
-    let groups: Vec<GroupMetrics> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
+    let groups: Vec<GroupMetrics> = lookups.buffer_unordered(MAX_CONCURRENT_LAG_LOOKUPS).collect().await;
     set_gauges(admin.metrics(), &groups);
 }
 
-/// Refreshes a group's state even while its members are idle, to detect a takeover by another region or the deletion of
-/// events.
+/// Refreshes a group's state, so that its metrics reflect deleted events or a takeover by another region even while the
+/// members are idle.
 async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<GroupCell>) {
     let is_global =
         cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
@@ -111,7 +112,7 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
         let cursor = state.group.as_ref()?.cursor(|_| true);
         return Some(GroupSnapshot { label, stream, cursor, queue: None });
     };
-    let settled_events = queue_state.queue.settled_after_cursor().into_values().sum();
+    let settled_events = queue_state.queue.settled_counts_after_cursor().into_values().sum();
     let counts = queue_state.queue.counts(|stream| catalog.is_deleted(stream));
     Some(GroupSnapshot {
         label,
@@ -132,20 +133,23 @@ fn unprocessed_count_and_age(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>)
 }
 
 fn set_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
-    let known_lags = || groups.iter().filter_map(|group| Some((&group.label, group.lag?)));
-    metrics.group_lag_events.set(known_lags().map(|(label, (events, _))| (label.clone(), events)).collect());
+    let known_lags = || groups.iter().filter_map(|group| Some((&group.stream_group_label, group.lag?)));
+    metrics
+        .group_lag_events
+        .replace_series(known_lags().map(|(label, (events, _))| (label.clone(), events)).collect());
     let ms_to_seconds = |ms| Duration::from_millis(ms).as_secs_f64();
     metrics
         .group_lag_seconds
-        .set(known_lags().map(|(label, (_, age))| (label.clone(), ms_to_seconds(age))).collect());
-    let queue_series = |count: fn(&QueueCounts) -> u64| -> Vec<(StreamGroupLabel, u64)> {
-        let queues = groups.iter().filter_map(|group| Some((&group.label, group.queue.as_ref()?)));
+        .replace_series(known_lags().map(|(label, (_, age))| (label.clone(), ms_to_seconds(age))).collect());
+    let build_queue_series = |count: fn(&QueueCounts) -> u64| -> Vec<(StreamGroupLabel, u64)> {
+        let queues =
+            groups.iter().filter_map(|group| Some((&group.stream_group_label, group.queue.as_ref()?)));
         queues.map(|(label, counts)| (label.clone(), count(counts))).collect()
     };
-    metrics.queue_leased_events.set(queue_series(|counts| counts.leased));
-    metrics.queue_delayed_events.set(queue_series(|counts| counts.delayed));
-    metrics.queue_dead_events.set(queue_series(|counts| counts.dead));
-    metrics.queue_lost_events.set(queue_series(|counts| counts.dropped + counts.lost));
+    metrics.queue_leased_events.replace_series(build_queue_series(|counts| counts.leased));
+    metrics.queue_delayed_events.replace_series(build_queue_series(|counts| counts.delayed));
+    metrics.queue_dead_events.replace_series(build_queue_series(|counts| counts.dead));
+    metrics.queue_lost_events.replace_series(build_queue_series(|counts| counts.dropped + counts.lost));
 }
 
 #[cfg(test)]
@@ -170,10 +174,10 @@ mod tests {
     fn unknown_lag_and_deleted_groups_have_no_series() {
         let metrics = Metrics::default();
         let group = |name: &str, lag, queue| {
-            let label = StreamGroupLabel { stream: "orders".into(), group: name.into() };
-            GroupMetrics { label, lag, queue }
+            let stream_group_label = StreamGroupLabel { stream: "orders".into(), group: name.into() };
+            GroupMetrics { stream_group_label, lag, queue }
         };
-        let exported_lines = |groups: &[GroupMetrics]| -> Vec<String> {
+        let export_gauge_lines = |groups: &[GroupMetrics]| -> Vec<String> {
             set_gauges(&metrics, groups);
             let is_group_metric =
                 |line: &&str| line.starts_with("meridian_group_") || line.starts_with("meridian_queue_");
@@ -182,7 +186,10 @@ mod tests {
         let counts =
             QueueCounts { leased: 2, delayed: 3, dead: 5, dropped: 4, lost: 2, ..QueueCounts::default() };
         assert_eq!(
-            exported_lines(&[group("billing", Some((7, 2_500)), None), group("mails", None, Some(counts))]),
+            export_gauge_lines(&[
+                group("billing", Some((7, 2_500)), None),
+                group("mails", None, Some(counts))
+            ]),
             [
                 "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 7",
                 "meridian_group_lag_seconds{stream=\"orders\",group=\"billing\"} 2.5",
@@ -192,6 +199,6 @@ mod tests {
                 "meridian_queue_lost_events{stream=\"orders\",group=\"mails\"} 6",
             ]
         );
-        assert!(exported_lines(&[]).is_empty(), "all were deleted");
+        assert!(export_gauge_lines(&[]).is_empty(), "all were deleted");
     }
 }

@@ -149,11 +149,11 @@ fn forward_target(
         };
     }
     let Some(node) = target_node.filter(|node| *node != local_node.node) else { return Ok(None) };
-    let state = admin.catalog().state();
-    match state.node(node) {
+    let catalog_state = admin.catalog().state();
+    match catalog_state.node(node) {
         Some(row) => Ok(Some(row.clone())),
         None => {
-            let node_ids: Vec<String> = state.nodes().map(|row| row.id.to_string()).collect();
+            let node_ids: Vec<String> = catalog_state.nodes().map(|row| row.id.to_string()).collect();
             let message =
                 format!("node {node} does not exist in this cluster; the nodes are: {}", node_ids.join(", "));
             Err(ApiError::new(Reason::NodeNotFound, message).with("node", node))
@@ -163,7 +163,7 @@ fn forward_target(
 
 /// Forwards a call with its headers, including the deadline.
 async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Result<Response<Body>, ApiError> {
-    let unreachable_error = |reason: String| {
+    let build_unreachable_error = |reason: String| {
         let message = format!(
             "node {} is unreachable from node {} at {} ({reason}); check that the unreachable node is \
              running and that its advertised address is correct",
@@ -181,24 +181,27 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
         (parts.method, parts.uri, parts.version);
     *forwarded_request.headers_mut() = parts.headers;
     let cluster = admin.local_node().cluster.to_string();
-    let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable_error(error.to_string()))?;
+    let cluster =
+        HeaderValue::try_from(cluster).map_err(|error| build_unreachable_error(error.to_string()))?;
     forwarded_request.headers_mut().insert(CLUSTER_HEADER, cluster);
     // Strip the credentials, because the target node authorizes by principal name alone.
     forwarded_request.headers_mut().remove(AUTHORIZATION);
     forwarded_request.headers_mut().remove(PRINCIPAL_HEADER);
     if let Some(principal) = admin.gateway().principal() {
         let principal = HeaderValue::try_from(principal.as_str())
-            .map_err(|error| unreachable_error(error.to_string()))?;
+            .map_err(|error| build_unreachable_error(error.to_string()))?;
         forwarded_request.headers_mut().insert(PRINCIPAL_HEADER, principal);
     }
-    let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable_error(error.reason))?;
+    let mut channel =
+        admin.channels().channel(node.id).map_err(|error| build_unreachable_error(error.reason))?;
     let response = async {
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         channel.call(forwarded_request).await
     };
-    let response = response.await.map_err(|error| unreachable_error(root_cause(&error)))?;
+    let response = response.await.map_err(|error| build_unreachable_error(root_cause(&error)))?;
     if !response.headers().contains_key(NODE_HEADER) {
-        // Without the node header, the response did not come from a node that serves forwarded calls.
+        // A node that serves a forwarded call identifies itself in a response header. That header is missing here, so
+        // find out why the call was not served.
         let status = Status::from_header_map(response.headers());
         let reason = match status {
             Some(status) if status.code() == Code::Unimplemented => {
@@ -207,7 +210,7 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
             Some(status) => status.message().to_owned(),
             None => "a different service is listening at that address".to_owned(),
         };
-        return Err(unreachable_error(reason));
+        return Err(build_unreachable_error(reason));
     }
     Ok(response)
 }

@@ -18,14 +18,15 @@ use meridian_gateway::catalog_changes::DEFAULT_PROPAGATION_TIMEOUT;
 
 /// Timeout for a catalog change.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum timeout of a call, and the default if the request has none.
+/// The longest time that this node allows for an operator's call. Also used if the request sets no timeout.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for other nodes to report whose heartbeats they receive.
+/// Timeout for asking other nodes which nodes they receive heartbeats from.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a removed node to leave the Raft groups.
 const RAFT_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the timeout to use for a call. It is shorter than the caller's, so that the caller receives the error.
+/// Returns the server-side timeout for a request whose client waits `timeout_ms`. The result is shorter than the
+/// client's timeout, so that the client receives the server's error before it gives up.
 fn call_timeout(timeout_ms: u64) -> Duration {
     match timeout_ms {
         0 => MAX_CALL_TIMEOUT,
@@ -36,27 +37,27 @@ fn call_timeout(timeout_ms: u64) -> Duration {
 impl Admin {
     /// Returns whether a node is draining, or `None` if it is in another region.
     pub(crate) fn is_draining_node(&self, node: NodeId) -> Option<bool> {
-        let state = self.region().placement();
-        state.node(node).map(|row| row.state == NodeState::Draining)
+        let placement = self.region().placement();
+        placement.node(node).map(|row| row.state == NodeState::Draining)
     }
 
     /// Returns whether a node has joined this region, or `None` if it is in another region.
     pub(crate) fn is_joined_node(&self, node: &NodeRow) -> Option<bool> {
-        let state = self.region().placement();
-        let is_local = state.region_info().is_some_and(|region_info| region_info.region == node.region);
-        is_local.then(|| state.node(node.id).is_some())
+        let placement = self.region().placement();
+        let is_local = placement.region_info().is_some_and(|region_info| region_info.region == node.region);
+        is_local.then(|| placement.node(node.id).is_some())
     }
 
     /// Returns the placement group's voter sets, according to this node's Raft state.
     pub(crate) async fn placement_voters(&self) -> Vec<v1::Deciders> {
-        let membership = self.region().group_config().await.unwrap_or_default();
+        let membership = self.region().placement_quorum_status().await.unwrap_or_default();
         let nodes = |voters: &BTreeSet<NodeId>| voters.iter().map(|node| node.0).collect();
         membership.voter_sets.iter().map(|voters| v1::Deciders { nodes: nodes(voters) }).collect()
     }
 
     /// Returns a node's liveness, or `None` if it is in another region.
     pub(crate) fn node_presence(&self, node: &NodeRow) -> Option<Presence> {
-        self.is_joined_node(node).map(|_| self.region().presence(node.id))
+        self.is_joined_node(node).map(|_| self.region().compute_presence(node.id))
     }
 
     /// Admits a node, or updates its addresses.
@@ -105,11 +106,12 @@ impl Admin {
             ));
         };
         let region = region.id;
-        let replaces = (request.replaces > 0).then_some(NodeId(request.replaces));
+        let replaced_node_id = (request.replaces > 0).then_some(NodeId(request.replaces));
         let is_replacement_recorded = |replaced_node| {
             state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(replaced_node))
         };
-        if let Some(replaced_node) = replaces.filter(|replaced_node| !is_replacement_recorded(*replaced_node))
+        if let Some(replaced_node) =
+            replaced_node_id.filter(|replaced_node| !is_replacement_recorded(*replaced_node))
         {
             let suggested_action = format!(
                 "add node {} as an extra node, not as a replacement, then run `meridian node drain \
@@ -119,7 +121,7 @@ impl Admin {
             self.reject_if_alive([replaced_node], &suggested_action, timeout / 3).await?;
         }
         self.enable_membership_changes(timeout / 3).await?;
-        if let Some(replaced_node) = replaces.and_then(|replaced_node| state.node(replaced_node))
+        if let Some(replaced_node) = replaced_node_id.and_then(|replaced_node| state.node(replaced_node))
             && addresses.iter().any(|address| {
                 [&replaced_node.peer_address, &replaced_node.client_address].contains(&address)
             })
@@ -145,7 +147,7 @@ impl Admin {
             max_feature_level: existing_node
                 .map_or(state.feature_level(), |existing_node| existing_node.max_feature_level),
             added_after_genesis: existing_node.is_none_or(|existing_node| existing_node.added_after_genesis),
-            replaces,
+            replaces: replaced_node_id,
         };
         self.change_catalog(catalog::Change::RegisterNode(row), timeout / 3).await?;
         Ok(v1::AddNodeResponse { added: existing_node.is_none() })
@@ -194,7 +196,7 @@ impl Admin {
             );
             return Err(ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(200)));
         }
-        self.wait_left_raft_groups(node).await?;
+        self.wait_for_raft_removal(node).await?;
         Ok(v1::RemoveNodeResponse {})
     }
 
@@ -215,7 +217,7 @@ impl Admin {
         let origin_to_restore = Origin { region: region.id, incarnation: Incarnation(incarnation) };
         let legacy_past_incarnation = PastIncarnation {
             origin: origin_to_restore,
-            remote_seqs: request.recovered.into_iter().map(Seq).collect(),
+            highest_remote_seqs: request.recovered.into_iter().map(Seq).collect(),
             ..PastIncarnation::default()
         };
         let past_incarnations =
@@ -223,10 +225,12 @@ impl Admin {
         // Older clients send `recovered` instead of `past`.
         let past_incarnations = past_incarnations
             .into_iter()
-            .chain((!legacy_past_incarnation.remote_seqs.is_empty()).then_some(legacy_past_incarnation))
+            .chain(
+                (!legacy_past_incarnation.highest_remote_seqs.is_empty()).then_some(legacy_past_incarnation),
+            )
             .collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
-        let restore = RestoreRegion {
+        let restore_command = RestoreRegion {
             region: region.id,
             incarnation: Incarnation(incarnation),
             voters: nodes(request.voters),
@@ -234,20 +238,24 @@ impl Admin {
             past_incarnations,
         };
         let timeout = call_timeout(request.timeout_ms);
-        let (region_id, lost_nodes) = (region.id, restore.lost_nodes.clone());
+        let (region_id, lost_nodes) = (region.id, restore_command.lost_nodes.clone());
         self.reject_if_alive(lost_nodes.clone(), "start or drain the nodes that are down", timeout / 4)
             .await?;
         // Ask the nodes again which of the region's data has survived, because this node may reach more nodes than the
         // client did.
         let (surveyed_incarnations, _) =
-            survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
-        let restore = RestoreRegion {
-            past_incarnations: merge_past_incarnations(restore.past_incarnations, surveyed_incarnations),
-            ..restore
+            survey_surviving_data(&state, &restore_command, &BTreeSet::new(), timeout / 4).await;
+        let restore_command = RestoreRegion {
+            past_incarnations: merge_past_incarnations(
+                restore_command.past_incarnations,
+                surveyed_incarnations,
+            ),
+            ..restore_command
         };
-        tracing::warn!(%restore, "restoring a region at an operator's request");
+        tracing::warn!(%restore_command, "restoring a region at an operator's request");
         self.enable_membership_changes(timeout / 4).await?;
-        let change_result = self.change_catalog(catalog::Change::RestoreRegion(restore), timeout / 4).await;
+        let change_result =
+            self.change_catalog(catalog::Change::RestoreRegion(restore_command), timeout / 4).await;
         // Ignore an error if the region is already restored, because an earlier call may have succeeded and lost its
         // response.
         let state = self.catalog().state();
@@ -283,7 +291,8 @@ impl Admin {
         Err(ApiError::new(Reason::CatalogRefused, message).with("node", node))
     }
 
-    /// Returns the `Join` for a node that was admitted to this region but never joined.
+    /// Builds the join request for a node that the catalog lists in this region, but that has never joined the region's
+    /// placement. Returns `None` for any other node.
     fn pending_join(&self, node: NodeId) -> Option<JoinRequest> {
         let (state, catalog) = (self.region().placement(), self.catalog().state());
         let row = catalog.node(node)?;
@@ -298,7 +307,7 @@ impl Admin {
 
     /// Raises the cluster's feature level, if necessary, until nodes can be added and removed.
     async fn enable_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
-        while !self.catalog().state().has_level(FeatureLevel::NodeChanges) {
+        while !self.catalog().state().has_feature_level(FeatureLevel::NodeChanges) {
             let next_level = self.catalog().state().feature_level() + 1;
             let command = Command::new(self.clock().now(), catalog::Change::RaiseFeatureLevel(next_level));
             self.catalog().propose(command, timeout).await??;
@@ -318,7 +327,7 @@ impl Admin {
     }
 
     /// Waits until `node` has left both the catalog and placement Raft groups, after which it is safe to stop.
-    async fn wait_left_raft_groups(&self, node: NodeId) -> Result<(), ApiError> {
+    async fn wait_for_raft_removal(&self, node: NodeId) -> Result<(), ApiError> {
         let deadline = Instant::now() + RAFT_LEAVE_TIMEOUT;
         let (mut catalog, mut placement) = (self.catalog().watch_applied(), self.region().watch_placement());
         loop {
@@ -372,14 +381,14 @@ mod tests {
     fn merge_takes_highest_seq_from_either_report() {
         let past_incarnations = |incarnation: u16, remote_seqs: &[u64], node_seqs: &[u64]| PastIncarnation {
             origin: Origin { region: meridian_types::RegionId(1), incarnation: Incarnation(incarnation) },
-            remote_seqs: remote_seqs.iter().copied().map(Seq).collect(),
-            node_seqs: [(NodeId(3), node_seqs.iter().copied().map(Seq).collect())].into(),
+            highest_remote_seqs: remote_seqs.iter().copied().map(Seq).collect(),
+            shard_seqs_by_node: [(NodeId(3), node_seqs.iter().copied().map(Seq).collect())].into(),
         };
-        let reported = vec![past_incarnations(1, &[5, 0], &[1, 9])];
+        let reported_incarnations = vec![past_incarnations(1, &[5, 0], &[1, 9])];
         let surveyed_incarnations =
             vec![past_incarnations(1, &[4, 7], &[2, 8]), past_incarnations(2, &[1], &[1])];
         assert_eq!(
-            merge_past_incarnations(reported, surveyed_incarnations.clone()),
+            merge_past_incarnations(reported_incarnations, surveyed_incarnations.clone()),
             [past_incarnations(1, &[5, 7], &[2, 9]), past_incarnations(2, &[1], &[1])]
         );
         assert_eq!(

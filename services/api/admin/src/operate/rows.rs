@@ -15,14 +15,15 @@ impl Admin {
     pub(crate) fn node_rows(&self) -> Vec<v1::Node> {
         let state = self.catalog().state();
         let region_name = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();
-        state.nodes().map(|row| self.node_row(row, region_name(row.region))).collect()
+        state.nodes().map(|row| self.node_to_wire(row, region_name(row.region))).collect()
     }
 
-    fn node_row(&self, row: &NodeRow, region: String) -> v1::Node {
+    fn node_to_wire(&self, row: &NodeRow, region: String) -> v1::Node {
         let presence = self.node_presence(row);
-        let mut unreached = self.unreachable_addresses().for_node(row.id, Instant::now());
+        let mut unreachable_addresses = self.unreachable_addresses().for_node(row.id, Instant::now());
         // Ignore addresses that the node no longer advertises.
-        unreached.retain(|entry| [&row.peer_address, &row.client_address].contains(&&entry.address));
+        unreachable_addresses
+            .retain(|entry| [&row.peer_address, &row.client_address].contains(&&entry.address));
         v1::Node {
             id: row.id.0,
             region,
@@ -36,7 +37,7 @@ impl Admin {
                 Presence::Dead | Presence::Absent => Some(false),
                 Presence::Joining | Presence::Unknown => None,
             }),
-            unreached,
+            unreached: unreachable_addresses,
             cut_off: row.id == self.local_node().node && self.catalog().leader().is_none(),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use meridian_metadata::placement::{PlacementChange, ShardRow};
 use meridian_region::PlacementChangeError;
-use meridian_shard::{Progress, ShardHandle};
+use meridian_shard::{ReplicaProgress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -33,7 +33,7 @@ impl Admin {
             let progress = handle.progress();
             let damaged = progress.is_damaged;
             let [appended, committed, applied] =
-                [progress.appended, progress.committed, progress.applied].map(|seq| seq.0);
+                [progress.appended_seq, progress.committed_seq, progress.applied].map(|seq| seq.0);
             let (origin, number) = (Some(shard.origin.into()), u32::from(shard.no.0));
             let role = v1::shard::Role::Idle.into();
             v1::Shard { origin, number, role, appended, committed, applied, damaged, ..v1::Shard::default() }
@@ -61,14 +61,14 @@ impl Admin {
         &self,
         request: &v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, ApiError> {
-        let replicas = u8::try_from(request.replicas).map_err(|_| {
+        let replica_count = u8::try_from(request.replicas).map_err(|_| {
             let message = format!(
                 "invalid replica count {}: out of range; typical values are 3 and 5",
                 request.replicas
             );
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        self.propose_placement(PlacementChange::SetReplication { replicas }).await?;
+        self.propose_placement(PlacementChange::SetReplication { replicas: replica_count }).await?;
         Ok(v1::SetReplicationResponse {})
     }
 
@@ -93,7 +93,7 @@ fn shard_to_wire(
     shard: ShardId,
     row: &ShardRow,
     self_id: NodeId,
-    local_progress: Option<&Progress>,
+    local_progress: Option<&ReplicaProgress>,
 ) -> v1::Shard {
     use v1::shard::Role;
     let placement_leader = row.leader().map(|elected| (elected.node, elected.epoch));
@@ -120,8 +120,8 @@ fn shard_to_wire(
         version: row.version.0,
         changing: row.previous_members.is_some() || row.learner.is_some() || row.pending_move.is_some(),
         role: role.into(),
-        appended: local_progress.map_or(0, |progress| progress.appended.0),
-        committed: local_progress.map_or(0, |progress| progress.committed.0),
+        appended: local_progress.map_or(0, |progress| progress.appended_seq.0),
+        committed: local_progress.map_or(0, |progress| progress.committed_seq.0),
         applied: local_progress.map_or(0, |progress| progress.applied.0),
         damaged: local_progress.is_some_and(|progress| progress.is_damaged),
     }

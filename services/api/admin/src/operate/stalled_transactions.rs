@@ -1,7 +1,7 @@
 //! Reports and skips transactions that stay open because their origin is unreachable.
 //!
-//! Uses link states, the index's open transactions and the skips recorded in placement. It never writes to a lane and
-//! never waits for the catalog or the origin.
+//! The inputs are the link states, the index's open transactions and the skipped transactions recorded in placement.
+//! This module never writes to a lane, and never waits for the catalog or the origin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,14 +24,15 @@ use meridian_overview::review_skipped_transaction;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_transport::metrics::SourceLabel;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum transactions in a node's report, which must fit in one message. Stalled ones come first.
+const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of transactions in a node's report, so that the report fits in one message. Stalled transactions are
+/// included first.
 const MAX_REPORTED_TRANSACTIONS: usize = 1000;
 /// Maximum changes in one placement command.
-const CHANGES_PER_COMMAND: usize = 500;
-/// How long, in milliseconds, the metric `skipped_committed_transactions` counts a stalled transaction that was skipped
-/// but later committed.
-const COMMITTED_SKIP_ALERT_MS: u64 = 24 * 60 * 60 * 1000;
+const MAX_CHANGES_PER_COMMAND: usize = 500;
+/// How long a transaction stays in the metric `skipped_committed_transactions`, in milliseconds. The metric counts
+/// stalled transactions that were skipped but later committed.
+const SKIPPED_COMMIT_ALERT_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Lanes whose readers are blocked by open transactions, each with its end offset and those transactions.
 type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
@@ -39,7 +40,7 @@ type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
 impl Admin {
     /// Polls for stalled transactions until the node stops.
     pub async fn watch_stalls(self) {
-        let mut ticker = interval(POLL_INTERVAL);
+        let mut ticker = interval(TRANSACTION_POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
@@ -56,12 +57,15 @@ impl Admin {
             .statuses()
             .into_iter()
             .filter(|link| !link.is_lag_known || link.relay_region.is_some());
-        let unreachable_names: BTreeSet<_> = links.filter_map(|link| link.origin_region).collect();
-        let unreachable_regions: BTreeSet<RegionId> =
-            catalog.regions().filter(|row| unreachable_names.contains(&row.name)).map(|row| row.id).collect();
+        let unreachable_region_names: BTreeSet<_> = links.filter_map(|link| link.origin_region).collect();
+        let unreachable_regions: BTreeSet<RegionId> = catalog
+            .regions()
+            .filter(|row| unreachable_region_names.contains(&row.name))
+            .map(|row| row.id)
+            .collect();
         let blocked_lanes = self.blocked_lanes(&unreachable_regions).await?;
         let now = overview_state.now();
-        overview_state.stalls.lock().observe(
+        overview_state.stalls.lock().record_blocked_lanes(
             now,
             &unreachable_regions,
             blocked_lanes.iter().map(|(lane, (end, _))| (*lane, *end)),
@@ -72,7 +76,7 @@ impl Admin {
         for (lane, (end, open_transactions)) in
             blocked_lanes.into_iter().filter(|(lane, _)| self.leads_lane(*lane))
         {
-            let stalled_for = overview_state.stalls.lock().stalled_for(lane, now);
+            let stalled_for = overview_state.stalls.lock().stall_duration(lane, now);
             let (Some(age), Some(stream)) = (stalled_for, catalog.stream(lane.stream)) else { continue };
             let is_auto_skip_due =
                 skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
@@ -88,16 +92,22 @@ impl Admin {
                 report.push(row);
             }
         }
-        let skips: Vec<SkippedTransaction> =
-            self.region().placement().skips().filter(|skip| self.leads_lane(skip.lane)).copied().collect();
-        let unreported_skips =
-            skips.iter().filter(|skip| !stalled_transactions.contains(&(skip.lane, skip.first_offset)));
+        let skipped_transactions: Vec<SkippedTransaction> = self
+            .region()
+            .placement()
+            .skipped_transactions()
+            .filter(|skip| self.leads_lane(skip.lane))
+            .copied()
+            .collect();
+        let unreported_skips = skipped_transactions
+            .iter()
+            .filter(|skip| !stalled_transactions.contains(&(skip.lane, skip.first_offset)));
         report.extend(unreported_skips.map(|skip| describe_skip(self.gateway(), skip)));
         self.update_stall_metrics(&report);
         report.truncate(MAX_REPORTED_TRANSACTIONS);
         overview_state.stalls.lock().stalled_transactions = report;
 
-        self.record_skip_outcomes(skips).await?;
+        self.record_skip_outcomes(skipped_transactions).await?;
         self.record_skips(&overdue_transactions).await
     }
 
@@ -135,7 +145,7 @@ impl Admin {
             for (family, state, max_age_ms) in [
                 (&metrics.stalled_transactions, State::Stalled, u64::MAX),
                 (&metrics.skipped_transactions, State::Skipped, u64::MAX),
-                (&metrics.skipped_committed_transactions, State::Committed, COMMITTED_SKIP_ALERT_MS),
+                (&metrics.skipped_committed_transactions, State::Committed, SKIPPED_COMMIT_ALERT_MS),
             ] {
                 let rows = report.iter().filter(|row| row.origin_region == label.source);
                 let transaction_count =
@@ -145,18 +155,19 @@ impl Admin {
         }
     }
 
-    /// Records the outcome of each skipped transaction whose commit or abort marker has since arrived.
+    /// Records the outcome of each transaction that was skipped for stalling a lane, if its commit or abort marker has
+    /// since arrived.
     async fn record_skip_outcomes(&self, skips: Vec<SkippedTransaction>) -> Result<(), ApiError> {
         if skips.is_empty() {
             return Ok(());
         }
         let (admin, now) = (self.clone(), self.clock().now());
-        let changes = run_blocking(move || {
-            let (reader, mut changes) = (admin.host().reader(), Vec::new());
+        let placement_changes = run_blocking(move || {
+            let (reader, mut placement_changes) = (admin.host().reader(), Vec::new());
             for skip in skips {
                 let SkippedTransaction { lane, producer, first_offset, lane_end_offset, .. } = skip;
                 if admin.catalog().state().is_deleted(lane.stream) {
-                    changes.push(PlacementChange::RemoveSkip(skip));
+                    placement_changes.push(PlacementChange::RemoveSkip(skip));
                     continue;
                 }
                 // Wait until this node has applied the skipped offsets. Before that, the storage index has no entry
@@ -167,18 +178,18 @@ impl Admin {
                 let outcome = reader
                     .transaction_outcomes(lane, first_offset, lane_end_offset)?
                     .status(producer, first_offset);
-                let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < lane_end_offset);
-                changes.extend(review_skipped_transaction(
+                let is_stored = reader.lane(lane)?.is_some_and(|state| state.start_offset < lane_end_offset);
+                placement_changes.extend(review_skipped_transaction(
                     skip,
                     is_stored.then_some(outcome),
                     admin.reads().has_live_origin(lane),
                     now,
                 ));
             }
-            Ok(changes)
+            Ok(placement_changes)
         })
         .await?;
-        self.propose_skip_changes(&changes).await
+        self.propose_skip_changes(&placement_changes).await
     }
 
     /// Implements `SkipTransactions`.
@@ -207,10 +218,10 @@ impl Admin {
         let placement = self.region().placement();
         transactions.retain(|transaction| {
             let Some(Ok(lane)) = transaction.lane.as_ref().map(Lane::try_from) else { return false };
-            // Also check the skips in the placement state, because a node's status report can be a second old and miss
-            // a transaction that was just skipped.
-            let is_stalled =
-                transaction.state() == State::Stalled && placement.skipped_before(lane).0 < transaction.next;
+            // Also check whether the placement records the transaction as skipped. A node's status report can be a
+            // second old, so the report may still list a skipped transaction as stalled.
+            let is_stalled = transaction.state() == State::Stalled
+                && placement.skipped_transactions_end(lane).0 < transaction.next;
             is_stalled
                 && lane.stream == row.id
                 && (origin.is_empty() || transaction.origin_region == origin)
@@ -239,7 +250,7 @@ impl Admin {
     }
 
     async fn propose_skip_changes(&self, changes: &[PlacementChange]) -> Result<(), ApiError> {
-        for changes in changes.chunks(CHANGES_PER_COMMAND) {
+        for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
             self.check_skips_supported().await?;
             self.region()
                 .request_changes(changes.to_vec())
@@ -264,7 +275,8 @@ impl Admin {
     }
 
     /// Checks that every node of this region supports skipping transactions, and returns the reachable nodes' status
-    /// reports. A node's own report overrides the catalog, which cannot record an upgrade without a majority.
+    /// reports. The feature level in a node's own report overrides the level in the catalog, because the catalog cannot
+    /// record an upgrade without a majority.
     async fn check_skips_supported(&self) -> Result<Vec<v1::NodeWord>, ApiError> {
         let (mut nodes, region) = (self.node_rows(), self.local_node().region.to_string());
         nodes.retain(|node| node.region == region);

@@ -1,10 +1,10 @@
-//! Tracks stray events, which a partitioned region accepted for a stream after the stream was deleted. They are
-//! retained, counted and listed until an operator decides what to do with them.
+//! Tracks stray events: events that a region accepted for a deleted stream while the region was cut off from the
+//! catalog. Stray events are retained, counted and listed until an operator decides what to do with them.
 //!
 //! The deleting node asks all other nodes to confirm the deletion. It records in the catalog which nodes confirmed, and
-//! the end offsets it had for the other nodes' lanes. Events beyond those offsets came later or were unknown to whoever
-//! deleted the stream. A node that learns of the deletion late checks its region for such events and reports once none
-//! are left undecided.
+//! the end offsets that it knew for the lanes of the nodes that did not. Events beyond those offsets were published
+//! later, or were unknown to whoever deleted the stream. A node that learns of the deletion late checks its region for
+//! such events, and reports to the catalog once no event awaits the operator's decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,17 +17,17 @@ use tokio::time::Instant;
 
 use super::stream_message::stream_to_wire as stream_message;
 use crate::admin::Admin;
-use meridian_gateway::admission::resolve::no_pending_deletion;
+use meridian_gateway::admission::resolve::no_pending_deletion_error;
 use meridian_transport::pages::PageBudget;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for reading a stream's end offsets before the stream is deleted. If a lane's end stays unknown, its events
-/// count as accepted after the deletion.
+/// Timeout for reading a stream's end offsets before the stream is deleted. If a lane's end stays unknown, the lane's
+/// events count as stray events (accepted after the deletion).
 const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often this region is checked for stray events.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay between learning of a stream deletion and checking for stray events (events accepted after the deletion). In
-/// this time, the deleting node records which nodes confirmed, and in-flight publishes are stored.
+const STRAY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay between learning of a stream deletion and checking for stray events (events accepted after the deletion). The
+/// delay lets in-flight publishes be stored, and lets the deleting node record which nodes confirmed the deletion.
 const STRAY_CHECK_DELAY: Duration = Duration::from_secs(10);
 const MAX_LANES_PER_COMMAND: usize = 2000;
 const MAX_PAGE_SIZE: u32 = 100;
@@ -56,8 +56,9 @@ impl Admin {
         end_offsets
     }
 
-    /// Raises the cluster's feature level to `Retention`, at which the events of deleted streams are dropped. If a node
-    /// lacks that level, tries `Deletions`, at which deletions are only recorded.
+    /// Raises the cluster's feature level so that stream deletions are tracked. Tries `Retention`, which also drops the
+    /// events of deleted streams. If a node does not support that level, falls back to `Deletions`, which only records
+    /// deletions.
     pub(crate) async fn enable_deletion_tracking(&self) {
         let result = match self.gateway().raise_feature_level(FeatureLevel::Retention).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
@@ -72,8 +73,9 @@ impl Admin {
         }
     }
 
-    /// Records in the catalog which nodes confirmed a stream deletion. For nodes that did not confirm, records the end
-    /// offsets that their lanes had before the deletion. Retries continue in the background after this returns.
+    /// Records in the catalog which nodes have confirmed a stream's deletion. For the regions of the unconfirmed nodes,
+    /// also records the end offset of each lane before the deletion. Retries continue in the background after this call
+    /// returns.
     pub(crate) async fn record_deletion_acks(
         &self,
         stream: StreamId,
@@ -97,8 +99,8 @@ impl Admin {
                 .copied()
                 .filter(|node| !unconfirmed_nodes.contains(node))
                 .collect();
-            // Record the end offsets first and the confirming nodes last. Otherwise a lane with no recorded end would
-            // have all its events counted as accepted after the deletion.
+            // Record the lanes' end offsets before recording which nodes have applied the deletion. Otherwise, all
+            // events of a lane with no recorded end offset would count as accepted after the deletion.
             let end_offset_chunks = lanes
                 .chunks(MAX_LANES_PER_COMMAND)
                 .map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
@@ -108,19 +110,19 @@ impl Admin {
                     acked_nodes: confirmed_nodes,
                     resolved_before,
                 });
-                while let Err(error) = admin.propose_settlement(change.clone()).await {
+                while let Err(error) = admin.propose_deletion_settlement(change.clone()).await {
                     tracing::warn!(%error, %stream, "failed to record which nodes have applied a stream deletion; will retry");
                     if admin.is_draining() {
                         return;
                     }
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(STRAY_CHECK_INTERVAL).await;
                 }
             }
         });
         let _ = tokio::time::timeout(PROPOSE_TIMEOUT, task).await;
     }
 
-    async fn propose_settlement(&self, change: catalog::Change) -> Result<(), ApiError> {
+    async fn propose_deletion_settlement(&self, change: catalog::Change) -> Result<(), ApiError> {
         let command = Command::new(self.clock().now(), change);
         self.catalog().propose(command, PROPOSE_TIMEOUT).await??;
         Ok(())
@@ -179,8 +181,8 @@ impl Admin {
             let row = if budget.is_full() {
                 None
             } else {
-                let strays = self.stray_ranges(deletion, false).await?;
-                Some(deletion_to_wire(&state, principal.tenant_name.as_str(), deletion, &strays))
+                let stray_ranges = self.stray_ranges(deletion, false).await?;
+                Some(deletion_to_wire(&state, principal.tenant_name.as_str(), deletion, &stray_ranges))
             };
             let Some(row) = row.filter(|row| budget.try_reserve(row)) else {
                 page.next_page_token = last_listed_stream.0.to_string();
@@ -200,7 +202,7 @@ impl Admin {
         let stream = StreamId(request.stream_id);
         let row = self.gateway().deleted_stream(stream)?;
         if row.tenant != principal.tenant {
-            return Err(no_pending_deletion(stream));
+            return Err(no_pending_deletion_error(stream));
         }
         let mut lanes = Vec::new();
         for ranges_after_deletion in &request.strays {
@@ -230,11 +232,11 @@ impl Admin {
     pub async fn watch_deletions(self) {
         let mut deletion_seen_at: BTreeMap<StreamId, Instant> = BTreeMap::new();
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(STRAY_CHECK_INTERVAL).await;
             let state = self.catalog().state();
             let pending_deletions: Vec<_> = state
                 .deletions()
-                .map(|deletion| (deletion, self.represented_nodes(&state, deletion)))
+                .map(|deletion| (deletion, self.nodes_to_confirm_for(&state, deletion)))
                 .filter(|(_, nodes)| !nodes.is_empty())
                 .collect();
             deletion_seen_at.retain(|stream, _| {
@@ -254,7 +256,9 @@ impl Admin {
                     Ok(strays) if strays.is_empty() => {
                         let settlement = SettleDeletion { stream, acked_nodes: nodes, resolved_before: None };
                         // A failure is retried on the next poll.
-                        let _ = self.propose_settlement(catalog::Change::SettleDeletion(settlement)).await;
+                        let _ = self
+                            .propose_deletion_settlement(catalog::Change::SettleDeletion(settlement))
+                            .await;
                     }
                     Ok(strays) => {
                         stray_event_count += strays
@@ -275,7 +279,7 @@ impl Admin {
     }
 
     /// Returns the nodes for which this node confirms `deletion`: itself and the removed nodes of its region.
-    fn represented_nodes(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
+    fn nodes_to_confirm_for(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
         let (local_node, local_region) = (self.local_node().node, self.host().local_origin().region);
         let unconfirmed_nodes = deletion.pending_nodes.iter();
         let represented_entries = unconfirmed_nodes.filter(|(node, region)| {
@@ -292,21 +296,21 @@ fn build_cursor(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {
 }
 
 fn deletion_to_wire(
-    state: &Catalog,
+    catalog: &Catalog,
     tenant: &str,
     deletion: &StreamDeletion,
-    strays: &[StrayRange],
+    stray_ranges: &[StrayRange],
 ) -> v1::Deletion {
-    let region = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();
-    let row = &deletion.stream;
+    let region = |id| catalog.region(id).map(|stream_row| stream_row.name.to_string()).unwrap_or_default();
+    let stream_row = &deletion.stream;
     let unconfirmed_nodes = deletion.pending_nodes.iter();
     v1::Deletion {
-        stream: Some(stream_message(tenant, row)),
+        stream: Some(stream_message(tenant, stream_row)),
         deleted_at_ms: deletion.deleted_at.0,
         unheard: unconfirmed_nodes
             .map(|(node, region_id)| v1::UnheardNode { id: node.0, region: region(*region_id) })
             .collect(),
-        strays: strays
+        strays: stray_ranges
             .iter()
             .map(|ranges_after_deletion| v1::StrayEvents {
                 lane: Some(ranges_after_deletion.lane.into()),
@@ -315,6 +319,8 @@ fn deletion_to_wire(
                 next: ranges_after_deletion.end_offset.0,
             })
             .collect(),
-        recreated_as: state.stream_by_name(row.tenant, &row.name).map_or(0, |row| row.id.0),
+        recreated_as: catalog
+            .stream_by_name(stream_row.tenant, &stream_row.name)
+            .map_or(0, |stream_row| stream_row.id.0),
     }
 }

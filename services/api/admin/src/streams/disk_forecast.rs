@@ -10,7 +10,7 @@ use meridian_wire::v1::NodeUsage;
 use crate::admin::Admin;
 use crate::operate::overview::local_region::fetch_node_report;
 
-/// Minimum age of a stream's data for estimating its growth rate.
+/// A stream's growth rate is estimated only if its oldest event is at least this old.
 const MIN_RATE_SAMPLE_MS: u64 = 60_000;
 /// How far ahead the forecast looks for streams with unlimited retention.
 const FORECAST_HORIZON_MS: u64 = 365 * 24 * 3_600_000;
@@ -19,9 +19,9 @@ const FORECAST_HORIZON_MS: u64 = 365 * 24 * 3_600_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RetentionUsage {
     /// Bytes stored on one node.
-    pub bytes: u64,
+    pub bytes_per_node: u64,
     /// Age of the oldest event.
-    pub age_ms: u64,
+    pub oldest_event_age_ms: u64,
     /// `None` if events never expire.
     pub max_age_ms: Option<u64>,
     /// Size limit per node. `None` if unlimited.
@@ -30,36 +30,40 @@ pub(super) struct RetentionUsage {
 
 impl RetentionUsage {
     /// Estimates how long the stream takes to grow by `bytes`. Returns `None` if its rate is unknown.
-    fn ms_to_grow_by(&self, bytes: u64) -> Option<u64> {
-        if self.bytes == 0 || self.age_ms < MIN_RATE_SAMPLE_MS {
+    fn estimate_growth_time_ms(&self, bytes: u64) -> Option<u64> {
+        if self.bytes_per_node == 0 || self.oldest_event_age_ms < MIN_RATE_SAMPLE_MS {
             return None;
         }
-        let duration_ms = u128::from(bytes) * u128::from(self.age_ms) / u128::from(self.bytes);
+        let duration_ms =
+            u128::from(bytes) * u128::from(self.oldest_event_age_ms) / u128::from(self.bytes_per_node);
         Some(u64::try_from(duration_ms).unwrap_or(u64::MAX))
     }
 
-    /// Estimates the time until `disk` is full. Returns `None` if it does not fill or retention drops events first.
+    /// Estimates the time until `disk` is full. Returns `None` if the disk is not filling up, or if retention starts to
+    /// delete events before the disk is full.
     fn ms_until_full(&self, disk: &NodeUsage) -> Option<u64> {
         // Use the stream's growth rate as well as the disk's own forecast. A disk whose usage is constant today starts
         // to fill if the stream's retention is extended.
-        let full_in_ms =
-            [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
-        let ms_until_age_limit = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
-        let headroom_bytes = self.max_bytes.map(|limit| limit.saturating_sub(self.bytes));
+        let full_in_ms = [disk.full_in_ms, self.estimate_growth_time_ms(disk.disk_free_bytes)]
+            .into_iter()
+            .flatten()
+            .min()?;
+        let ms_until_age_limit = self.max_age_ms.map(|limit| limit.saturating_sub(self.oldest_event_age_ms));
+        let headroom_bytes = self.max_bytes.map(|limit| limit.saturating_sub(self.bytes_per_node));
         let ms_until_size_limit =
-            headroom_bytes.map(|headroom_bytes| self.ms_to_grow_by(headroom_bytes).unwrap_or(0));
-        let first_drop_ms = [ms_until_age_limit, ms_until_size_limit]
+            headroom_bytes.map(|headroom_bytes| self.estimate_growth_time_ms(headroom_bytes).unwrap_or(0));
+        let ms_until_first_deletion = [ms_until_age_limit, ms_until_size_limit]
             .into_iter()
             .flatten()
             .min()
             .unwrap_or(FORECAST_HORIZON_MS);
-        (full_in_ms < first_drop_ms).then_some(full_in_ms)
+        (full_in_ms < ms_until_first_deletion).then_some(full_in_ms)
     }
 }
 
-/// Returns the time at which a disk in this region fills up, if that is before retention drops any events. `usage`
-/// covers the whole stream, as if it were on one node.
-pub(super) async fn disk_full_at(
+/// Forecasts when a disk in this region will be full. Returns `None` unless that happens before retention deletes any
+/// events. `usage` is the whole stream's usage, before it is divided among the nodes.
+pub(super) async fn forecast_disk_full_time(
     admin: &Admin,
     usage: RetentionUsage,
     stream: &StreamRow,
@@ -74,13 +78,13 @@ pub(super) async fn disk_full_at(
     let (nodes, replicas) = (statuses.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
     let to_bytes_per_node = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
     let usage = RetentionUsage {
-        bytes: to_bytes_per_node(usage.bytes),
+        bytes_per_node: to_bytes_per_node(usage.bytes_per_node),
         max_bytes: usage.max_bytes.map(to_bytes_per_node),
         ..usage
     };
-    let disks = statuses.into_iter().filter_map(|status| status?.usage);
-    let full_in_ms = disks.filter_map(|disk| usage.ms_until_full(&disk)).min()?;
-    Some(now.0.saturating_add(full_in_ms))
+    let disk_usages = statuses.into_iter().filter_map(|status| status?.usage);
+    let ms_until_full = disk_usages.filter_map(|disk| usage.ms_until_full(&disk)).min()?;
+    Some(now.0.saturating_add(ms_until_full))
 }
 
 #[cfg(test)]
@@ -99,7 +103,7 @@ mod tests {
     fn usage_with_limits(max_days: Option<u64>, max_gib: Option<u64>) -> RetentionUsage {
         let (max_age_ms, max_bytes) =
             (max_days.map(|days_until_full| days_until_full * DAY_MS), max_gib.map(|gib| gib * GIB));
-        RetentionUsage { bytes: 10 * GIB, age_ms: 10 * DAY_MS, max_age_ms, max_bytes }
+        RetentionUsage { bytes_per_node: 10 * GIB, oldest_event_age_ms: 10 * DAY_MS, max_age_ms, max_bytes }
     }
 
     #[test]
@@ -135,7 +139,8 @@ mod tests {
         assert_eq!(new_stream(7).ms_until_full(&disk(20, None)), None);
         assert_eq!(new_stream(7).ms_until_full(&disk(20, Some(3))), Some(3 * DAY_MS));
         assert_eq!(new_stream(2).ms_until_full(&disk(20, Some(3))), None);
-        let young_stream = RetentionUsage { bytes: GIB, age_ms: 1_000, ..new_stream(7) };
+        let young_stream =
+            RetentionUsage { bytes_per_node: GIB, oldest_event_age_ms: 1_000, ..new_stream(7) };
         assert_eq!(young_stream.ms_until_full(&disk(20, None)), None, "a moment tells nothing");
     }
 }

@@ -17,7 +17,7 @@ use meridian_transport::pages::PageBudget;
 
 const MAX_PAGE_SIZE: usize = 10_000;
 /// How often other regions are queried for missing events.
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const GAP_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Admin {
     /// Lists the gaps in those of a tenant's streams that the caller may see.
@@ -33,7 +33,7 @@ impl Admin {
             })?,
         };
         let state = self.catalog().state();
-        let visible_stream_name = |gap: &Gap| {
+        let name_if_visible = |gap: &Gap| {
             let row = state.stream(gap.lane.stream).filter(|row| row.tenant == principal.tenant)?;
             self.gateway().can_see_stream(&principal.tenant_name, &row.name).then(|| row.name.to_string())
         };
@@ -41,10 +41,10 @@ impl Admin {
         let rows = gaps.iter().filter_map(|(gap, status)| {
             let origin = state.region(gap.lane.origin.region);
             Some(v1::RegionGap {
-                stream: visible_stream_name(gap)?,
+                stream: name_if_visible(gap)?,
                 origin_region: origin.map(|row| row.name.to_string()).unwrap_or_default(),
                 is_expired: *status == GapStatus::Expired,
-                held_by: self.gap_holders().regions_for(gap).iter().map(ToString::to_string).collect(),
+                held_by: self.gap_holders().regions_holding(gap).iter().map(ToString::to_string).collect(),
                 ..gap.to_wire()
             })
         });
@@ -60,10 +60,10 @@ impl Admin {
         Ok(page)
     }
 
-    /// Periodically finds out which regions have the missing events, since an unreachable region may come back. Never
-    /// returns.
+    /// Periodically checks which regions hold the events that are missing in this region's gaps. The check repeats
+    /// because an unreachable region may come back. Never returns.
     pub async fn poll_gap_holders(self) {
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        let mut ticker = tokio::time::interval(GAP_POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
@@ -71,7 +71,7 @@ impl Admin {
             for (gap, _) in self.reads().active_gaps() {
                 gaps_by_stream.entry(gap.lane.stream).or_default().push(gap);
             }
-            let mut holders = BTreeMap::new();
+            let mut gap_holders_by_stream = BTreeMap::new();
             for (stream, gaps) in gaps_by_stream {
                 let shards = gaps.iter().filter_map(|gap| self.reads().shard_of(gap.lane)).collect();
                 let remote_ranges = self.reads().remote_ranges(stream, &shards, None).await;
@@ -79,7 +79,7 @@ impl Admin {
                 for gap in gaps {
                     let Gap { lane, start_offset, end_offset, .. } = gap;
                     // If the oldest missing events are past the retention limit, the other region may have dropped
-                    // them too. It then needs to have only the end of the gap.
+                    // them too. In that case, count a region as a holder if its range includes the end of the gap.
                     let is_expiring =
                         gap.cause != GapCause::NeverReceived && gap.earliest_received_at() < retention_cutoff;
                     let required_start = if is_expiring { end_offset } else { start_offset };
@@ -87,20 +87,20 @@ impl Admin {
                         range.start_offset <= required_start && range.end_offset >= end_offset
                     };
                     let covering_ranges = remote_ranges.get(&lane).into_iter().flatten().filter(covers_gap);
-                    holders.insert(
+                    gap_holders_by_stream.insert(
                         (lane, start_offset),
                         covering_ranges.map(|range| range.region.clone()).collect(),
                     );
                 }
             }
-            self.gap_holders().replace(holders);
+            self.gap_holders().replace_all(gap_holders_by_stream);
         }
     }
 
     /// Sets the gauge of missing events that readers cannot get from any other region.
     pub(crate) fn update_gap_metrics(&self) {
         let unrecoverable_gaps = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
-            *status == GapStatus::Missed && self.gap_holders().regions_for(gap).is_empty()
+            *status == GapStatus::Missed && self.gap_holders().regions_holding(gap).is_empty()
         });
         let events: u64 = unrecoverable_gaps.map(|(gap, _)| gap.event_count()).sum();
         let label = RegionLabel { region: self.local_node().region.to_string() };

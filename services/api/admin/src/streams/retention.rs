@@ -1,7 +1,7 @@
-//! Implements `TrimStream` and `GetRetention`, which reports the events that age limits, size limits or a trim will
-//! drop.
+//! Implements `TrimStream` and `GetRetention`. `GetRetention` reports the events that age limits, size limits or a trim
+//! will drop.
 //!
-//! Nothing is dropped here. Each region does that itself, according to the catalog.
+//! This module drops no events. Each region drops its own, according to the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::admin::Admin;
 use crate::streams::disk_forecast;
-use crate::streams::disk_forecast::disk_full_at;
+use crate::streams::disk_forecast::forecast_disk_full_time;
 use crate::streams::settings::parse_settings;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_gateway::subscribe::uneven_drops::record_uneven_trim;
@@ -27,10 +27,10 @@ use meridian_reads::lane_read::LaneBatch;
 const MAX_CONCURRENT_LANES: usize = 16;
 const MAX_LANES_PER_COMMAND: usize = 2000;
 /// How long to wait for this region to catch up with a cursor from another region.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const REGION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Tolerance for comparing event ages with receive times, which come from different clocks.
-const AGE_TOLERANCE_MS: u64 = 1000;
+const CLOCK_SKEW_TOLERANCE_MS: u64 = 1000;
 
 /// The offset range of a stored batch and the time at which it was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,23 +56,23 @@ struct TimeSearch {
     /// Offsets below this were received before the target time.
     low: Offset,
     /// Events at or above this offset were received at or after the target time.
-    high: Offset,
+    upper_bound: Offset,
 }
 
 impl TimeSearch {
-    /// Returns the next offset to probe, or `None` once the result is `low`.
-    fn next_probe(&self) -> Option<Offset> {
-        (self.low < self.high).then(|| Offset(self.low.0 + (self.high.0 - self.low.0) / 2))
+    /// Returns the next offset to probe, or `None` if the search has finished. The result of the search is then `low`.
+    fn next_offset_to_probe(&self) -> Option<Offset> {
+        (self.low < self.upper_bound).then(|| Offset(self.low.0 + (self.upper_bound.0 - self.low.0) / 2))
     }
 
     /// Narrows the range, given the batch at or after `offset`. `position` is `None` if there is no such batch.
-    fn narrow(&mut self, offset: Offset, position: Option<BatchPosition>, time: Timestamp) {
+    fn narrow_range(&mut self, offset: Offset, position: Option<BatchPosition>, time: Timestamp) {
         match position {
             Some(position) if position.received_at < time => {
                 self.low = position.next_offset.max(Offset(offset.0 + 1))
             }
-            Some(position) => self.high = position.base_offset.min(offset),
-            None => self.high = offset,
+            Some(position) => self.upper_bound = position.base_offset.min(offset),
+            None => self.upper_bound = offset,
         }
     }
 }
@@ -87,7 +87,8 @@ fn start_for_size_limit(extent: &Extent, max_bytes: Option<u64>) -> Offset {
 }
 
 impl Admin {
-    /// Returns the batch that contains or follows `offset`, or `None` if the lane ends before it.
+    /// Returns the batch that contains `offset`, or else the next batch. Returns `None` if the lane ends before
+    /// `offset`.
     async fn batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<BatchPosition>, ApiError> {
         let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
         let read_local = |_| self.reads().read_local(lane, offset, 1);
@@ -100,11 +101,11 @@ impl Admin {
         }))
     }
 
-    /// Returns the lane's first offset received at or after `time`.
+    /// Returns the offset of the lane's first event that was received at or after `time`.
     async fn first_offset_since(&self, extent: Extent, time: Timestamp) -> Result<Offset, ApiError> {
-        let mut search = TimeSearch { low: extent.start_offset, high: extent.end_offset };
-        while let Some(offset) = search.next_probe() {
-            search.narrow(offset, self.batch_at(extent.lane, offset).await?, time);
+        let mut search = TimeSearch { low: extent.start_offset, upper_bound: extent.end_offset };
+        while let Some(offset) = search.next_offset_to_probe() {
+            search.narrow_range(offset, self.batch_at(extent.lane, offset).await?, time);
         }
         Ok(search.low)
     }
@@ -114,9 +115,9 @@ impl Admin {
         if drop_before <= extent.start_offset || drop_before >= extent.end_offset {
             return Ok(drop_before.clamp(extent.start_offset, extent.end_offset));
         }
-        let position = self.batch_at(extent.lane, drop_before).await?;
-        Ok(position
-            .map_or(drop_before, |position| position.base_offset.min(drop_before))
+        let batch_position = self.batch_at(extent.lane, drop_before).await?;
+        Ok(batch_position
+            .map_or(drop_before, |batch_position| batch_position.base_offset.min(drop_before))
             .max(extent.start_offset))
     }
 
@@ -133,13 +134,14 @@ impl Admin {
         let trim_offsets: Vec<(Lane, Offset)> = drop_before.lanes().collect();
         let mut chunks = trim_offsets.chunks(MAX_LANES_PER_COMMAND).peekable();
         while let Some(lanes) = chunks.next() {
-            let mut partial_cursor = Cursor::start(row.id);
-            lanes.iter().for_each(|(lane, next)| partial_cursor.set(lane.origin, lane.partition, *next));
-            // Wait for other nodes only on the last chunk, because they apply the chunks in order.
+            let mut chunk_cursor = Cursor::start(row.id);
+            lanes.iter().for_each(|(lane, next)| chunk_cursor.set(lane.origin, lane.partition, *next));
+            // Wait for the other nodes to apply only the last chunk. Nodes apply chunks in order, so the earlier
+            // chunks are then applied too.
             if chunks.peek().is_some() {
-                self.gateway().propose_change(Change::TrimStream(partial_cursor)).await?;
+                self.gateway().propose_change(Change::TrimStream(chunk_cursor)).await?;
             } else {
-                self.gateway().commit_change(Change::TrimStream(partial_cursor)).await?;
+                self.gateway().commit_change(Change::TrimStream(chunk_cursor)).await?;
             }
         }
         Ok(v1::TrimStreamResponse {})
@@ -148,7 +150,7 @@ impl Admin {
     /// Rejects a cursor beyond the end of the stream. Waits briefly first, because a cursor from another region may be
     /// ahead of this one.
     async fn check_cursor_in_range(&self, row: &StreamRow, cursor: &Cursor) -> Result<(), ApiError> {
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let deadline = Instant::now() + REGION_CATCH_UP_TIMEOUT;
         loop {
             let ends = latest_cursor(self.gateway(), row).await?;
             let end_offset_of = |lane: Lane| ends.next(lane.origin, lane.partition);
@@ -215,7 +217,7 @@ impl Admin {
         let lane_retention = stream::iter(extents).map(|extent| self.lane_retention(extent, &bounds, now));
         let lane_retention: Vec<LaneRetention> =
             lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
-        let lagging = self.lagging_regions(&lane_retention, now).await?;
+        let shard_lagging_regions = self.lagging_regions(&lane_retention, now).await?;
         let disk_full_at_ms = match age_and_size_limits {
             Some((max_age_ms, max_lane_bytes)) => {
                 let oldest_received_at = lane_retention
@@ -223,30 +225,33 @@ impl Admin {
                     .filter_map(|lane_retention| lane_retention.oldest_received_at)
                     .min();
                 let usage = disk_forecast::RetentionUsage {
-                    bytes: lane_retention
+                    bytes_per_node: lane_retention
                         .iter()
                         .map(|lane_retention| lane_retention.extent.retained_bytes)
                         .sum(),
-                    age_ms: oldest_received_at
+                    oldest_event_age_ms: oldest_received_at
                         .map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
                     max_age_ms,
                     max_bytes: max_lane_bytes.map(|age_and_size_limits| {
                         age_and_size_limits.saturating_mul(lane_retention.len() as u64)
                     }),
                 };
-                disk_full_at(self, usage, &row, now).await
+                forecast_disk_full_time(self, usage, &row, now).await
             }
             None => None,
         };
         let lanes = lane_retention.into_iter().map(
             |LaneRetention { extent, oldest_received_at, new_start, newest_dropped_at }| {
                 let origin_region = state.region(extent.lane.origin.region);
-                let lagging = self.reads().shard_of(extent.lane).and_then(|shard| lagging.get(&shard));
+                let shard_lagging_regions =
+                    self.reads().shard_of(extent.lane).and_then(|shard| shard_lagging_regions.get(&shard));
                 let will_drop = |first: Timestamp| {
-                    newest_dropped_at.is_some_and(|last| first.0 <= last.0 + AGE_TOLERANCE_MS)
+                    newest_dropped_at.is_some_and(|last| first.0 <= last.0 + CLOCK_SKEW_TOLERANCE_MS)
                 };
-                let lagging = lagging.into_iter().flatten().filter(|(_, first)| will_drop(*first));
-                let unread_by: Vec<String> = lagging.map(|(region, _)| region.clone()).collect();
+                let shard_lagging_regions =
+                    shard_lagging_regions.into_iter().flatten().filter(|(_, first)| will_drop(*first));
+                let lagging_regions: Vec<String> =
+                    shard_lagging_regions.map(|(region, _)| region.clone()).collect();
                 v1::KeptLane {
                     lane: Some(extent.lane.into()),
                     origin_region: origin_region.map(|row| row.name.to_string()).unwrap_or_default(),
@@ -255,8 +260,8 @@ impl Admin {
                     bytes: extent.retained_bytes,
                     oldest_ms: oldest_received_at.map(|time| time.0),
                     kept_from: new_start.0,
-                    is_held: waits_for_mirroring && !unread_by.is_empty(),
-                    unread_by,
+                    is_held: waits_for_mirroring && !lagging_regions.is_empty(),
+                    unread_by: lagging_regions,
                 }
             },
         );
@@ -287,17 +292,17 @@ impl Admin {
             .trim_before
             .as_ref()
             .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
-        let mut new_start = self
+        let mut new_start_offset = self
             .start_after_drop(extent, trim_offset.max(start_for_size_limit(&extent, bounds.max_lane_bytes)))
             .await?;
         if let (Some(expire_before), Some(first_batch)) = (bounds.expire_before, first_batch)
             && first_batch.received_at < expire_before
         {
-            new_start = new_start.max(self.first_offset_since(extent, expire_before).await?);
+            new_start_offset = new_start_offset.max(self.first_offset_since(extent, expire_before).await?);
         }
-        let newest_dropped_at = match new_start > extent.start_offset {
+        let newest_dropped_at = match new_start_offset > extent.start_offset {
             true => {
-                let last_dropped_batch = self.batch_at(lane, Offset(new_start.0 - 1)).await?;
+                let last_dropped_batch = self.batch_at(lane, Offset(new_start_offset.0 - 1)).await?;
                 Some(last_dropped_batch.map_or(now, |last_dropped_batch| last_dropped_batch.received_at))
             }
             false => None,
@@ -305,37 +310,37 @@ impl Admin {
         Ok(LaneRetention {
             extent,
             oldest_received_at: first_batch.map(|first_batch| first_batch.received_at),
-            new_start,
+            new_start: new_start_offset,
             newest_dropped_at,
         })
     }
 
-    /// Returns the regions that lag behind each shard of this region that is about to drop events. Each region is
-    /// paired with the time of the oldest event that it has not mirrored.
+    /// For each shard of this region that is about to drop events, returns the regions whose mirrors of the shard lag.
+    /// Each region is paired with the time of the oldest event that the region has not mirrored.
     async fn lagging_regions(
         &self,
         lane_retention: &[LaneRetention],
         now: Timestamp,
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
         let local_origin = self.host().local_origin();
-        let dropping_lanes = lane_retention.iter().filter(|lane_retention| {
+        let lanes_dropping_events = lane_retention.iter().filter(|lane_retention| {
             lane_retention.new_start > lane_retention.extent.start_offset
                 && lane_retention.extent.lane.origin == local_origin
         });
-        let shards: BTreeSet<ShardId> = dropping_lanes
+        let shards: BTreeSet<ShardId> = lanes_dropping_events
             .filter_map(|lane_retention| self.reads().shard_of(lane_retention.extent.lane))
             .collect();
-        let mut lagging = BTreeMap::new();
+        let mut lagging_regions_by_shard = BTreeMap::new();
         for shard in shards {
-            let (links, _) = self.at_risk_for_shards([shard]).await?;
+            let (links, _) = self.shard_data_at_risk([shard]).await?;
             let oldest_unmirrored = |link: v1::Link| {
                 let backlog = link.backlog.filter(|backlog| backlog.events > 0)?;
-                let age = if backlog.age_unknown { now.0 } else { backlog.oldest_ms };
-                Some((link.region, Timestamp(now.0.saturating_sub(age))))
+                let backlog_age_ms = if backlog.age_unknown { now.0 } else { backlog.oldest_ms };
+                Some((link.region, Timestamp(now.0.saturating_sub(backlog_age_ms))))
             };
-            lagging.insert(shard, links.into_iter().filter_map(oldest_unmirrored).collect());
+            lagging_regions_by_shard.insert(shard, links.into_iter().filter_map(oldest_unmirrored).collect());
         }
-        Ok(lagging)
+        Ok(lagging_regions_by_shard)
     }
 }
 
@@ -410,7 +415,7 @@ mod tests {
     /// Builds consecutive batches, starting at offset 10, from `(event count, receive time)` pairs.
     fn batches(sizes: &[(u64, u64)]) -> Vec<BatchPosition> {
         let mut next_batch_offset = 10;
-        let position = sizes.iter().map(|(events, received)| {
+        let batches = sizes.iter().map(|(events, received)| {
             let batch_base_offset = next_batch_offset;
             next_batch_offset += events;
             BatchPosition {
@@ -419,7 +424,7 @@ mod tests {
                 received_at: Timestamp(*received),
             }
         });
-        position.collect()
+        batches.collect()
     }
 
     #[test]
@@ -432,10 +437,10 @@ mod tests {
                 let expected = remaining_batches()
                     .find(|batch| batch.received_at.0 >= time)
                     .map_or(end, |batch| batch.base_offset);
-                let mut search = TimeSearch { low: Offset(start), high: end };
+                let mut search = TimeSearch { low: Offset(start), upper_bound: end };
                 let mut probe_count = 0;
-                while let Some(offset) = search.next_probe() {
-                    search.narrow(
+                while let Some(offset) = search.next_offset_to_probe() {
+                    search.narrow_range(
                         offset,
                         remaining_batches().find(|batch| batch.next_offset > offset).copied(),
                         Timestamp(time),
@@ -450,11 +455,11 @@ mod tests {
 
     #[test]
     fn oversized_lane_drops_proportional_share() {
-        let new_start = |extent: Extent, max_bytes| start_for_size_limit(&extent, max_bytes).0;
-        assert_eq!(new_start(extent(100, 200, 1000), None), 100);
-        assert_eq!(new_start(extent(100, 200, 1000), Some(1000)), 100);
-        assert_eq!(new_start(extent(100, 200, 1000), Some(750)), 125);
-        assert_eq!(new_start(extent(100, 100, 0), Some(1)), 100);
-        assert_eq!(new_start(extent(0, u64::MAX, u64::MAX), Some(1)), u64::MAX - 1);
+        let compute_new_start = |extent: Extent, max_bytes| start_for_size_limit(&extent, max_bytes).0;
+        assert_eq!(compute_new_start(extent(100, 200, 1000), None), 100);
+        assert_eq!(compute_new_start(extent(100, 200, 1000), Some(1000)), 100);
+        assert_eq!(compute_new_start(extent(100, 200, 1000), Some(750)), 125);
+        assert_eq!(compute_new_start(extent(100, 100, 0), Some(1)), 100);
+        assert_eq!(compute_new_start(extent(0, u64::MAX, u64::MAX), Some(1)), u64::MAX - 1);
     }
 }

@@ -61,7 +61,7 @@ fn validate_settings(
         );
         return Err(invalid_argument(message));
     }
-    store_as_labels(&mut settings)?;
+    store_settings_as_labels(&mut settings)?;
     MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
     if let Some(value) = settings.labels.get(SKIP_STALLED_LABEL)
         && skip_stalled_after(&settings.labels).is_none()
@@ -74,9 +74,9 @@ fn validate_settings(
     Ok(settings.try_into()?)
 }
 
-/// Copies `max_message_bytes` and `cleanup_policy` into their labels. Responses omit both fields, so that a client's
-/// edit of the labels is not overridden when it writes the settings back.
-fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
+/// Copies `max_message_bytes` and `cleanup_policy` into the stream labels that store them. Responses omit both fields.
+/// Otherwise, if a client edited those labels and wrote the settings back, the stale fields would override the edit.
+fn store_settings_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
     if let Some(bytes) = settings.max_message_bytes {
         MaxMessageBytes(bytes).set(&mut settings.labels);
     }
@@ -127,7 +127,7 @@ mod tests {
         let validate_retention = |retention_ms: Option<u64>,
                                   bytes: Option<u64>,
                                   regions: &[(&str, Option<u64>)]| {
-            let retention = |(name, retention_ms): &(&str, Option<u64>)| {
+            let to_region_retention = |(name, retention_ms): &(&str, Option<u64>)| {
                 let retention = v1::RegionRetention { retention_ms: *retention_ms, retention_bytes: None };
                 ((*name).to_owned(), retention)
             };
@@ -135,7 +135,7 @@ mod tests {
                 partitions: 1,
                 retention_ms,
                 retention_bytes: bytes,
-                region_retention: regions.iter().map(retention).collect(),
+                region_retention: regions.iter().map(to_region_retention).collect(),
                 ..v1::StreamSettings::default()
             };
             validate_settings(Some(settings), &[&eu]).map_err(|error| error.message)
@@ -155,11 +155,11 @@ mod tests {
             validate_retention(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().has_retention()
         );
         assert!(!validate_retention(None, None, &[]).unwrap().has_retention());
-        let with_min_regions =
+        let settings_with_min_regions =
             |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
-        assert_eq!(validate_settings(Some(with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);
+        assert_eq!(validate_settings(Some(settings_with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);
         assert!(
-            validate_settings(Some(with_min_regions(2)), &[&eu])
+            validate_settings(Some(settings_with_min_regions(2)), &[&eu])
                 .unwrap_err()
                 .message
                 .contains("number of regions (eu)")
@@ -168,21 +168,21 @@ mod tests {
 
     #[test]
     fn skip_stalled_label_must_be_milliseconds() {
-        let with_label = |value: &str| {
+        let accepts_label_value = |value: &str| {
             let labels = [(SKIP_STALLED_LABEL.to_owned(), value.to_owned())].into();
             validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
                 .is_ok()
         };
-        assert_eq!(["5000", "4999", "20m", ""].map(with_label), [true, false, false, false]);
+        assert_eq!(["5000", "4999", "20m", ""].map(accepts_label_value), [true, false, false, false]);
     }
 
     #[test]
     fn message_size_label_must_be_bytes() {
-        let with_label = |value: &str| {
+        let accepts_label_value = |value: &str| {
             let labels = [(MaxMessageBytes::LABEL.to_owned(), value.to_owned())].into();
             validate_settings(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
         };
-        assert!(with_label("10485760").is_ok());
-        assert!(with_label("5MiB").unwrap_err().message.contains("5242880 for 5 MiB"));
+        assert!(accepts_label_value("10485760").is_ok());
+        assert!(accepts_label_value("5MiB").unwrap_err().message.contains("5242880 for 5 MiB"));
     }
 }

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::stream_message::stream_to_wire;
 use crate::admin::Admin;
 use crate::streams::settings::parse_settings;
-use meridian_gateway::catalog_changes::{DEFAULT_PROPAGATION_TIMEOUT, PROPOSE_TIMEOUT};
+use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_PROPAGATION_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;
 use meridian_transport::pages::PageBudget;
 
@@ -64,7 +64,7 @@ impl StreamApi {
         let settings = self.prepare_settings(request.settings).await?;
         let change = Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings });
         let (outcome, unconfirmed_node_ids) =
-            self.0.gateway().commit_change_with_limits(change, PROPOSE_TIMEOUT, deadline).await?;
+            self.0.gateway().commit_change_with_limits(change, CATALOG_PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
             Outcome::StreamCreated { stream, created } => {
                 let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &stream));
@@ -113,7 +113,7 @@ impl StreamApi {
         let (outcome, unconfirmed_node_ids) = self
             .0
             .gateway()
-            .commit_change_with_limits(Change::DeleteStream(row.id), PROPOSE_TIMEOUT, deadline)
+            .commit_change_with_limits(Change::DeleteStream(row.id), CATALOG_PROPOSE_TIMEOUT, deadline)
             .await?;
         match outcome {
             Outcome::StreamDeleted(stream) => {
@@ -142,13 +142,13 @@ impl StreamApi {
         let state = self.0.catalog().state();
         let tenant = &principal.tenant_name;
         let can_see_all_streams = self.0.gateway().can_see(&Resource::Tenant(tenant.clone()));
-        let is_listed = |name: &StreamName| {
+        let should_list = |name: &StreamName| {
             contains_ignore_case(name.as_str(), &request.name_contains)
                 && (can_see_all_streams || self.0.gateway().can_see_stream(tenant, name))
         };
         let visible_streams = |previous_page_end| {
             let names = state.stream_names(principal.tenant, previous_page_end);
-            names.filter(|(name, _)| is_listed(name))
+            names.filter(|(name, _)| should_list(name))
         };
         let rows = visible_streams(previous_page_end.as_ref()).filter_map(|(_, id)| state.stream(id));
         let page = first_page(rows.map(|row| stream_to_wire(tenant.as_str(), row)), page_size);
@@ -190,7 +190,7 @@ impl v1::stream_service_server::StreamService for StreamApi {
         &self,
         request: Request<v1::CreateStreamRequest>,
     ) -> Result<Response<v1::CreateStreamResponse>, Status> {
-        self.0.gateway().respond(self.create(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.create(request.into_inner()).await)
     }
 
     async fn get_stream(
@@ -198,7 +198,7 @@ impl v1::stream_service_server::StreamService for StreamApi {
         request: Request<v1::GetStreamRequest>,
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
         let result = self.0.gateway().stream(request.get_ref().stream.as_ref()).await;
-        self.0.gateway().respond(result.map(|(principal, row)| {
+        self.0.gateway().to_grpc_response(result.map(|(principal, row)| {
             let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &row));
             v1::GetStreamResponse { stream }
         }))
@@ -208,42 +208,42 @@ impl v1::stream_service_server::StreamService for StreamApi {
         &self,
         request: Request<v1::ListStreamsRequest>,
     ) -> Result<Response<v1::ListStreamsResponse>, Status> {
-        self.0.gateway().respond(self.list(request.get_ref()))
+        self.0.gateway().to_grpc_response(self.list(request.get_ref()))
     }
 
     async fn update_stream(
         &self,
         request: Request<v1::UpdateStreamRequest>,
     ) -> Result<Response<v1::UpdateStreamResponse>, Status> {
-        self.0.gateway().respond(self.update(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.update(request.into_inner()).await)
     }
 
     async fn delete_stream(
         &self,
         request: Request<v1::DeleteStreamRequest>,
     ) -> Result<Response<v1::DeleteStreamResponse>, Status> {
-        self.0.gateway().respond(self.delete(request.get_ref()).await)
+        self.0.gateway().to_grpc_response(self.delete(request.get_ref()).await)
     }
 
     async fn trim_stream(
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        self.0.gateway().respond(self.0.trim_before_cursor(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.0.trim_before_cursor(request.into_inner()).await)
     }
 
     async fn list_deletions(
         &self,
         request: Request<v1::ListDeletionsRequest>,
     ) -> Result<Response<v1::ListDeletionsResponse>, Status> {
-        self.0.gateway().respond(self.0.list_deletions(request.get_ref()).await)
+        self.0.gateway().to_grpc_response(self.0.list_deletions(request.get_ref()).await)
     }
 
     async fn settle_deletion(
         &self,
         request: Request<v1::SettleDeletionRequest>,
     ) -> Result<Response<v1::SettleDeletionResponse>, Status> {
-        self.0.gateway().respond(self.0.settle_deletion(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.0.settle_deletion(request.into_inner()).await)
     }
 }
 

@@ -18,7 +18,7 @@ pub struct TopicPartition {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Subscriber<'a> {
     /// The subscribed topics and their partition counts.
-    pub topics: &'a BTreeMap<Uuid, i32>,
+    pub partition_counts: &'a BTreeMap<Uuid, i32>,
     /// The member's previous target assignment.
     pub previous_assignment: &'a BTreeSet<TopicPartition>,
 }
@@ -29,7 +29,8 @@ pub enum Assignor {
     /// Balances partition counts while moving as few partitions as possible.
     #[default]
     Uniform,
-    /// Assigns the same partition numbers to a member in all topics with the same partition count.
+    /// Kafka's range assignor. A member gets the same partition numbers in all topics that have the same partition
+    /// count.
     Range,
 }
 
@@ -50,7 +51,7 @@ impl Assignor {
     pub(super) fn assign(self, members: &[Subscriber<'_>]) -> Vec<BTreeSet<TopicPartition>> {
         let mut topics: BTreeMap<Uuid, SubscribedTopic> = BTreeMap::new();
         for (index, member) in members.iter().enumerate() {
-            for (id, partitions) in member.topics {
+            for (id, partitions) in member.partition_counts {
                 let topic = topics.entry(*id).or_default();
                 topic.partitions = topic.partitions.max(*partitions);
                 topic.subscriber_indices.push(index);
@@ -72,7 +73,7 @@ struct SubscribedTopic {
 
 impl SubscribedTopic {
     /// Returns the subscriber with the fewest assigned partitions.
-    fn least_loaded(&self, assignments: &[BTreeSet<TopicPartition>]) -> usize {
+    fn least_loaded_subscriber(&self, assignments: &[BTreeSet<TopicPartition>]) -> usize {
         self.subscriber_indices
             .iter()
             .copied()
@@ -82,10 +83,10 @@ impl SubscribedTopic {
 }
 
 fn assign_by_range(
-    members: usize,
+    member_count: usize,
     topics: &BTreeMap<Uuid, SubscribedTopic>,
 ) -> Vec<BTreeSet<TopicPartition>> {
-    let mut assignments = vec![BTreeSet::new(); members];
+    let mut assignments = vec![BTreeSet::new(); member_count];
     for (&id, topic) in topics {
         let subscriber_count = topic.subscriber_indices.len();
         for partition in 0..topic.partitions {
@@ -113,8 +114,9 @@ fn assign_uniformly(
         (0..info.partitions).map(move |partition| TopicPartition { topic, partition })
     });
     let mut unassigned: BTreeSet<TopicPartition> = all_partitions.collect();
-    let retain_previous = |member: &Subscriber<'_>| {
-        let is_subscribed = |previous: &&TopicPartition| member.topics.contains_key(&previous.topic);
+    let retain_previous_partitions = |member: &Subscriber<'_>| {
+        let is_subscribed =
+            |previous: &&TopicPartition| member.partition_counts.contains_key(&previous.topic);
         member
             .previous_assignment
             .iter()
@@ -123,26 +125,27 @@ fn assign_uniformly(
             .copied()
             .collect()
     };
-    let mut assignments: Vec<BTreeSet<TopicPartition>> = members.iter().map(retain_previous).collect();
+    let mut assignments: Vec<BTreeSet<TopicPartition>> =
+        members.iter().map(retain_previous_partitions).collect();
     for partition in unassigned {
-        let to_member = topics[&partition.topic].least_loaded(&assignments);
-        assignments[to_member].insert(partition);
+        let target_member = topics[&partition.topic].least_loaded_subscriber(&assignments);
+        assignments[target_member].insert(partition);
     }
-    while let Some((from_member, to_member, partition)) = next_move(topics, &assignments) {
+    while let Some((from_member, target_member, partition)) = next_move(topics, &assignments) {
         assignments[from_member].remove(&partition);
-        assignments[to_member].insert(partition);
+        assignments[target_member].insert(partition);
     }
     assignments
 }
 
-/// Returns the next `(from, to, partition)` move needed for balance. Moves go from the most to the least loaded member,
-/// so that none is unnecessary.
+/// Returns the next `(from, to, partition)` move needed for balance. Each move goes from the most loaded to the least
+/// loaded member, to avoid unnecessary moves.
 fn next_move(
     topics: &BTreeMap<Uuid, SubscribedTopic>,
     assignments: &[BTreeSet<TopicPartition>],
 ) -> Option<(usize, usize, TopicPartition)> {
     let least_loaded: Vec<(Uuid, usize)> =
-        topics.iter().map(|(id, topic)| (*id, topic.least_loaded(assignments))).collect();
+        topics.iter().map(|(id, topic)| (*id, topic.least_loaded_subscriber(assignments))).collect();
     let mut members_by_load: Vec<usize> = (0..assignments.len()).collect();
     members_by_load.sort_by_key(|member| Reverse(assignments[*member].len()));
     members_by_load.into_iter().find_map(|from_member| {
@@ -167,21 +170,24 @@ mod tests {
 
     use super::*;
 
-    type Topics = BTreeMap<Uuid, i32>;
+    type PartitionsByTopic = BTreeMap<Uuid, i32>;
 
-    fn topics(pairs: &[(u128, i32)]) -> Topics {
+    fn topics(pairs: &[(u128, i32)]) -> PartitionsByTopic {
         pairs.iter().map(|&(id, partitions)| (Uuid::from_u128(id), partitions)).collect()
     }
 
     fn assign(
         assignor: Assignor,
-        members: &[Topics],
+        members: &[PartitionsByTopic],
         previous_assignment: &[BTreeSet<TopicPartition>],
     ) -> Vec<BTreeSet<TopicPartition>> {
         let members: Vec<Subscriber<'_>> = members
             .iter()
             .zip(previous_assignment)
-            .map(|(topics, previous_assignment)| Subscriber { topics, previous_assignment })
+            .map(|(partition_counts, previous_assignment)| Subscriber {
+                partition_counts,
+                previous_assignment,
+            })
             .collect();
         assignor.assign(&members)
     }
@@ -213,15 +219,15 @@ mod tests {
         ) {
             let assignor = if is_uniform { Assignor::Uniform } else { Assignor::Range };
             let subscriptions = subscriptions.into_iter().map(|subscriptions| topics(&Vec::from_iter(subscriptions)));
-            let members: Vec<Topics> = subscriptions.collect();
+            let members: Vec<PartitionsByTopic> = subscriptions.collect();
             let assignments = assign(assignor, &members, &empty_assignments(members.len()));
             let mut partitions_by_topic = BTreeMap::new();
             for (id, partitions) in members.iter().flatten() {
                 partitions_by_topic.entry(*id).and_modify(|max: &mut i32| *max = (*max).max(*partitions)).or_insert(*partitions);
             }
-            let count: usize = assignments.iter().map(BTreeSet::len).sum();
-            prop_assert_eq!(count, partitions_by_topic.values().sum::<i32>() as usize);
-            prop_assert_eq!(count, assignments.iter().flatten().collect::<BTreeSet<_>>().len());
+            let assigned_count: usize = assignments.iter().map(BTreeSet::len).sum();
+            prop_assert_eq!(assigned_count, partitions_by_topic.values().sum::<i32>() as usize);
+            prop_assert_eq!(assigned_count, assignments.iter().flatten().collect::<BTreeSet<_>>().len());
             for (member, assignment) in members.iter().zip(&assignments) {
                 prop_assert!(assignment.iter().all(|assigned| member.contains_key(&assigned.topic)));
             }

@@ -14,12 +14,12 @@ use meridian_wire::v1;
 use v1::stored_classic_group::Phase as StoredPhase;
 
 use super::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
-use crate::queue_settings::millis;
+use crate::queue_settings::saturating_millis;
 
 /// How long a new group waits for further members, so that instances of a service that start together join one
 /// generation.
 const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(100);
-/// Upper bound on the initial delay while members keep arriving.
+/// Maximum delay of a group's first rebalance, however long new members keep arriving.
 const MAX_INITIAL_REBALANCE_DELAY: Duration = Duration::from_secs(1);
 /// How long a rebalance waits for a client that was given a member ID but has not joined with it yet.
 const PENDING_MEMBER_WAIT: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub struct MemberIds {
     /// The member ID assigned by the coordinator. Empty if there is none yet.
     pub member: Arc<str>,
     /// The `group.instance.id` of a static member, which survives restarts.
-    pub instance: Option<Arc<str>>,
+    pub instance_id: Option<Arc<str>>,
 }
 
 /// An assignment protocol that a member supports, with its metadata for the leader.
@@ -45,7 +45,7 @@ pub struct Protocol {
 pub struct MemberProfile {
     /// The client ID.
     pub client_id: Arc<str>,
-    pub host: Arc<str>,
+    pub client_host: Arc<str>,
     /// The member is removed after this long without a heartbeat.
     pub session_timeout: Duration,
     /// How long a rebalance waits for the member to rejoin.
@@ -62,9 +62,10 @@ pub struct JoinRequest {
     pub new_member_id: Arc<str>,
     /// Whether the client must first receive its ID and then join with it, so that a retry leaves no orphaned member.
     pub requires_member_id: bool,
-    /// Whether the client, as leader, supports being told to skip the assignment.
+    /// Whether the client, if it is the group leader, understands a response that tells it not to compute a new
+    /// assignment.
     pub can_skip_assignment: bool,
-    /// `consumer`, except for Kafka Connect and similar clients.
+    /// The group's Kafka protocol type: `consumer` for consumers, or another value for clients such as Kafka Connect.
     pub protocol_type: Arc<str>,
     pub profile: MemberProfile,
 }
@@ -100,7 +101,7 @@ pub struct JoinResult {
     pub member: Arc<str>,
     /// Whether the leader must keep the existing assignments.
     pub skip_assignment: bool,
-    /// All members with their protocol metadata. Empty except for the leader.
+    /// All members with their protocol metadata. Empty unless this result is for the group's leader.
     pub members: Vec<(MemberIds, Bytes)>,
 }
 
@@ -139,7 +140,7 @@ enum Phase {
 
 #[derive(Clone, Debug)]
 pub struct Member<W> {
-    pub instance: Option<Arc<str>>,
+    pub instance_id: Option<Arc<str>>,
     pub profile: MemberProfile,
     pub assignment: Bytes,
     last_seen: Instant,
@@ -152,7 +153,7 @@ pub struct Member<W> {
 }
 
 impl<W> Member<W> {
-    fn supports(&self, protocol: &str) -> bool {
+    fn supports_protocol(&self, protocol: &str) -> bool {
         self.profile.protocols.iter().any(|supported| *supported.name == *protocol)
     }
 
@@ -164,15 +165,16 @@ impl<W> Member<W> {
 
     /// Returns the member's metadata for `protocol`.
     pub fn metadata(&self, protocol: &str) -> Bytes {
-        let supported = self.profile.protocols.iter().find(|supported| *supported.name == *protocol);
-        supported.map(|supported| supported.metadata.clone()).unwrap_or_default()
+        let supported_protocol =
+            self.profile.protocols.iter().find(|supported_protocol| *supported_protocol.name == *protocol);
+        supported_protocol.map(|supported_protocol| supported_protocol.metadata.clone()).unwrap_or_default()
     }
 }
 
 /// A client that was given a member ID but has not joined with it yet.
 #[derive(Clone, Copy, Debug)]
 struct PendingMember {
-    since: Instant,
+    pending_since: Instant,
     expires_at: Instant,
 }
 
@@ -212,8 +214,8 @@ impl<W> ClassicGroup<W> {
         match request {
             GroupRequest::JoinRequest(join) => self.join(join, waiter, now),
             GroupRequest::Sync { identity, generation, protocols, assignments } => {
-                match self.check_sync(&identity, generation, &protocols) {
-                    Ok(()) => self.sync(&identity.member, assignments, waiter, now),
+                match self.check_sync_request(&identity, generation, &protocols) {
+                    Ok(()) => self.handle_sync_group(&identity.member, assignments, waiter, now),
                     Err(error) => self.responses.push((waiter, GroupResponse::Rejected(error))),
                 }
             }
@@ -253,16 +255,18 @@ impl<W> ClassicGroup<W> {
     /// Returns when [`ClassicGroup::tick`] must next be called.
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let session_deadlines = self.members.values().filter_map(Member::session_deadline);
-        let pending = self
-            .pending_members
-            .values()
-            .flat_map(|pending| [pending.since + PENDING_MEMBER_WAIT, pending.expires_at]);
+        let pending_member_deadlines = self.pending_members.values().flat_map(|pending_member_deadlines| {
+            [
+                pending_member_deadlines.pending_since + PENDING_MEMBER_WAIT,
+                pending_member_deadlines.expires_at,
+            ]
+        });
         let phase = match self.phase {
             Phase::Empty => None,
             Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),
             Phase::Syncing { since } | Phase::Stable { since } => Some([since + self.rebalance_timeout(); 2]),
         };
-        let deadlines = session_deadlines.chain(pending).chain(phase.into_iter().flatten());
+        let deadlines = session_deadlines.chain(pending_member_deadlines).chain(phase.into_iter().flatten());
         deadlines.filter(|at| *at > now).min()
     }
 
@@ -295,7 +299,7 @@ impl<W> ClassicGroup<W> {
     }
 
     /// Removes all members and fails their pending requests with `error`.
-    pub fn disband(&mut self, error: ResponseError) -> Vec<(W, GroupResponse)> {
+    pub fn remove_all_members(&mut self, error: ResponseError) -> Vec<(W, GroupResponse)> {
         self.pending_members.clear();
         let members = std::mem::take(&mut self.members).into_values();
         let waiters = members.flat_map(|member| member.join_waiter.into_iter().chain(member.sync_waiter));
@@ -314,7 +318,7 @@ impl<W> ClassicGroup<W> {
     }
 
     /// Returns the group's protocol type and selected protocol. Each is empty until known.
-    pub fn protocols(&self) -> (&Arc<str>, &Arc<str>) {
+    pub fn protocol_type_and_name(&self) -> (&Arc<str>, &Arc<str>) {
         (&self.protocol_type, &self.protocol)
     }
 
@@ -330,24 +334,24 @@ impl<W> ClassicGroup<W> {
 
     /// Estimates the group's memory usage.
     pub fn memory_bytes(&self) -> usize {
-        let member_bytes = |member: &Member<W>| {
+        let member_memory_bytes = |member: &Member<W>| {
             let protocols = member.profile.protocols.iter();
             MEMBER_OVERHEAD_BYTES
                 + member.assignment.len()
                 + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
         };
-        self.members.values().map(member_bytes).sum::<usize>()
+        self.members.values().map(member_memory_bytes).sum::<usize>()
             + self.pending_members.len() * MEMBER_OVERHEAD_BYTES
     }
 
     /// Returns the ID of the member that has this instance ID.
     fn static_member_id(&self, instance: &str) -> Option<&Arc<str>> {
-        let has_instance = |member: &Member<W>| member.instance.as_deref() == Some(instance);
+        let has_instance = |member: &Member<W>| member.instance_id.as_deref() == Some(instance);
         self.members.iter().find(|(_, member)| has_instance(member)).map(|(id, _)| id)
     }
 
     fn member(&mut self, identity: &MemberIds) -> Result<&mut Member<W>, ResponseError> {
-        if let Some(instance) = &identity.instance {
+        if let Some(instance) = &identity.instance_id {
             match self.static_member_id(instance) {
                 Some(static_id) if *static_id != identity.member => {
                     return Err(ResponseError::FencedInstanceId);
@@ -366,26 +370,33 @@ impl<W> ClassicGroup<W> {
         let protocols = &join.profile.protocols;
         !join.protocol_type.is_empty()
             && (other_members.is_empty() || join.protocol_type == self.protocol_type)
-            && protocols.iter().any(|offered| other_members.iter().all(|other| other.supports(&offered.name)))
+            && protocols
+                .iter()
+                .any(|offered| other_members.iter().all(|other| other.supports_protocol(&offered.name)))
     }
 
     fn join(&mut self, join: JoinRequest, waiter: W, now: Instant) {
-        let static_id =
-            join.identity.instance.as_deref().and_then(|instance| self.static_member_id(instance)).cloned();
+        let static_member_id = join
+            .identity
+            .instance_id
+            .as_deref()
+            .and_then(|instance| self.static_member_id(instance))
+            .cloned();
         let id = join.identity.member.clone();
-        let member_id = if id.is_empty() { static_id.clone() } else { Some(id.clone()) };
+        let member_id = if id.is_empty() { static_member_id.clone() } else { Some(id.clone()) };
         if !self.is_compatible(&join, member_id.as_ref()) {
             self.responses.push((waiter, GroupResponse::Rejected(ResponseError::InconsistentGroupProtocol)));
-        } else if static_id.is_none() && self.pending_members.remove(&id).is_some() {
+        } else if static_member_id.is_none() && self.pending_members.remove(&id).is_some() {
             self.add_member(id, join, waiter, now);
         } else if !id.is_empty() {
             self.rejoin(join, waiter, now);
-        } else if let Some(old_id) = static_id {
+        } else if let Some(old_id) = static_member_id {
             self.replace_static_member(&old_id, join, waiter, now);
         } else if self.members.len() + self.pending_members.len() >= MAX_MEMBERS {
             self.responses.push((waiter, GroupResponse::Rejected(ResponseError::GroupMaxSizeReached)));
-        } else if join.requires_member_id && join.identity.instance.is_none() {
-            let pending = PendingMember { since: now, expires_at: now + join.profile.session_timeout };
+        } else if join.requires_member_id && join.identity.instance_id.is_none() {
+            let pending =
+                PendingMember { pending_since: now, expires_at: now + join.profile.session_timeout };
             self.pending_members.insert(join.new_member_id.clone(), pending);
             self.responses.push((waiter, GroupResponse::MemberIdRequired(join.new_member_id)));
         } else {
@@ -398,7 +409,7 @@ impl<W> ClassicGroup<W> {
             self.protocol_type = join.protocol_type;
         }
         let member = Member {
-            instance: join.identity.instance,
+            instance_id: join.identity.instance_id,
             profile: join.profile,
             assignment: Bytes::new(),
             last_seen: now,
@@ -415,7 +426,8 @@ impl<W> ClassicGroup<W> {
         }
     }
 
-    /// Handles a join from an existing member. It causes a rebalance only if something has changed.
+    /// Handles a join from an existing member. The join causes a rebalance only if something has changed, such as the
+    /// member's protocols.
     fn rejoin(&mut self, join: JoinRequest, waiter: W, now: Instant) {
         let (phase, is_leader) = (self.phase, self.leader == join.identity.member);
         let member = match self.member(&join.identity) {
@@ -426,7 +438,8 @@ impl<W> ClassicGroup<W> {
         (member.profile, member.last_seen) = (join.profile, now);
         let keeps_generation = match phase {
             Phase::Syncing { .. } => has_same_protocols,
-            // A leader rejoins when the partitions to assign have changed, so that always causes a rebalance.
+            // A rejoin by the group's leader always causes a rebalance, because the leader rejoins when the partitions
+            // to assign have changed.
             Phase::Stable { .. } => has_same_protocols && !is_leader,
             Phase::Empty | Phase::Joining { .. } => false,
         };
@@ -462,8 +475,8 @@ impl<W> ClassicGroup<W> {
             if can_skip_assignment {
                 join_result.skip_assignment = self.leader == id;
             } else {
-                // This client cannot skip the assignment, so do not tell it that it is the leader. It would compute an
-                // assignment that no other member receives.
+                // This client does not support `skip_assignment`, so do not tell the client that it is the leader. As
+                // leader, it would compute an assignment that no other member receives.
                 (join_result.leader, join_result.members) = (leader, Vec::new());
             }
             return self.responses.push((waiter, GroupResponse::JoinResult(join_result)));
@@ -474,7 +487,7 @@ impl<W> ClassicGroup<W> {
         self.rebalance(now);
     }
 
-    fn check_sync(
+    fn check_sync_request(
         &mut self,
         identity: &MemberIds,
         generation: i32,
@@ -496,8 +509,15 @@ impl<W> ClassicGroup<W> {
         Ok(())
     }
 
-    /// Responds with the member's assignment once the leader has supplied it.
-    fn sync(&mut self, id: &Arc<str>, assignments: Vec<(Arc<str>, Bytes)>, waiter: W, now: Instant) {
+    /// Handles a SyncGroup request. Responds with the member's assignment once the group leader has supplied the
+    /// assignments.
+    fn handle_sync_group(
+        &mut self,
+        id: &Arc<str>,
+        assignments: Vec<(Arc<str>, Bytes)>,
+        waiter: W,
+        now: Instant,
+    ) {
         if let Some(member) = self.members.get_mut(id) {
             (member.last_seen, member.has_synced) = (now, true);
             if let Some(old_waiter) = member.sync_waiter.replace(waiter) {
@@ -544,12 +564,13 @@ impl<W> ClassicGroup<W> {
         if matches!(phase, Phase::Joining { .. }) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// Removes a member. Admin tools identify it by instance ID alone.
+    /// Removes a member. An empty member ID is accepted if an instance ID is given, because admin tools send only the
+    /// instance ID.
     fn leave(&mut self, identity: &MemberIds, now: Instant) -> Result<(), ResponseError> {
         if self.pending_members.remove(&identity.member).is_some() {
             return Ok(());
         }
-        let id = match &identity.instance {
+        let id = match &identity.instance_id {
             Some(instance) if identity.member.is_empty() => self.static_member_id(instance).cloned(),
             _ => self.member(identity).map(|_| Some(identity.member.clone()))?,
         };
@@ -584,15 +605,15 @@ impl<W> ClassicGroup<W> {
     /// Starts the next generation once all members have joined or the rebalance has timed out.
     fn try_complete_join(&mut self, now: Instant) {
         let Phase::Joining { since, not_before } = self.phase else { return };
-        let is_awaited = |pending: &PendingMember| now < pending.since + PENDING_MEMBER_WAIT;
+        let is_still_awaited = |pending: &PendingMember| now < pending.pending_since + PENDING_MEMBER_WAIT;
         let all_joined = self.members.values().all(|member| member.join_waiter.is_some())
-            && !self.pending_members.values().any(is_awaited);
+            && !self.pending_members.values().any(is_still_awaited);
         let is_rebalance_overdue = now >= since + self.rebalance_timeout();
         if !self.members.is_empty() && (now < not_before || !all_joined && !is_rebalance_overdue) {
             return;
         }
         // Drop members that did not rejoin, except static members, which remain until their sessions expire.
-        self.members.retain(|_, member| member.join_waiter.is_some() || member.instance.is_some());
+        self.members.retain(|_, member| member.join_waiter.is_some() || member.instance_id.is_some());
         if self.members.is_empty() {
             (self.phase, self.leader, self.protocol) = (Phase::Empty, Arc::default(), Arc::default());
             return;
@@ -627,7 +648,7 @@ impl<W> ClassicGroup<W> {
     /// Builds the join result for member `id`.
     fn join_result(&self, id: &Arc<str>) -> JoinResult {
         let to_ids_and_metadata = |(id, member): (&Arc<str>, &Member<W>)| {
-            let identity = MemberIds { member: id.clone(), instance: member.instance.clone() };
+            let identity = MemberIds { member: id.clone(), instance_id: member.instance_id.clone() };
             (identity, member.metadata(&self.protocol))
         };
         let is_leader = self.leader == *id;
@@ -652,12 +673,12 @@ impl<W> ClassicGroup<W> {
             self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
         let common_protocols: BTreeSet<&Arc<str>> = first_member_protocols
             .map(|protocol| &protocol.name)
-            .filter(|name| self.members.values().all(|member| member.supports(name)))
+            .filter(|name| self.members.values().all(|member| member.supports_protocol(name)))
             .collect();
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
-            let mut names = member.profile.protocols.iter().map(|protocol| &protocol.name);
-            if let Some(preferred_protocol) = names.find(|name| common_protocols.contains(name)) {
+            let mut protocol_names = member.profile.protocols.iter().map(|protocol| &protocol.name);
+            if let Some(preferred_protocol) = protocol_names.find(|name| common_protocols.contains(name)) {
                 *votes.entry(preferred_protocol).or_default() += 1;
             }
         }
@@ -674,18 +695,18 @@ impl<W> ClassicGroup<W> {
 impl<W> ClassicGroup<W> {
     /// The state that another coordinator needs to continue the current generation.
     pub fn to_stored(&self) -> v1::StoredClassicGroup {
-        let protocol = |protocol: &Protocol| v1::StoredClassicProtocol {
+        let encode_protocol = |protocol: &Protocol| v1::StoredClassicProtocol {
             name: protocol.name.to_string(),
             metadata: protocol.metadata.clone(),
         };
-        let encode_member = |encode_member: &Member<W>| v1::StoredClassicMember {
-            instance: encode_member.instance.as_deref().map(str::to_owned),
-            client_id: encode_member.profile.client_id.to_string(),
-            host: encode_member.profile.host.to_string(),
-            session_timeout_ms: millis(encode_member.profile.session_timeout),
-            rebalance_timeout_ms: millis(encode_member.profile.rebalance_timeout),
-            protocols: encode_member.profile.protocols.iter().map(protocol).collect(),
-            assignment: encode_member.assignment.clone(),
+        let encode_member = |member: &Member<W>| v1::StoredClassicMember {
+            instance: member.instance_id.as_deref().map(str::to_owned),
+            client_id: member.profile.client_id.to_string(),
+            host: member.profile.client_host.to_string(),
+            session_timeout_ms: saturating_millis(member.profile.session_timeout),
+            rebalance_timeout_ms: saturating_millis(member.profile.rebalance_timeout),
+            protocols: member.profile.protocols.iter().map(encode_protocol).collect(),
+            assignment: member.assignment.clone(),
         };
         let phase = match self.phase {
             Phase::Empty | Phase::Joining { .. } => StoredPhase::Joining,
@@ -710,18 +731,18 @@ impl<W> ClassicGroup<W> {
             StoredPhase::Stable => Phase::Stable { since: now },
         };
         // Copy the metadata, so that a member does not keep the group's whole stored record in memory.
-        let protocol = |protocol: v1::StoredClassicProtocol| Protocol {
+        let decode_protocol = |protocol: v1::StoredClassicProtocol| Protocol {
             name: protocol.name.into(),
             metadata: Bytes::copy_from_slice(&protocol.metadata),
         };
-        let member = |member: v1::StoredClassicMember| Member {
-            instance: member.instance.map(Arc::from),
+        let decode_member = |member: v1::StoredClassicMember| Member {
+            instance_id: member.instance.map(Arc::from),
             profile: MemberProfile {
                 client_id: member.client_id.into(),
-                host: member.host.into(),
+                client_host: member.host.into(),
                 session_timeout: Duration::from_millis(member.session_timeout_ms),
                 rebalance_timeout: Duration::from_millis(member.rebalance_timeout_ms),
-                protocols: member.protocols.into_iter().map(protocol).collect(),
+                protocols: member.protocols.into_iter().map(decode_protocol).collect(),
             },
             assignment: Bytes::copy_from_slice(&member.assignment),
             last_seen: now,
@@ -738,7 +759,7 @@ impl<W> ClassicGroup<W> {
             members: stored
                 .members
                 .into_iter()
-                .map(|(id, stored_member)| (id.into(), member(stored_member)))
+                .map(|(id, stored_member)| (id.into(), decode_member(stored_member)))
                 .collect(),
             ..Self::new(stored.generation)
         }

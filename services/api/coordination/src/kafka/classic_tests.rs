@@ -8,16 +8,16 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn identity(member: &str, instance: Option<&str>) -> MemberIds {
-    MemberIds { member: member.into(), instance: instance.map(Into::into) }
+    MemberIds { member: member.into(), instance_id: instance.map(Into::into) }
 }
 
 /// Builds a join request in which each protocol's metadata is its name.
 fn join_request(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinRequest {
     let build_protocol =
         |name: &&str| Protocol { name: (*name).into(), metadata: Bytes::copy_from_slice(name.as_bytes()) };
-    let profile = MemberProfile {
+    let member_profile = MemberProfile {
         client_id: "test".into(),
-        host: "here".into(),
+        client_host: "here".into(),
         session_timeout: SESSION_TIMEOUT,
         rebalance_timeout: REBALANCE_TIMEOUT,
         protocols: protocols.iter().map(build_protocol).collect(),
@@ -28,7 +28,7 @@ fn join_request(member_identity: MemberIds, new_id: &str, protocols: &[&str]) ->
         requires_member_id: false,
         can_skip_assignment: true,
         protocol_type: "consumer".into(),
-        profile,
+        profile: member_profile,
     }
 }
 
@@ -56,9 +56,9 @@ impl Fixture {
     }
 
     fn sync(&mut self, member: &'static str, generation: i32, assignments: &[&str]) -> Option<GroupResponse> {
-        let assignment_for =
+        let build_assignment =
             |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
-        let assignments = assignments.iter().map(assignment_for).collect();
+        let assignments = assignments.iter().map(build_assignment).collect();
         self.send(
             member,
             GroupRequest::Sync {
@@ -107,9 +107,9 @@ impl Fixture {
         let mut fixture = Self::new();
         members.iter().for_each(|&member| assert_eq!(fixture.send_join(member, &["range"]), None));
         fixture.advance(INITIAL_REBALANCE_DELAY);
-        let leader = fixture.take_join_response(members[0]);
+        let leader_response = fixture.take_join_response(members[0]);
         assert_eq!(
-            (leader.generation, &*leader.leader, leader.members.len()),
+            (leader_response.generation, &*leader_response.leader, leader_response.members.len()),
             (1, members[0], members.len())
         );
         for &member in members.iter().rev() {
@@ -122,7 +122,7 @@ impl Fixture {
     }
 }
 
-fn rejected(error: ResponseError) -> Option<GroupResponse> {
+fn rejection_response(error: ResponseError) -> Option<GroupResponse> {
     Some(GroupResponse::Rejected(error))
 }
 
@@ -146,7 +146,11 @@ fn stable_group_survives_failover_until_a_session_expires() {
     fixture.advance(SESSION_TIMEOUT / 2);
     fixture.heartbeat("a", 1);
     fixture.advance(SESSION_TIMEOUT / 2);
-    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has timed out");
+    assert_eq!(
+        fixture.heartbeat("a", 1),
+        rejection_response(ResponseError::RebalanceInProgress),
+        "b has timed out"
+    );
 }
 
 #[test]
@@ -154,7 +158,7 @@ fn rebalance_continues_after_failover() {
     let mut fixture = Fixture::with_stable_group(&["a", "b"]);
     assert_eq!(fixture.send_join("a", &["range"]), None);
     fixture.fail_over();
-    assert_eq!(fixture.heartbeat("b", 1), rejected(ResponseError::RebalanceInProgress));
+    assert_eq!(fixture.heartbeat("b", 1), rejection_response(ResponseError::RebalanceInProgress));
     assert_eq!(fixture.send_join("a", &["range"]), None);
     assert!(matches!(
         fixture.send_join("b", &["range"]),
@@ -230,7 +234,7 @@ fn returns_member_id_before_first_join() {
         fixture.send("b", GroupRequest::JoinRequest(join_request(identity("b", None), "x", &["range"])));
     assert_eq!(
         unknown_member_response,
-        rejected(ResponseError::UnknownMemberId),
+        rejection_response(ResponseError::UnknownMemberId),
         "it is of another life of the group"
     );
 }
@@ -239,7 +243,7 @@ fn returns_member_id_before_first_join() {
 fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
     let mut fixture = Fixture::with_stable_group(&["a", "b"]);
     assert_eq!(fixture.send_join("c", &["range"]), None);
-    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress));
+    assert_eq!(fixture.heartbeat("a", 1), rejection_response(ResponseError::RebalanceInProgress));
     assert_eq!(fixture.check_commit("a", 1), Ok(()));
     assert_eq!(
         (fixture.send_join("a", &["range"]), fixture.send_join("b", &["range"]).is_some()),
@@ -250,7 +254,7 @@ fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
         (2, 2)
     );
     assert_eq!(fixture.check_commit("a", 1), Err(ResponseError::IllegalGeneration));
-    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::IllegalGeneration));
+    assert_eq!(fixture.heartbeat("a", 1), rejection_response(ResponseError::IllegalGeneration));
 }
 
 #[test]
@@ -264,7 +268,7 @@ fn removes_member_that_does_not_rejoin() {
         fixture.heartbeat("b", 1);
     }
     assert_eq!((fixture.take_join_response("a").members.len(), fixture.group.members().len()), (1, 1));
-    assert_eq!(fixture.heartbeat("b", 1), rejected(ResponseError::UnknownMemberId));
+    assert_eq!(fixture.heartbeat("b", 1), rejection_response(ResponseError::UnknownMemberId));
 }
 
 #[test]
@@ -273,7 +277,11 @@ fn removes_member_after_session_timeout() {
     fixture.advance(SESSION_TIMEOUT / 2);
     fixture.heartbeat("a", 1);
     fixture.advance(SESSION_TIMEOUT / 2);
-    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has gone");
+    assert_eq!(
+        fixture.heartbeat("a", 1),
+        rejection_response(ResponseError::RebalanceInProgress),
+        "b has gone"
+    );
     assert_eq!(fixture.send_join("a", &["range"]).map(|_| fixture.group.members().len()), Some(1));
     fixture.advance(SESSION_TIMEOUT + REBALANCE_TIMEOUT);
     assert!(fixture.group.is_unused());
@@ -297,7 +305,7 @@ fn rebalances_without_leader_that_never_syncs() {
         fixture.advance(SESSION_TIMEOUT / 4);
         fixture.heartbeat("a", 1);
     }
-    assert_eq!(fixture.responses.remove("b"), rejected(ResponseError::RebalanceInProgress));
+    assert_eq!(fixture.responses.remove("b"), rejection_response(ResponseError::RebalanceInProgress));
     assert!(
         matches!(fixture.send_join("b", &["range"]), Some(GroupResponse::JoinResult(joined)) if &*joined.leader == "b")
     );
@@ -306,27 +314,28 @@ fn rebalances_without_leader_that_never_syncs() {
 #[test]
 fn static_member_restarts_without_rebalance() {
     let mut fixture = Fixture::with_stable_group(&["a", "b"]);
-    let static_join = |member: &str, id: &str| join_request(identity(member, Some("pod-0")), id, &["range"]);
-    assert_eq!(fixture.send("c", GroupRequest::JoinRequest(static_join("", "c"))), None);
+    let make_static_join =
+        |member: &str, id: &str| join_request(identity(member, Some("pod-0")), id, &["range"]);
+    assert_eq!(fixture.send("c", GroupRequest::JoinRequest(make_static_join("", "c"))), None);
     for member in ["a", "b"] {
         fixture.send_join(member, &["range"]);
     }
-    let assignments = |id: &str| {
+    let assignments_for = |id: &str| {
         let (member_identity, assignments) = (identity(id, Some("pod-0")), Vec::new());
         GroupRequest::Sync { identity: member_identity, generation: 2, protocols: [None, None], assignments }
     };
     assert!(matches!(fixture.responses.remove("c"), Some(GroupResponse::JoinResult(_))));
-    assert_eq!(fixture.send("c", assignments("c")), None);
+    assert_eq!(fixture.send("c", assignments_for("c")), None);
     fixture.sync("b", 2, &[]);
     fixture.sync("a", 2, &["a", "b", "c"]);
     let Some(GroupResponse::JoinResult(rejoined)) =
-        fixture.send("d", GroupRequest::JoinRequest(static_join("", "d")))
+        fixture.send("d", GroupRequest::JoinRequest(make_static_join("", "d")))
     else {
         panic!("it waits")
     };
     assert_eq!((rejoined.generation, &*rejoined.member, rejoined.skip_assignment), (2, "d", false));
     assert_eq!(
-        fixture.send("d", assignments("d")),
+        fixture.send("d", assignments_for("d")),
         Some(sync_response("c")),
         "it has what the one before it had"
     );
@@ -335,17 +344,17 @@ fn static_member_restarts_without_rebalance() {
         (Some(GroupResponse::Done), Some(GroupResponse::Done))
     );
     let stale_heartbeat = GroupRequest::Heartbeat { identity: identity("c", Some("pod-0")), generation: 2 };
-    assert_eq!(fixture.send("c", stale_heartbeat), rejected(ResponseError::FencedInstanceId));
+    assert_eq!(fixture.send("c", stale_heartbeat), rejection_response(ResponseError::FencedInstanceId));
 }
 
 #[test]
 fn restarted_static_leader_skips_assignment() {
     let mut fixture = Fixture::new();
-    let static_join = |id: &str, can_skip_assignment| JoinRequest {
+    let static_join_request = |id: &str, can_skip_assignment| JoinRequest {
         can_skip_assignment,
         ..join_request(identity("", Some("pod-0")), id, &["range"])
     };
-    fixture.send("a", GroupRequest::JoinRequest(static_join("a", true)));
+    fixture.send("a", GroupRequest::JoinRequest(static_join_request("a", true)));
     fixture.advance(INITIAL_REBALANCE_DELAY);
     let assignments = vec![("a".into(), Bytes::from_static(b"all"))];
     let request = GroupRequest::Sync {
@@ -356,7 +365,7 @@ fn restarted_static_leader_skips_assignment() {
     };
     assert_eq!(fixture.send("a", request), Some(sync_response("all")));
     let Some(GroupResponse::JoinResult(new_client_result)) =
-        fixture.send("b", GroupRequest::JoinRequest(static_join("b", true)))
+        fixture.send("b", GroupRequest::JoinRequest(static_join_request("b", true)))
     else {
         panic!("it waits")
     };
@@ -365,7 +374,7 @@ fn restarted_static_leader_skips_assignment() {
         ("b", true, 1)
     );
     let Some(GroupResponse::JoinResult(old_client_result)) =
-        fixture.send("c", GroupRequest::JoinRequest(static_join("c", false)))
+        fixture.send("c", GroupRequest::JoinRequest(static_join_request("c", false)))
     else {
         panic!("it waits")
     };
@@ -382,12 +391,15 @@ fn selects_most_preferred_common_protocol() {
     fixture.send_join("a", &["sticky", "range"]);
     fixture.send_join("b", &["range", "sticky"]);
     fixture.send_join("c", &["other", "range", "sticky"]);
-    assert_eq!(fixture.send_join("d", &["other"]), rejected(ResponseError::InconsistentGroupProtocol));
+    assert_eq!(
+        fixture.send_join("d", &["other"]),
+        rejection_response(ResponseError::InconsistentGroupProtocol)
+    );
     let connect_join =
         JoinRequest { protocol_type: "connect".into(), ..join_request(identity("", None), "e", &["range"]) };
     assert_eq!(
         fixture.send("e", GroupRequest::JoinRequest(connect_join)),
-        rejected(ResponseError::InconsistentGroupProtocol)
+        rejection_response(ResponseError::InconsistentGroupProtocol)
     );
     fixture.advance(INITIAL_REBALANCE_DELAY);
     let join_result_a = fixture.take_join_response("a");
@@ -405,7 +417,7 @@ struct SimulatedClient {
     /// The members to assign partitions to, if this client is the leader.
     members: Vec<Arc<str>>,
     assignment: Option<Bytes>,
-    is_waiting: bool,
+    is_awaiting_response: bool,
     /// Number of the latest request. Responses to earlier ones are ignored.
     request_seq: u32,
 }
@@ -445,31 +457,35 @@ impl GroupSimulation {
 
     /// Returns a client's identity. Client 0 is a static member.
     fn identity(&self, index: usize) -> MemberIds {
-        MemberIds { member: self.clients[index].id.clone(), instance: (index == 0).then(|| "pod-0".into()) }
+        MemberIds {
+            member: self.clients[index].id.clone(),
+            instance_id: (index == 0).then(|| "pod-0".into()),
+        }
     }
 
     fn apply(&mut self, action: Action) {
         match action {
-            Action::Step(index) if !self.clients[index].is_waiting => {
+            Action::Step(index) if !self.clients[index].is_awaiting_response => {
                 let (member_identity, client) = (self.identity(index), self.clients[index].clone());
                 let request = match (client.generation, &client.assignment) {
                     (None, _) => {
                         self.last_member_id += 1;
-                        let new_id = format!("{index}-{}", self.last_member_id);
+                        let new_member_id = format!("{index}-{}", self.last_member_id);
                         GroupRequest::JoinRequest(JoinRequest {
                             requires_member_id: index % 2 == 1,
-                            ..join_request(member_identity, &new_id, &["range"])
+                            ..join_request(member_identity, &new_member_id, &["range"])
                         })
                     }
                     (Some(generation), None) => {
                         let member_count = client.members.len().max(1);
-                        let assignment_for = |part: usize| {
+                        let assignment_for_member = |part: usize| {
                             (0..6)
                                 .filter(|partition| usize::from(*partition) % member_count == part)
                                 .collect::<Vec<u8>>()
                         };
-                        let member_assignments =
-                            (0..).zip(client.members).map(|(part, id)| (id, assignment_for(part).into()));
+                        let member_assignments = (0..)
+                            .zip(client.members)
+                            .map(|(part, id)| (id, assignment_for_member(part).into()));
                         GroupRequest::Sync {
                             identity: member_identity,
                             generation,
@@ -513,7 +529,7 @@ impl GroupSimulation {
 
     fn send(&mut self, index: usize, request: GroupRequest) {
         let client = &mut self.clients[index];
-        (client.request_seq, client.is_waiting) = (client.request_seq + 1, true);
+        (client.request_seq, client.is_awaiting_response) = (client.request_seq + 1, true);
         let responses = self.group.step(request, (index, client.request_seq), self.now);
         self.deliver(responses);
     }
@@ -524,7 +540,7 @@ impl GroupSimulation {
             if client.request_seq != request_seq {
                 continue;
             }
-            client.is_waiting = false;
+            client.is_awaiting_response = false;
             match response {
                 GroupResponse::JoinResult(joined) => {
                     let is_leader = joined.leader == joined.member && !joined.skip_assignment;

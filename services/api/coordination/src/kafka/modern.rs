@@ -18,15 +18,16 @@ use uuid::Uuid;
 
 use super::assignors::{Assignor, Subscriber, TopicPartition};
 use super::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
-use crate::queue_settings::millis;
+use crate::queue_settings::saturating_millis;
 
 /// A member is removed after this long without a heartbeat.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
-/// Heartbeat interval, as in Kafka. librdkafka also uses this value as the heartbeat's timeout, and closes the
-/// connection when it expires. If closing cancels an `OffsetFetch` during a revocation, the client hangs until its
-/// rebalance timeout.
+/// The heartbeat interval, the same as Kafka's. A shorter one is unsafe, because librdkafka also uses the interval as
+/// the heartbeat's timeout, and closes the connection on a timeout. If the close cancels an `OffsetFetch` during a
+/// revocation, the client hangs until its rebalance timeout.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Heartbeat interval of a member that waits for its first partition, and so has no other request in flight.
+/// Short heartbeat interval for a member that is waiting for its first partition. Such a member has no other request in
+/// flight.
 const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The epoch that a static member sends to leave temporarily.
 pub const STATIC_LEAVE_EPOCH: i32 = -2;
@@ -58,11 +59,11 @@ pub struct Heartbeat {
     pub member: Arc<str>,
     /// Epoch from the last response, or 0 if the member is joining and owns nothing.
     pub epoch: i32,
-    pub instance: Option<Arc<str>>,
+    pub instance_id: Option<Arc<str>>,
     pub rack: Option<Arc<str>>,
     /// Kafka client id.
     pub client_id: Arc<str>,
-    pub host: Arc<str>,
+    pub client_host: Arc<str>,
     /// Time that the member may take to release revoked partitions.
     pub rebalance_timeout: Option<Duration>,
     /// Topics subscribed to by name.
@@ -87,10 +88,10 @@ pub struct HeartbeatResponse {
 
 #[derive(Clone, Debug)]
 pub struct Member {
-    pub instance: Option<Arc<str>>,
+    pub instance_id: Option<Arc<str>>,
     pub rack: Option<Arc<str>>,
     pub client_id: Arc<str>,
-    pub host: Arc<str>,
+    pub client_host: Arc<str>,
     pub topic_names: Vec<Arc<str>>,
     pub pattern_match: Option<PatternMatch>,
     pub epoch: i32,
@@ -124,7 +125,7 @@ impl Member {
 
     /// Whether the member has reported owning exactly its assigned partitions. Its epoch does not show this, because an
     /// assignment can change within an epoch.
-    fn has_acknowledged(&self) -> bool {
+    fn has_acknowledged_assignment(&self) -> bool {
         self.reported_partitions.iter().eq(self.assigned_partitions.keys())
     }
 
@@ -148,13 +149,13 @@ impl Member {
             topic_name_bytes.iter().map(ToString::to_string).collect()
         };
         v1::StoredModernMember {
-            instance: self.instance.as_deref().map(str::to_owned),
+            instance: self.instance_id.as_deref().map(str::to_owned),
             rack: self.rack.as_deref().map(str::to_owned),
             client_id: self.client_id.to_string(),
-            host: self.host.to_string(),
+            host: self.client_host.to_string(),
             epoch: self.epoch,
             previous_epoch: self.previous_epoch,
-            rebalance_timeout_ms: millis(self.rebalance_timeout),
+            rebalance_timeout_ms: saturating_millis(self.rebalance_timeout),
             assignor: self.assignor.map_or("", Assignor::name).to_owned(),
             topic_names: to_strings(&self.topic_names),
             pattern: self.pattern_match.as_ref().map(|matched| matched.pattern.to_string()),
@@ -177,26 +178,26 @@ impl Member {
 
     fn from_stored(stored: v1::StoredModernMember, now: Instant) -> Self {
         let topic_names: Arc<[Arc<str>]> = stored.matched_names.into_iter().map(Arc::<str>::from).collect();
-        let topic = |(topic, count): (String, i32)| Some((Uuid::parse_str(&topic).ok()?, count));
+        let decode_topic = |(topic, count): (String, i32)| Some((Uuid::parse_str(&topic).ok()?, count));
         Self {
-            instance: stored.instance.map(Arc::from),
+            instance_id: stored.instance.map(Arc::from),
             rack: stored.rack.map(Arc::from),
             client_id: stored.client_id.into(),
-            host: stored.host.into(),
+            client_host: stored.host.into(),
             topic_names: stored.topic_names.into_iter().map(Arc::from).collect(),
-            // Revision 0 makes the next heartbeat match the pattern again.
+            // Set the revision to 0, so that the next heartbeat re-evaluates which topics match the pattern.
             pattern_match: stored.pattern.map(|pattern| PatternMatch {
                 pattern: pattern.into(),
                 revision: 0,
                 topic_names,
             }),
             epoch: stored.epoch,
-            target_assignment: decode_partitions(&stored.target).into_keys().collect(),
-            assigned_partitions: decode_partitions(&stored.assigned),
-            revoking_partitions: decode_partitions(&stored.revoking),
+            target_assignment: decode_partition_epochs(&stored.target).into_keys().collect(),
+            assigned_partitions: decode_partition_epochs(&stored.assigned),
+            revoking_partitions: decode_partition_epochs(&stored.revoking),
             revoking_since: (!stored.revoking.is_empty()).then_some(now),
-            reported_partitions: decode_partitions(&stored.reported).into_keys().collect(),
-            partition_counts: stored.partition_counts.into_iter().filter_map(topic).collect(),
+            reported_partitions: decode_partition_epochs(&stored.reported).into_keys().collect(),
+            partition_counts: stored.partition_counts.into_iter().filter_map(decode_topic).collect(),
             assignor: Assignor::from_name(&stored.assignor),
             rebalance_timeout: Duration::from_millis(stored.rebalance_timeout_ms),
             last_heartbeat: now,
@@ -205,7 +206,7 @@ impl Member {
     }
 }
 
-/// Groups partitions by topic and by the epoch of their assignment.
+/// Converts partitions and their assignment epochs to the stored form: one list for each topic and epoch.
 fn encode_partitions<'a>(
     partitions: impl Iterator<Item = (&'a TopicPartition, &'a i32)>,
 ) -> Vec<v1::StoredKafkaPartitions> {
@@ -219,8 +220,8 @@ fn encode_partitions<'a>(
     partition_lists.collect()
 }
 
-/// Each partition with the epoch of its assignment.
-fn decode_partitions(lists: &[v1::StoredKafkaPartitions]) -> BTreeMap<TopicPartition, i32> {
+/// Decodes stored partition lists into a map from each partition to the epoch in which it was assigned.
+fn decode_partition_epochs(lists: &[v1::StoredKafkaPartitions]) -> BTreeMap<TopicPartition, i32> {
     let mut epochs = BTreeMap::new();
     for list in lists {
         let Ok(topic) = Uuid::from_slice(&list.topic_id) else { continue };
@@ -279,7 +280,7 @@ impl ConsumerGroup {
         now: Instant,
     ) -> Result<HeartbeatResponse, ResponseError> {
         let is_join = heartbeat.epoch == 0;
-        let is_new = if is_join { self.admit(&heartbeat, now)? } else { false };
+        let is_new_member = if is_join { self.admit_member(&heartbeat, now)? } else { false };
         self.check_heartbeat(&heartbeat)?;
         let has_subscription = heartbeat.topic_names.is_some() || heartbeat.pattern_match.is_some();
         let needs_full_response = is_join
@@ -290,11 +291,11 @@ impl ConsumerGroup {
         let needs_full_response = needs_full_response || heartbeat.epoch != member.epoch;
         let is_same_subscription = member.partition_counts == heartbeat.partition_counts;
         let assignor = heartbeat.assignor.or(member.assignor);
-        let has_changed = is_new || !is_same_subscription || assignor != member.assignor;
+        let has_changed = is_new_member || !is_same_subscription || assignor != member.assignor;
         (member.partition_counts, member.assignor, member.last_heartbeat) =
             (heartbeat.partition_counts, assignor, now);
-        (member.client_id, member.host, member.pattern_match) =
-            (heartbeat.client_id, heartbeat.host, heartbeat.pattern_match);
+        (member.client_id, member.client_host, member.pattern_match) =
+            (heartbeat.client_id, heartbeat.client_host, heartbeat.pattern_match);
         member.rack = heartbeat.rack.or(member.rack.take());
         member.topic_names = heartbeat.topic_names.unwrap_or_else(|| std::mem::take(&mut member.topic_names));
         member.rebalance_timeout = heartbeat.rebalance_timeout.unwrap_or(member.rebalance_timeout);
@@ -306,7 +307,7 @@ impl ConsumerGroup {
         if let Some(owned) = heartbeat.owned_partitions {
             member.reported_partitions = owned;
         }
-        let is_reconciled = member.is_reconciled() && member.has_acknowledged();
+        let is_reconciled = member.is_reconciled() && member.has_acknowledged_assignment();
         let is_waiting =
             !is_reconciled && member.assigned_partitions.is_empty() && member.revoking_partitions.is_empty();
         Ok(HeartbeatResponse {
@@ -329,7 +330,7 @@ impl ConsumerGroup {
     ) -> Result<(), ResponseError> {
         // Admin tools identify a member by its instance id only.
         let matches_instance =
-            |member: &Member| id.is_empty() && instance.is_some() && member.instance.as_ref() == instance;
+            |member: &Member| id.is_empty() && instance.is_some() && member.instance_id.as_ref() == instance;
         let id = &self
             .members
             .iter()
@@ -338,7 +339,7 @@ impl ConsumerGroup {
             .clone();
         self.check_instance(id, instance)?;
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
-        if is_temporary && member.instance.is_some() {
+        if is_temporary && member.instance_id.is_some() {
             (member.epoch, member.previous_epoch, member.revoking_since) =
                 (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH, None);
             member.revoking_partitions.clear();
@@ -351,15 +352,15 @@ impl ConsumerGroup {
 
     /// Removes members whose session timeout or rebalance timeout has expired.
     pub fn tick(&mut self, now: Instant) {
-        let previous_len = self.members.len();
+        let previous_member_count = self.members.len();
         self.members.retain(|_, member| now < member.expires_at());
-        if self.members.len() < previous_len {
+        if self.members.len() < previous_member_count {
             self.recompute_assignment();
         }
     }
 
     /// Removes all members.
-    pub fn disband(&mut self) {
+    pub fn remove_all_members(&mut self) {
         self.members.clear();
     }
 
@@ -386,8 +387,9 @@ impl ConsumerGroup {
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
         // Accept an older epoch for partitions that the member still owns, because the commit may have been in flight
         // when the epoch changed.
-        let still_owns = |partition| epoch < member.epoch && member.has_owned_since(partition, epoch);
-        if epoch != member.epoch && !partitions.iter().all(still_owns) {
+        let has_owned_since_epoch =
+            |partition| epoch < member.epoch && member.has_owned_since(partition, epoch);
+        if epoch != member.epoch && !partitions.iter().all(has_owned_since_epoch) {
             return Err(ResponseError::StaleMemberEpoch);
         }
         member.last_heartbeat = now;
@@ -418,9 +420,11 @@ impl ConsumerGroup {
 
     /// Returns Kafka's name for the group state.
     pub fn state(&self) -> &'static str {
-        let is_current = |member: &Member| member.epoch == self.epoch && member.has_acknowledged();
+        let has_acknowledged_current_epoch =
+            |member: &Member| member.epoch == self.epoch && member.has_acknowledged_assignment();
         let is_stable = |member: &Member| {
-            member.is_reconciled() && (member.epoch == STATIC_LEAVE_EPOCH || is_current(member))
+            member.is_reconciled()
+                && (member.epoch == STATIC_LEAVE_EPOCH || has_acknowledged_current_epoch(member))
         };
         if self.members.is_empty() {
             "Empty"
@@ -433,27 +437,27 @@ impl ConsumerGroup {
 
     /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
-        const PARTITION_BYTES: usize = 64;
-        let member_bytes = |member: &Member| {
+        const PARTITION_MEMORY_BYTES: usize = 64;
+        let estimate_member_bytes = |member: &Member| {
             let topic_name_bytes: usize = member.topic_names.iter().map(|name| name.len()).sum();
             MEMBER_OVERHEAD_BYTES
                 + topic_name_bytes
                 + member.pattern_match.as_ref().map_or(0, PatternMatch::memory_bytes)
-                + PARTITION_BYTES
+                + PARTITION_MEMORY_BYTES
                     * (member.assigned_partitions.len()
                         + member.revoking_partitions.len()
                         + member.target_assignment.len()
                         + member.reported_partitions.len())
         };
-        self.members.values().map(member_bytes).sum()
+        self.members.values().map(estimate_member_bytes).sum()
     }
 
-    /// Adds a joining member, or resets a rejoining one. Returns whether the member is new, which requires a new
-    /// assignment.
-    fn admit(&mut self, heartbeat: &Heartbeat, now: Instant) -> Result<bool, ResponseError> {
+    /// Adds a joining member, or resets the state of a rejoining one. Returns `true` if the member is new, in which
+    /// case the group's assignment must be recomputed.
+    fn admit_member(&mut self, heartbeat: &Heartbeat, now: Instant) -> Result<bool, ResponseError> {
         let static_member_id =
-            heartbeat.instance.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
-        let mut is_new = false;
+            heartbeat.instance_id.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
+        let mut is_new_member = false;
         if let Some(static_member_id) =
             static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member)
         {
@@ -471,12 +475,12 @@ impl ConsumerGroup {
             if self.members.len() >= MAX_MEMBERS {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            is_new = true;
+            is_new_member = true;
             let member = Member {
-                instance: heartbeat.instance.clone(),
+                instance_id: heartbeat.instance_id.clone(),
                 rack: None,
                 client_id: heartbeat.client_id.clone(),
-                host: heartbeat.host.clone(),
+                client_host: heartbeat.client_host.clone(),
                 topic_names: Vec::new(),
                 pattern_match: None,
                 epoch: 0,
@@ -498,12 +502,12 @@ impl ConsumerGroup {
             member.assigned_partitions.clear();
             member.revoking_partitions.clear();
         }
-        Ok(is_new)
+        Ok(is_new_member)
     }
 
     /// Returns the id of the member with this instance id.
     fn find_static_member(&self, instance: &str) -> Option<&Arc<str>> {
-        let has_instance = |member: &Member| member.instance.as_deref() == Some(instance);
+        let has_instance = |member: &Member| member.instance_id.as_deref() == Some(instance);
         self.members.iter().find(|(_, member)| has_instance(member)).map(|(id, _)| id)
     }
 
@@ -517,15 +521,15 @@ impl ConsumerGroup {
     }
 
     fn check_heartbeat(&self, heartbeat: &Heartbeat) -> Result<(), ResponseError> {
-        self.check_instance(&heartbeat.member, heartbeat.instance.as_ref())?;
+        self.check_instance(&heartbeat.member, heartbeat.instance_id.as_ref())?;
         let member = self.members.get(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
-        // Accept the previous epoch if the member owns only assigned partitions, because it may have missed the last
-        // response.
-        let owned = |owned: &BTreeSet<TopicPartition>| {
+        // The member may have missed the last response. Accept its previous epoch if every partition that the member
+        // claims to own is still assigned to it.
+        let owns_only_assigned = |owned: &BTreeSet<TopicPartition>| {
             owned.iter().all(|partition| member.assigned_partitions.contains_key(partition))
         };
         let missed_response = heartbeat.epoch == member.previous_epoch
-            && heartbeat.owned_partitions.as_ref().is_some_and(owned);
+            && heartbeat.owned_partitions.as_ref().is_some_and(owns_only_assigned);
         if heartbeat.epoch == member.epoch || missed_response {
             Ok(())
         } else {
@@ -536,21 +540,22 @@ impl ConsumerGroup {
     /// Increments the group epoch and recomputes the target assignment.
     fn recompute_assignment(&mut self) {
         self.epoch = next_epoch(self.epoch);
-        let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
+        let mut assignor_votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for assignor in self.members.values().filter_map(|member| member.assignor) {
-            *votes.entry(assignor).or_default() += 1;
+            *assignor_votes.entry(assignor).or_default() += 1;
         }
-        let preferred_assignor = votes.into_iter().max_by_key(|(_, votes)| *votes);
+        let preferred_assignor = assignor_votes.into_iter().max_by_key(|(_, assignor_votes)| *assignor_votes);
         self.assignor = preferred_assignor.map(|(assignor, _)| assignor).unwrap_or_default();
         let mut members: Vec<(&Arc<str>, &mut Member)> = self.members.iter_mut().collect();
         // Sort by instance id where there is one, so that ranges are stable across restarts.
-        members.sort_by_cached_key(|(id, member)| member.instance.clone().unwrap_or_else(|| (*id).clone()));
+        members
+            .sort_by_cached_key(|(id, member)| member.instance_id.clone().unwrap_or_else(|| (*id).clone()));
         let subscribers = members.iter().map(|(_, member)| Subscriber {
-            topics: &member.partition_counts,
+            partition_counts: &member.partition_counts,
             previous_assignment: &member.target_assignment,
         });
-        let targets = self.assignor.assign(&subscribers.collect::<Vec<_>>());
-        for ((_, member), target) in members.into_iter().zip(targets) {
+        let target_assignments = self.assignor.assign(&subscribers.collect::<Vec<_>>());
+        for ((_, member), target) in members.into_iter().zip(target_assignments) {
             member.target_assignment = target;
         }
     }
@@ -561,7 +566,7 @@ impl ConsumerGroup {
             member.assigned_partitions.contains_key(candidate)
                 || member.revoking_partitions.contains_key(candidate)
         };
-        let is_free = |candidate: &TopicPartition| {
+        let is_unowned_by_others = |candidate: &TopicPartition| {
             !self.members.iter().any(|(other, member)| other != id && owns_partition(member, candidate))
         };
         let Some(member) = self.members.get(id) else { return false };
@@ -570,13 +575,13 @@ impl ConsumerGroup {
             .iter()
             .filter(|candidate| !member.assigned_partitions.contains_key(*candidate));
         let free_partitions: Vec<TopicPartition> =
-            candidate.filter(|candidate| is_free(candidate)).copied().collect();
+            candidate.filter(|candidate| is_unowned_by_others(candidate)).copied().collect();
         let Some(member) = self.members.get_mut(id) else { return false };
         let old_epoch = member.epoch;
-        let has_released = |owned: &BTreeSet<TopicPartition>| {
+        let has_released_revoked_partitions = |owned: &BTreeSet<TopicPartition>| {
             !member.revoking_partitions.keys().any(|topic_partition| owned.contains(topic_partition))
         };
-        if !member.revoking_partitions.is_empty() && owned.is_some_and(has_released) {
+        if !member.revoking_partitions.is_empty() && owned.is_some_and(has_released_revoked_partitions) {
             member.revoking_partitions.clear();
             // Advance the member's epoch, so that its late commits for the released partitions are rejected.
             (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);

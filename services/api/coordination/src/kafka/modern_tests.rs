@@ -14,10 +14,10 @@ fn heartbeat(member: &str, epoch: i32, topics: &[(u128, i32)]) -> Heartbeat {
     Heartbeat {
         member: member.into(),
         epoch,
-        instance: None,
+        instance_id: None,
         rack: None,
         client_id: "test".into(),
-        host: "here".into(),
+        client_host: "here".into(),
         rebalance_timeout: (epoch == 0).then_some(REBALANCE_TIMEOUT),
         topic_names: (epoch == 0).then(Vec::new),
         pattern_match: None,
@@ -35,34 +35,38 @@ fn partitions_of(numbers: &[i32]) -> BTreeSet<TopicPartition> {
     numbers.iter().map(|&partition| TopicPartition { topic: topic(1), partition }).collect()
 }
 
-const ONE_TOPIC: &[(u128, i32)] = &[(1, 4)];
+const ONE_TOPIC_FOUR_PARTITIONS: &[(u128, i32)] = &[(1, 4)];
 
 #[test]
 fn new_member_gets_partitions_only_after_release() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
-    let response_a = group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
+    let response_a = group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
         (response_a.epoch, partition_numbers(&response_a.assignment), response_a.heartbeat_interval),
         (1, vec![0, 1, 2, 3], HEARTBEAT_INTERVAL)
     );
-    let response_b = group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
+    let response_b = group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
         (response_b.epoch, partition_numbers(&response_b.assignment), response_b.heartbeat_interval),
         (2, vec![], FAST_HEARTBEAT_INTERVAL)
     );
-    let response_a = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
+    let response_a = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
         (response_a.epoch, response_a.assignment.as_ref().map(BTreeSet::len)),
         (1, Some(2)),
         "it is to give up two"
     );
-    let (retained, released): (Vec<i32>, Vec<i32>) =
+    let (retained_partitions, released): (Vec<i32>, Vec<i32>) =
         (0..4).partition(|partition| partition_numbers(&response_a.assignment).contains(partition));
-    let still_owning_heartbeat =
-        Heartbeat { owned_partitions: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
+    let still_owning_heartbeat = Heartbeat {
+        owned_partitions: Some(partitions_of(&[0, 1, 2, 3])),
+        ..heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS)
+    };
     assert_eq!(group.handle_heartbeat(still_owning_heartbeat, now).unwrap().epoch, 1);
     assert_eq!(
-        partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
+        partition_numbers(
+            &group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap().assignment
+        ),
         Vec::<i32>::new()
     );
     let released_partitions = Vec::from_iter(partitions_of(&released));
@@ -71,23 +75,30 @@ fn new_member_gets_partitions_only_after_release() {
         Ok(()),
         "it commits before it gives them up"
     );
-    let release_heartbeat =
-        Heartbeat { owned_partitions: Some(partitions_of(&retained)), ..heartbeat("a", 1, ONE_TOPIC) };
+    let release_heartbeat = Heartbeat {
+        owned_partitions: Some(partitions_of(&retained_partitions)),
+        ..heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS)
+    };
     assert_eq!(group.handle_heartbeat(release_heartbeat, now).unwrap().epoch, 2);
     assert_eq!(
-        partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
+        partition_numbers(
+            &group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap().assignment
+        ),
         released
     );
     assert_eq!(group.check_commit("a", 1, &released_partitions, now), Err(ResponseError::StaleMemberEpoch));
-    let retained = Vec::from_iter(partitions_of(&retained));
+    let retained_partitions = Vec::from_iter(partitions_of(&retained_partitions));
     assert_eq!(
-        group.check_commit("a", 1, &retained, now),
+        group.check_commit("a", 1, &retained_partitions, now),
         Ok(()),
         "this was on its way, and is its own still"
     );
     group
         .handle_heartbeat(
-            Heartbeat { owned_partitions: Some(partitions_of(&released)), ..heartbeat("b", 2, ONE_TOPIC) },
+            Heartbeat {
+                owned_partitions: Some(partitions_of(&released)),
+                ..heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS)
+            },
             now,
         )
         .unwrap();
@@ -98,7 +109,7 @@ fn new_member_gets_partitions_only_after_release() {
 fn failover_at_any_step_changes_no_response() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
     let mut stored = group.to_stored();
-    let mut send = |request: Heartbeat| {
+    let mut send_heartbeat = |request: Heartbeat| {
         let mut restored = ConsumerGroup::from_stored(stored.clone(), now);
         assert_eq!((restored.state(), restored.next_deadline()), (group.state(), group.next_deadline()));
         let response = group.handle_heartbeat(request.clone(), now);
@@ -113,39 +124,49 @@ fn failover_at_any_step_changes_no_response() {
         topic_names: vec![Arc::<str>::from("orders")].into(),
     });
     let initial_join = Heartbeat {
-        instance: Some("pod".into()),
+        instance_id: Some("pod".into()),
         assignor: Some(Assignor::Range),
-        ..heartbeat("a", 0, ONE_TOPIC)
+        ..heartbeat("a", 0, ONE_TOPIC_FOUR_PARTITIONS)
     };
-    send(Heartbeat { pattern_match, ..initial_join.clone() }).unwrap();
-    send(heartbeat("b", 0, ONE_TOPIC)).unwrap();
-    let retained_partitions = send(heartbeat("a", 1, ONE_TOPIC)).unwrap().assignment;
+    send_heartbeat(Heartbeat { pattern_match, ..initial_join.clone() }).unwrap();
+    send_heartbeat(heartbeat("b", 0, ONE_TOPIC_FOUR_PARTITIONS)).unwrap();
+    let retained_partitions =
+        send_heartbeat(heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS)).unwrap().assignment;
     assert!(
-        partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).is_empty(),
+        partition_numbers(&send_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS)).unwrap().assignment)
+            .is_empty(),
         "a has not released any yet"
     );
     // Send the heartbeat twice, as if the member had missed the first response.
     for _ in 0..2 {
         assert_eq!(
-            send(Heartbeat { owned_partitions: retained_partitions.clone(), ..heartbeat("a", 1, ONE_TOPIC) })
-                .unwrap()
-                .epoch,
+            send_heartbeat(Heartbeat {
+                owned_partitions: retained_partitions.clone(),
+                ..heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS)
+            })
+            .unwrap()
+            .epoch,
             2
         );
     }
-    assert_eq!(partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).len(), 2);
     assert_eq!(
-        send(Heartbeat { member: "c".into(), ..initial_join }),
+        partition_numbers(&send_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS)).unwrap().assignment)
+            .len(),
+        2
+    );
+    assert_eq!(
+        send_heartbeat(Heartbeat { member: "c".into(), ..initial_join }),
         Err(ResponseError::UnreleasedInstanceId)
     );
 }
 
 #[test]
-fn epochs_start_with_zero_byte() {
+fn member_epochs_are_positive_with_zero_high_byte() {
     for initial_epoch in [0, MAX_EPOCH - 1, MAX_EPOCH, 62_000_000, i32::MAX] {
         let (mut group, now) = (ConsumerGroup::new(initial_epoch), Instant::now());
         for member in ["a", "b", "c"] {
-            let epoch = group.handle_heartbeat(heartbeat(member, 0, ONE_TOPIC), now).unwrap().epoch;
+            let epoch =
+                group.handle_heartbeat(heartbeat(member, 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap().epoch;
             assert!(epoch > 0 && epoch.to_be_bytes()[0] == 0, "{epoch} after {initial_epoch}");
         }
     }
@@ -154,19 +175,19 @@ fn epochs_start_with_zero_byte() {
 #[test]
 fn removes_member_that_ignores_revocation() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
-    group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
-    group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
-    group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
+    group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
+    group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
+    group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(group.next_deadline(), Some(now + REBALANCE_TIMEOUT));
     group.tick(now + REBALANCE_TIMEOUT);
     assert_eq!(
-        group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now),
+        group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS), now),
         Err(ResponseError::UnknownMemberId)
     );
     assert_eq!(
         partition_numbers(
             &group
-                .handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now + REBALANCE_TIMEOUT)
+                .handle_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS), now + REBALANCE_TIMEOUT)
                 .unwrap()
                 .assignment
         ),
@@ -179,31 +200,32 @@ fn removes_member_that_ignores_revocation() {
 #[test]
 fn fences_wrong_epoch_unless_response_was_lost() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
-    group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
+    group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
-        group.handle_heartbeat(heartbeat("a", 2, ONE_TOPIC), now),
+        group.handle_heartbeat(heartbeat("a", 2, ONE_TOPIC_FOUR_PARTITIONS), now),
         Err(ResponseError::FencedMemberEpoch)
     );
-    let enlarged_topic: &[(u128, i32)] = &[(1, 5)];
+    let topic_with_more_partitions: &[(u128, i32)] = &[(1, 5)];
     assert_eq!(
         partition_numbers(
-            &group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now).unwrap().assignment
+            &group.handle_heartbeat(heartbeat("a", 1, topic_with_more_partitions), now).unwrap().assignment
         ),
         [0, 1, 2, 3, 4]
     );
     assert_eq!(
-        group.handle_heartbeat(heartbeat("a", 1, enlarged_topic), now),
+        group.handle_heartbeat(heartbeat("a", 1, topic_with_more_partitions), now),
         Err(ResponseError::FencedMemberEpoch)
     );
     let retry = Heartbeat {
         owned_partitions: Some(partitions_of(&[0, 1, 2, 3])),
-        ..heartbeat("a", 1, enlarged_topic)
+        ..heartbeat("a", 1, topic_with_more_partitions)
     };
     let response = group.handle_heartbeat(retry, now).unwrap();
     assert_eq!((response.epoch, partition_numbers(&response.assignment)), (2, vec![0, 1, 2, 3, 4]));
-    let ack = Heartbeat { owned_partitions: response.assignment, ..heartbeat("a", 2, enlarged_topic) };
+    let ack_heartbeat =
+        Heartbeat { owned_partitions: response.assignment, ..heartbeat("a", 2, topic_with_more_partitions) };
     assert_eq!(
-        group.handle_heartbeat(ack, now).unwrap().assignment,
+        group.handle_heartbeat(ack_heartbeat, now).unwrap().assignment,
         None,
         "the assignment is not sent again"
     );
@@ -212,58 +234,78 @@ fn fences_wrong_epoch_unless_response_was_lost() {
 #[test]
 fn repeats_assignment_until_acknowledged() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
-    group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
-    group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
-    let revoked = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
+    group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
+    group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
+    let revocation_response =
+        group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
-        revoked.heartbeat_interval, HEARTBEAT_INTERVAL,
+        revocation_response.heartbeat_interval, HEARTBEAT_INTERVAL,
         "a member with partitions may have requests in flight"
     );
     group
         .handle_heartbeat(
-            Heartbeat { owned_partitions: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) },
+            Heartbeat {
+                owned_partitions: revocation_response.assignment,
+                ..heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS)
+            },
             now,
         )
         .unwrap();
 
-    // The heartbeat times out at the client. Its epoch is unchanged, so its next heartbeat is an ordinary one.
-    let lost_response = group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap();
+    // The response is lost, so the heartbeat times out at the client. The member's epoch is unchanged, so the member's
+    // next heartbeat is an ordinary one.
+    let lost_response = group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!((lost_response.epoch, partition_numbers(&lost_response.assignment).len()), (2, 2));
-    assert_eq!(group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap(), lost_response);
+    assert_eq!(
+        group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap(),
+        lost_response
+    );
     assert_eq!(group.state(), "Reconciling");
 
-    let acknowledged = group
+    let ack_response = group
         .handle_heartbeat(
-            Heartbeat { owned_partitions: lost_response.assignment, ..heartbeat("b", 2, ONE_TOPIC) },
+            Heartbeat {
+                owned_partitions: lost_response.assignment,
+                ..heartbeat("b", 2, ONE_TOPIC_FOUR_PARTITIONS)
+            },
             now,
         )
         .unwrap();
-    assert_eq!((acknowledged.assignment, group.state()), (None, "Stable"));
+    assert_eq!((ack_response.assignment, group.state()), (None, "Stable"));
 }
 
 #[test]
 fn static_member_keeps_assignment_across_restart() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
-    let static_join = |id: &str| Heartbeat { instance: Some("pod-0".into()), ..heartbeat(id, 0, ONE_TOPIC) };
-    group.handle_heartbeat(static_join("a"), now).unwrap();
-    group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
+    let static_join_heartbeat = |id: &str| Heartbeat {
+        instance_id: Some("pod-0".into()),
+        ..heartbeat(id, 0, ONE_TOPIC_FOUR_PARTITIONS)
+    };
+    group.handle_heartbeat(static_join_heartbeat("a"), now).unwrap();
+    group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
-        group.handle_heartbeat(static_join("c"), now),
+        group.handle_heartbeat(static_join_heartbeat("c"), now),
         Err(ResponseError::UnreleasedInstanceId),
         "a lives"
     );
     group.leave(&"a".into(), Some(&"pod-0".into()), true).unwrap();
     let epoch = group.epoch();
     assert_eq!(
-        partition_numbers(&group.handle_heartbeat(static_join("c"), now).unwrap().assignment).len(),
+        partition_numbers(&group.handle_heartbeat(static_join_heartbeat("c"), now).unwrap().assignment).len(),
         2
     );
     assert_eq!((group.epoch(), group.members().len()), (epoch, 2), "nobody else notices");
-    let stale_heartbeat = Heartbeat { instance: Some("pod-0".into()), ..heartbeat("a", 1, ONE_TOPIC) };
+    let stale_heartbeat =
+        Heartbeat { instance_id: Some("pod-0".into()), ..heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS) };
     assert_eq!(group.handle_heartbeat(stale_heartbeat, now), Err(ResponseError::FencedInstanceId));
     group.leave(&"c".into(), None, false).unwrap();
     assert_eq!(
-        partition_numbers(&group.handle_heartbeat(heartbeat("b", epoch, ONE_TOPIC), now).unwrap().assignment),
+        partition_numbers(
+            &group
+                .handle_heartbeat(heartbeat("b", epoch, ONE_TOPIC_FOUR_PARTITIONS), now)
+                .unwrap()
+                .assignment
+        ),
         [0, 1, 2, 3]
     );
 }
@@ -280,9 +322,9 @@ struct SimulatedClient {
     needs_full_heartbeat: bool,
     ownership_changed: bool,
     /// Assigned partitions that the client reported as not owned, in heartbeats whose responses were lost.
-    reported_unowned: BTreeSet<TopicPartition>,
-    /// Partitions that the client acquired after reporting them as not owned. Another member may own them too, until a
-    /// response confirms them.
+    partitions_reported_unowned: BTreeSet<TopicPartition>,
+    /// Partitions that the client acquired after it had reported not owning them. Until a heartbeat response confirms
+    /// the assignment, another member may own the same partitions.
     acquired_late: BTreeSet<TopicPartition>,
 }
 
@@ -325,22 +367,23 @@ impl GroupSimulation {
         }
     }
 
-    fn heartbeat(&mut self, index: usize, is_lost: bool) {
+    fn send_heartbeat(&mut self, index: usize, is_lost: bool) {
         let client = &mut self.clients[index];
         if client.id.is_empty() {
             self.last_member_id += 1;
             client.id = format!("{index}-{}", self.last_member_id).into();
         }
-        let is_full = client.needs_full_heartbeat || client.epoch == 0;
+        let is_full_heartbeat = client.needs_full_heartbeat || client.epoch == 0;
         let both_topics = [(1, self.partitions), (2, 3)];
         // Client 3 subscribes to one topic only. Client 0 is a static member.
-        let subscribed = if index == 3 { &both_topics[1..] } else { &both_topics[..] };
+        let subscribed_topics = if index == 3 { &both_topics[1..] } else { &both_topics[..] };
         let request = Heartbeat {
-            instance: (index == 0 && is_full).then(|| "pod-0".into()),
-            rebalance_timeout: is_full.then_some(REBALANCE_TIMEOUT),
-            topic_names: is_full.then(Vec::new),
-            owned_partitions: (is_full || client.ownership_changed).then(|| client.owned_partitions.clone()),
-            ..heartbeat(&client.id, client.epoch, subscribed)
+            instance_id: (index == 0 && is_full_heartbeat).then(|| "pod-0".into()),
+            rebalance_timeout: is_full_heartbeat.then_some(REBALANCE_TIMEOUT),
+            topic_names: is_full_heartbeat.then(Vec::new),
+            owned_partitions: (is_full_heartbeat || client.ownership_changed)
+                .then(|| client.owned_partitions.clone()),
+            ..heartbeat(&client.id, client.epoch, subscribed_topics)
         };
         let unowned_partitions: Vec<_> = request
             .owned_partitions
@@ -351,12 +394,12 @@ impl GroupSimulation {
         let response = self.group.handle_heartbeat(request, self.now);
         client.needs_full_heartbeat = is_lost;
         match response {
-            _ if is_lost => client.reported_unowned.extend(unowned_partitions),
+            _ if is_lost => client.partitions_reported_unowned.extend(unowned_partitions),
             Ok(response) => {
                 (client.epoch, client.ownership_changed) = (response.epoch, false);
                 client.assigned_partitions =
                     response.assignment.unwrap_or_else(|| std::mem::take(&mut client.assigned_partitions));
-                client.reported_unowned.clear();
+                client.partitions_reported_unowned.clear();
                 client.acquired_late.retain(|late_client| !client.assigned_partitions.contains(late_client));
             }
             Err(ResponseError::UnreleasedInstanceId) => {}
@@ -379,7 +422,7 @@ impl GroupSimulation {
             client
                 .owned_partitions
                 .difference(&previously_owned)
-                .filter(|new| client.reported_unowned.contains(new)),
+                .filter(|new| client.partitions_reported_unowned.contains(new)),
         );
         client.acquired_late.retain(|late_client| client.owned_partitions.contains(late_client));
         self.ownership_history.extend(
@@ -389,11 +432,11 @@ impl GroupSimulation {
 
     fn apply(&mut self, action: Action) {
         match action {
-            Action::Heartbeat(index) => self.heartbeat(index, false),
-            Action::LoseResponse(index) => self.heartbeat(index, true),
+            Action::Heartbeat(index) => self.send_heartbeat(index, false),
+            Action::LoseResponse(index) => self.send_heartbeat(index, true),
             Action::TimeOut(index) => {
                 let needed_full_heartbeat = self.clients[index].needs_full_heartbeat;
-                self.heartbeat(index, true);
+                self.send_heartbeat(index, true);
                 self.clients[index].needs_full_heartbeat = needed_full_heartbeat;
             }
             Action::ApplyAssignment(index) => self.apply_assignment(index),
@@ -443,13 +486,14 @@ impl GroupSimulation {
     }
 }
 
-/// As in Kafka, a heartbeat does not distinguish "released" from "not acquired yet".
+/// As in Kafka, a heartbeat does not distinguish a partition that the member has released from one that the member has
+/// not yet acquired.
 #[test]
 fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
     use Action::{ApplyAssignment, Heartbeat, LoseResponse, Wait};
     let mut sim = GroupSimulation::new();
     // Client 1 is assigned partitions but does not acquire them. Client 3 joins and is due to get some of them.
-    let setup = [
+    let setup_actions = [
         Heartbeat(0),
         Heartbeat(1),
         Heartbeat(0),
@@ -460,7 +504,7 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
         Heartbeat(3),
     ];
     // Client 1 misses the revocation, reports the partitions as not owned, and misses that response too.
-    for action in setup.into_iter().chain([
+    for action in setup_actions.into_iter().chain([
         LoseResponse(1),
         LoseResponse(1),
         Heartbeat(3),
@@ -475,11 +519,11 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
         late_client.owned_partitions.intersection(&next_owner.owned_partitions).copied().collect();
     assert!(!shared_partitions.is_empty(), "{late_client:?} {next_owner:?}");
     for partition in &shared_partitions {
-        let mut commit = |client: &SimulatedClient| {
+        let mut check_commit = |client: &SimulatedClient| {
             sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now)
         };
         assert_eq!(
-            (commit(&late_client), commit(&next_owner)),
+            (check_commit(&late_client), check_commit(&next_owner)),
             (Err(ResponseError::StaleMemberEpoch), Ok(()))
         );
     }

@@ -1,7 +1,8 @@
-//! The row in which a shard's log stores the membership of a Kafka group ID.
+//! The state row that stores the membership of a Kafka group ID in a shard's log.
 //!
-//! The key is kind 6 ‖ tenant u32 ‖ group name ‖ 0. It names no stream, because a Kafka group reads any number of them. A row is replaced
-//! by compare-and-swap, so a former coordinator cannot overwrite the changes of its successor.
+//! The row's key consists of `MEMBERSHIP_ROW_KIND`, the tenant ID (u32), the group name and a zero byte. The key
+//! contains no stream, because a Kafka group can read any number of streams. A row is replaced by compare-and-swap, so
+//! a former coordinator cannot overwrite the changes of its successor.
 
 use std::hash::{DefaultHasher, Hasher as _};
 
@@ -39,8 +40,8 @@ pub fn decode_membership(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
     row.and_then(|row| v1::StoredKafkaMembership::decode(&row.value[..]).ok()).unwrap_or_default()
 }
 
-/// Returns the row to write, or `None` if `current_version` is not the expected one. Repeating a write succeeds. A
-/// membership without groups encodes to an empty value, which deletes the row.
+/// Returns the row to write, or `None` if `current_version` differs from `expected_version`. A retry, whose new version
+/// is already current, also succeeds. A membership without groups encodes to an empty value, which deletes the row.
 pub fn compare_and_swap(
     key: Vec<u8>,
     current_version: u64,
@@ -56,9 +57,9 @@ mod tests {
     use super::*;
     use crate::compaction::CompactionPlan;
 
-    fn groups(leader: &str) -> Vec<v1::StoredKafkaGroup> {
-        let classic = v1::StoredClassicGroup { leader: leader.to_owned(), ..Default::default() };
-        let protocol = Some(v1::stored_kafka_group::Protocol::Classic(classic));
+    fn groups_with_leader(leader: &str) -> Vec<v1::StoredKafkaGroup> {
+        let classic_group = v1::StoredClassicGroup { leader: leader.to_owned(), ..Default::default() };
+        let protocol = Some(v1::stored_kafka_group::Protocol::Classic(classic_group));
         vec![v1::StoredKafkaGroup { protocol, ..Default::default() }]
     }
 
@@ -69,13 +70,13 @@ mod tests {
 
     #[test]
     fn stale_writer_cannot_replace_the_row() {
-        let [first, second] = ["a", "b"].map(|leader| build_membership(groups(leader)).unwrap());
+        let [first, second] = ["a", "b"].map(|leader| build_membership(groups_with_leader(leader)).unwrap());
         let write_membership = |current, expected, new| {
             compare_and_swap(membership_key(TenantId(1), "app"), current, expected, new)
         };
-        let row = write_membership(0, 0, &first).unwrap();
-        assert_eq!(decode_membership(Some(&row)), first);
-        assert_eq!(write_membership(first.version, 0, &first), Some(row), "a retry succeeds");
+        let membership_row = write_membership(0, 0, &first).unwrap();
+        assert_eq!(decode_membership(Some(&membership_row)), first);
+        assert_eq!(write_membership(first.version, 0, &first), Some(membership_row), "a retry succeeds");
         assert_eq!(write_membership(first.version, 0, &second), None);
         assert!(write_membership(first.version, first.version, &second).is_some());
     }
@@ -86,7 +87,7 @@ mod tests {
             compare_and_swap(membership_key(TenantId(1), "app"), 0, 0, &build_membership(groups).unwrap())
                 .unwrap()
         };
-        assert!(CompactionPlan::default().retains(&write_membership(groups("a"))));
+        assert!(CompactionPlan::default().retains(&write_membership(groups_with_leader("a"))));
         let deletion_row = write_membership(Vec::new());
         assert!(!CompactionPlan::default().retains(&deletion_row));
         assert_eq!(decode_membership(Some(&deletion_row)), decode_membership(None));
@@ -94,6 +95,6 @@ mod tests {
 
     #[test]
     fn oversized_membership_is_not_stored() {
-        assert_eq!(build_membership(groups(&"x".repeat(MAX_ROW_BYTES))), None);
+        assert_eq!(build_membership(groups_with_leader(&"x".repeat(MAX_ROW_BYTES))), None);
     }
 }

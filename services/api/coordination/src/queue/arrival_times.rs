@@ -1,7 +1,8 @@
 //! Tracks when the delivery delay of a lane's events started.
 //!
-//! With correct clocks, the delay starts when an event is stored. If the origin region's clock is or was ahead, it
-//! starts when the event is first seen here. A jump of this node's clock does not release waiting events early.
+//! With correct clocks, an event's delay starts when the event is stored. If the origin region's clock is or was ahead,
+//! the delay starts when this node first sees the event. A jump of this node's clock does not release waiting events
+//! early.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,16 +11,16 @@ use meridian_types::{Hlc, Offset};
 
 use crate::group::Now;
 
-/// Arrival times are tracked at a resolution of the queue's delivery delay divided by this number. That resolution
-/// bounds the error when clocks are wrong.
-const SPANS_PER_DELAY: u32 = 25;
+/// Number of arrival spans per delivery delay: arrival times are tracked at a resolution of the queue's delivery delay
+/// divided by this number. That resolution bounds the error when clocks are wrong.
+const ARRIVAL_SPANS_PER_DELAY: u32 = 25;
 /// Upper bound on the number of spans per lane.
-const MAX_SPANS: usize = 32;
-/// Estimated memory of one lane's spans.
-pub const MAX_SPANS_BYTES: usize = MAX_SPANS * size_of::<ArrivalSpan>();
+const MAX_SPANS_PER_LANE: usize = 32;
+/// Estimated maximum memory, in bytes, for the `ArrivalSpan`s of one lane.
+pub const MAX_SPANS_BYTES: usize = MAX_SPANS_PER_LANE * size_of::<ArrivalSpan>();
 
-/// The events from the end of the previous span up to `end_offset`, exclusive. Their delivery delays started between
-/// `earliest_arrival` and `latest_arrival`.
+/// A range of a lane's events whose delivery delays started between `earliest_arrival` and `latest_arrival`. The range
+/// runs from the end of the previous span up to `end_offset`, exclusive.
 #[derive(Clone, Copy, Debug)]
 struct ArrivalSpan {
     end_offset: Offset,
@@ -27,22 +28,23 @@ struct ArrivalSpan {
     latest_arrival: Instant,
 }
 
-/// The start times of the delays of a lane's events, as spans in offset order.
+/// The times at which a lane's events started their delivery delay. Consecutive events are grouped into spans, in
+/// offset order.
 #[derive(Debug, Default)]
 pub struct ArrivalTimes(VecDeque<ArrivalSpan>);
 
 impl ArrivalTimes {
-    /// Records that all events before `end` have arrived, and that the last was stored at `stored_at`. `delay` is the
-    /// queue's delivery delay.
+    /// Records that all events before `end_offset` have arrived, and that the last of them was stored at `stored_at`.
+    /// `delay` is the queue's delivery delay.
     pub fn record(&mut self, end_offset: Offset, stored_at: Hlc, delay: Duration, now: Now) {
-        let mut delay_start = stored_instant(stored_at, now);
+        let mut delay_start = storage_time_to_instant(stored_at, now);
         if let Some(last_span) = self.0.back_mut() {
             if end_offset <= last_span.end_offset {
                 return;
             }
-            // A later offset never starts its delay earlier, even if the clocks disagree.
+            // Keep the delay start times in offset order, even if the clocks disagree.
             delay_start = delay_start.max(last_span.latest_arrival);
-            if delay_start <= last_span.earliest_arrival + delay / SPANS_PER_DELAY {
+            if delay_start <= last_span.earliest_arrival + delay / ARRIVAL_SPANS_PER_DELAY {
                 (last_span.end_offset, last_span.latest_arrival) = (end_offset, delay_start);
                 return;
             }
@@ -52,7 +54,8 @@ impl ArrivalTimes {
             earliest_arrival: delay_start,
             latest_arrival: delay_start,
         });
-        // Spans whose delay has passed are merged into one.
+        // Merge the oldest offset spans into one once their delivery delay has passed, because their exact arrival
+        // times no longer matter.
         while let [oldest, next, ..] = self.0.make_contiguous()
             && next.latest_arrival + delay <= now.instant
         {
@@ -61,17 +64,19 @@ impl ArrivalTimes {
         }
     }
 
-    /// Returns the time at which an event's delay started.
+    /// Returns the time from which an event's delivery delay is measured.
     pub fn waiting_since(&self, offset: Offset, stored_at: Hlc, now: Now) -> Instant {
-        let since = stored_instant(stored_at, now);
+        let stored_at_instant = storage_time_to_instant(stored_at, now);
         let span = self.0.get(self.0.partition_point(|span| span.end_offset <= offset));
-        span.map_or(since, |span| since.clamp(span.earliest_arrival, span.latest_arrival))
+        span.map_or(stored_at_instant, |span| {
+            stored_at_instant.clamp(span.earliest_arrival, span.latest_arrival)
+        })
     }
 }
 
-/// Converts a storage time to an instant. A time in the future counts as now.
-fn stored_instant(stored_at: Hlc, now: Now) -> Instant {
-    let age = Duration::from_millis(now.time.0.saturating_sub(stored_at.time().0));
+/// Converts the HLC at which an event was stored to a monotonic `Instant`. A time in the future counts as now.
+fn storage_time_to_instant(stored_at: Hlc, now: Now) -> Instant {
+    let age = Duration::from_millis(now.wall_time.0.saturating_sub(stored_at.time().0));
     now.instant.checked_sub(age).unwrap_or(now.instant)
 }
 
@@ -84,10 +89,11 @@ mod tests {
 
     /// The node's wall-clock time at the start of a test.
     const START_TIME_MS: u64 = 1_000_000;
-    const DELAY: Duration = Duration::from_secs(5);
+    const DELIVERY_DELAY: Duration = Duration::from_secs(5);
 
     proptest! {
-        /// Clocks jump and differ by up to 20 s, and events come at any time.
+        /// Tests the delivery delay with events that arrive at random times, and with clocks that jump by up to 20 s in
+        /// either direction.
         #[test]
         fn delay_is_accurate_despite_clock_skew(
             steps in prop::collection::vec((0_u64..1_000, 0_u64..40_000, 0_u64..40_000), 1..100),
@@ -96,16 +102,16 @@ mod tests {
             let mut delay_starts: Vec<Instant> = Vec::new();
             for (offset, (step_ms, time, stored_at)) in (0..).zip(steps) {
                 elapsed_ms += step_ms;
-                let now = Now { instant: start + Duration::from_millis(elapsed_ms), time: Timestamp(START_TIME_MS + time) };
+                let now = Now { instant: start + Duration::from_millis(elapsed_ms), wall_time: Timestamp(START_TIME_MS + time) };
                 let stored_at = Hlc::at(Timestamp(START_TIME_MS + stored_at));
-                let since = stored_instant(stored_at, now);
-                delay_starts.push(delay_starts.last().map_or(since, |last| since.max(*last)));
-                arrivals.record(Offset(offset + 1), stored_at, DELAY, now);
-                prop_assert!(arrivals.0.len() <= MAX_SPANS);
-                for (offset, since) in (0..).zip(&delay_starts) {
-                    let remaining_delay = |since: Instant| (since + DELAY).saturating_duration_since(now.instant);
+                let stored_at_instant = storage_time_to_instant(stored_at, now);
+                delay_starts.push(delay_starts.last().map_or(stored_at_instant, |last| stored_at_instant.max(*last)));
+                arrivals.record(Offset(offset + 1), stored_at, DELIVERY_DELAY, now);
+                prop_assert!(arrivals.0.len() <= MAX_SPANS_PER_LANE);
+                for (offset, stored_at_instant) in (0..).zip(&delay_starts) {
+                    let remaining_delay = |stored_at_instant: Instant| (stored_at_instant + DELIVERY_DELAY).saturating_duration_since(now.instant);
                     let actual_remaining = remaining_delay(arrivals.waiting_since(Offset(offset), stored_at, now));
-                    prop_assert!(actual_remaining.abs_diff(remaining_delay(*since)) <= DELAY / SPANS_PER_DELAY, "{}: {:?}", offset, actual_remaining);
+                    prop_assert!(actual_remaining.abs_diff(remaining_delay(*stored_at_instant)) <= DELIVERY_DELAY / ARRIVAL_SPANS_PER_DELAY, "{}: {:?}", offset, actual_remaining);
                 }
             }
         }
@@ -117,13 +123,14 @@ mod tests {
         for offset in 1..100 {
             let now = Now {
                 instant: start + Duration::from_millis(offset),
-                time: Timestamp(START_TIME_MS + offset),
+                wall_time: Timestamp(START_TIME_MS + offset),
             };
-            arrivals.record(Offset(offset), Hlc::at(now.time), Duration::ZERO, now);
+            arrivals.record(Offset(offset), Hlc::at(now.wall_time), Duration::ZERO, now);
         }
         assert_eq!(arrivals.0.len(), 1);
-        let now = Now { instant: start + Duration::from_millis(200), time: Timestamp(START_TIME_MS + 200) };
-        let since = arrivals.waiting_since(Offset(50), Hlc::at(Timestamp(START_TIME_MS + 51)), now);
-        assert_eq!(since, start + Duration::from_millis(51), "right clocks are believed");
+        let now =
+            Now { instant: start + Duration::from_millis(200), wall_time: Timestamp(START_TIME_MS + 200) };
+        let wait_started_at = arrivals.waiting_since(Offset(50), Hlc::at(Timestamp(START_TIME_MS + 51)), now);
+        assert_eq!(wait_started_at, start + Duration::from_millis(51), "right clocks are believed");
     }
 }

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use meridian_types::Timestamp;
 
 use crate::group::Now;
-use crate::queue_settings::millis;
+use crate::queue_settings::saturating_millis;
 
 /// Milliseconds since the clock's first update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(u64);
 
-/// The monotonic and wall-clock time of the last update.
+/// A work queue's clock. It holds the monotonic and wall-clock times that were last passed to `update`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     started_at: Option<Instant>,
@@ -22,17 +22,17 @@ pub struct Clock {
 impl Clock {
     pub fn update(&mut self, now: Now) {
         self.started_at = self.started_at.or(Some(now.instant));
-        (self.now, self.wall_time) = (Tick(millis(self.elapsed_at(now.instant))), now.time);
+        (self.now, self.wall_time) = (Tick(saturating_millis(self.elapsed_at(now.instant))), now.wall_time);
     }
 
     pub fn now(&self) -> Tick {
         self.now
     }
 
-    /// Converts an instant to a tick, rounding up.
+    /// Converts an instant to a `Tick` (whole milliseconds since this clock started), rounding up.
     pub fn to_tick(self, instant: Instant) -> Tick {
         let elapsed = self.elapsed_at(instant);
-        let whole_ms = millis(elapsed);
+        let whole_ms = saturating_millis(elapsed);
         Tick(whole_ms + u64::from(elapsed > Duration::from_millis(whole_ms)))
     }
 
@@ -61,16 +61,16 @@ mod tests {
         let instant_at_micros = |micros: u64| start + Duration::from_micros(micros);
         let mut clock = Clock::default();
         assert_eq!(clock.to_instant(Tick(0)), None);
-        clock.update(Now { instant: start, time: Timestamp(1_000_000) });
+        clock.update(Now { instant: start, wall_time: Timestamp(1_000_000) });
         let deadline = clock.to_tick(instant_at_micros(5_001));
         assert_eq!(
             (clock.to_instant(deadline), clock.wall_time(deadline)),
             (Some(instant_at_micros(6_000)), Timestamp(1_000_006))
         );
-        clock.update(Now { instant: instant_at_micros(5_999), time: Timestamp(500_000) });
+        clock.update(Now { instant: instant_at_micros(5_999), wall_time: Timestamp(500_000) });
         assert!(clock.now() < deadline);
         assert_eq!(clock.wall_time(deadline), Timestamp(500_001), "that clock was set back");
-        clock.update(Now { instant: instant_at_micros(6_000), time: Timestamp(500_001) });
+        clock.update(Now { instant: instant_at_micros(6_000), wall_time: Timestamp(500_001) });
         assert_eq!(clock.now(), deadline);
         assert_eq!(clock.to_tick(start), Tick(0));
     }

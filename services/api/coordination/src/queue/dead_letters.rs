@@ -12,15 +12,15 @@ use super::jobs::EventPosition;
 /// dead-lettered.
 const MAX_DEAD_LETTER_STREAMS: usize = 64;
 /// Number of recent redrive calls (requests to requeue dead letters) whose results are remembered.
-const MAX_REDRIVE_CALLS: usize = 16;
+const MAX_REMEMBERED_REDRIVE_CALLS: usize = 16;
 
 /// Maximum number of queue resets that are remembered per dead-letter stream.
-const MAX_REPLAYS: usize = 8;
+const MAX_REMEMBERED_RESETS: usize = 8;
 
 /// Prefix of the headers that are added to a dead letter.
-const HEADER_PREFIX: &str = "meridian-dead-";
+const DEAD_LETTER_HEADER_PREFIX: &str = "meridian-dead-";
 const LANE_HEADER: &str = "meridian-dead-lane";
-const OFFSET_HEADER: &str = "meridian-dead-offset";
+const ORIGINAL_OFFSET_HEADER: &str = "meridian-dead-offset";
 const GROUP_HEADER: &str = "meridian-dead-group";
 const TRIES_HEADER: &str = "meridian-dead-tries";
 const REASON_HEADER: &str = "meridian-dead-reason";
@@ -43,17 +43,18 @@ pub struct DeadLetterBatch {
     pub producer: ProducerId,
     pub sequence: Sequence,
     /// The position and last lease id of each job.
-    pub letters: Vec<(EventPosition, u64)>,
+    pub job_leases: Vec<(EventPosition, u64)>,
 }
 
 /// A queue reset that delivers events again. Earlier dead letters of those events become obsolete, because each event
 /// is now either handled or dead-lettered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueReplay {
-    /// The end of the dead-letter stream at the time of the reset.
-    pub letters_end: Cursor,
+    /// The end of the dead-letter stream at the time when the queue was reset.
+    pub dead_letters_end: Cursor,
     pub replay_start: Cursor,
-    /// The position that the queue had reached at the next reset, or `None` if there was no later reset.
+    /// Where this replay ended: the queue's position when it was next reset. `None` if the queue has not been reset
+    /// since.
     pub replay_end: Option<Cursor>,
 }
 
@@ -64,18 +65,18 @@ pub struct DeadLetterStream {
     pub count: u64,
     /// The position up to which dead letters have been redriven.
     pub redrive_cursor: Cursor,
-    /// The position after the last dead letter.
+    /// The position in the dead-letter stream just after this queue's last failed event.
     pub end_cursor: Cursor,
     /// The stream's first retained position at the last check. Not stored in the log.
     pub retained_from: Cursor,
-    /// Resets that made dead letters obsolete, oldest first.
+    /// The queue's resets that made existing dead letters obsolete, oldest first.
     pub replays: Vec<QueueReplay>,
     /// Whether `count` still includes obsolete dead letters.
     pub needs_recount: bool,
 }
 
 impl DeadLetterStream {
-    /// Creates a record without dead letters.
+    /// Creates the state of a dead-letter stream that has no dead letters yet.
     pub fn new(stream: StreamId) -> Self {
         let start_cursor = || Cursor::start(stream);
         Self {
@@ -90,55 +91,56 @@ impl DeadLetterStream {
 
     /// Records that the queue is reset from `previous_cursor` to `start`.
     pub fn record_reset(&mut self, previous_cursor: &Cursor, start: &Cursor) {
-        self.replays.retain(|replay| !self.redrive_cursor.has_reached(&replay.letters_end));
+        self.replays.retain(|replay| !self.redrive_cursor.has_reached(&replay.dead_letters_end));
         if let Some(last_replay) = self.replays.last_mut() {
             last_replay.replay_end.get_or_insert_with(|| previous_cursor.clone());
         }
         if self.redrive_cursor.has_reached(&self.end_cursor) {
             return;
         }
-        if self.replays.len() >= MAX_REPLAYS {
+        if self.replays.len() >= MAX_REMEMBERED_RESETS {
             self.replays.remove(0);
         }
         self.replays.push(QueueReplay {
-            letters_end: self.end_cursor.clone(),
+            dead_letters_end: self.end_cursor.clone(),
             replay_start: start.clone(),
             replay_end: None,
         });
         self.needs_recount = true;
     }
 
-    /// Whether a reset has redelivered `event` since `letter` was written for it.
+    /// Whether the dead letter at `letter` is obsolete, because a later reset of the queue made its original `event`
+    /// deliverable again.
     pub fn is_obsolete(&self, letter: EventPosition, event: EventPosition) -> bool {
-        let is_before = |position: EventPosition, cursor: &Cursor| {
+        let is_before_cursor = |position: EventPosition, cursor: &Cursor| {
             position.offset < cursor.next(position.lane.origin, position.lane.partition)
         };
-        self.replays.iter().any(|QueueReplay { letters_end, replay_start, replay_end }| {
-            is_before(letter, letters_end)
-                && !is_before(event, replay_start)
-                && replay_end.as_ref().is_none_or(|replay_end| is_before(event, replay_end))
+        self.replays.iter().any(|QueueReplay { dead_letters_end, replay_start, replay_end }| {
+            is_before_cursor(letter, dead_letters_end)
+                && !is_before_cursor(event, replay_start)
+                && replay_end.as_ref().is_none_or(|replay_end| is_before_cursor(event, replay_end))
         })
     }
 
-    /// Returns the number of dead letters that the stream still retains. This is an upper bound if others also write to
-    /// the stream.
+    /// Returns the number of dead letters that the stream still retains. The number is an upper bound if this queue is
+    /// not the stream's only publisher.
     pub fn retained_count(&self) -> u64 {
         let retained_in_lane = |(lane, end): (Lane, Offset)| {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);
             end.0.saturating_sub(from(&self.redrive_cursor).max(from(&self.retained_from)).0)
         };
-        let mut retained_in_lane = self.end_cursor.lanes().map(retained_in_lane).peekable();
+        let mut retained = self.end_cursor.lanes().map(retained_in_lane).peekable();
         // Fall back to `count` if the record was stored in the older format, which has no end position.
-        if retained_in_lane.peek().is_none() { self.count } else { self.count.min(retained_in_lane.sum()) }
+        if retained.peek().is_none() { self.count } else { self.count.min(retained.sum()) }
     }
 }
 
 /// The numbers of events that a redrive has processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RedriveResult {
-    pub redriven: u32,
+    pub redriven_count: u32,
     /// Number of events that could not be redriven because the stream has deleted them.
-    pub already_deleted: u32,
+    pub already_deleted_count: u32,
 }
 
 /// A redrive request. A client that misses the response resends the request with the same id.
@@ -154,7 +156,8 @@ pub struct RedriveCall {
 /// A queue's dead-letter state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadLetters {
-    /// The record of each dead-letter stream. There are several if the queue's dead-letter stream was changed.
+    /// The queue's state for each dead-letter stream. There are several entries if the queue's dead-letter stream was
+    /// changed.
     pub streams: BTreeMap<StreamId, DeadLetterStream>,
     /// The last batch prepared for publishing.
     pub last_batch: Option<DeadLetterBatch>,
@@ -165,8 +168,9 @@ pub struct DeadLetters {
 }
 
 impl DeadLetters {
-    /// Returns or creates a dead-letter stream's record. At `MAX_DEAD_LETTER_STREAMS`, first evicts a record without
-    /// dead letters, or else the one with the lowest stream id.
+    /// Returns a dead-letter stream's record, creating it if necessary. If `MAX_DEAD_LETTER_STREAMS` records already
+    /// exist, one is evicted to make room: preferably a record without dead letters, otherwise the record with the
+    /// lowest stream id.
     pub fn stream_mut(&mut self, stream: StreamId) -> &mut DeadLetterStream {
         if self.streams.len() >= MAX_DEAD_LETTER_STREAMS && !self.streams.contains_key(&stream) {
             let empty_stream =
@@ -179,9 +183,9 @@ impl DeadLetters {
     }
 
     /// Returns the redrive call with this id, creating it if necessary.
-    pub fn call_mut(&mut self, id: &Bytes) -> &mut RedriveCall {
+    pub fn get_or_insert_call(&mut self, id: &Bytes) -> &mut RedriveCall {
         let index = self.redrive_calls.iter().position(|call| call.id == *id).unwrap_or_else(|| {
-            if self.redrive_calls.len() >= MAX_REDRIVE_CALLS {
+            if self.redrive_calls.len() >= MAX_REMEMBERED_REDRIVE_CALLS {
                 self.redrive_calls.pop_front();
             }
             self.redrive_calls.push_back(RedriveCall { id: id.clone(), ..RedriveCall::default() });
@@ -207,7 +211,7 @@ pub fn to_dead_letter(event: Event, failed_job: &FailedJob, stream: &str, group:
     let added_headers = [
         ("meridian-dead-stream", stream.to_owned()),
         (LANE_HEADER, format!("{}/{}/{region}/{incarnation}", lane.stream, lane.partition)),
-        (OFFSET_HEADER, offset.to_string()),
+        (ORIGINAL_OFFSET_HEADER, offset.to_string()),
         (GROUP_HEADER, group.to_owned()),
         (TRIES_HEADER, failed_job.tries.to_string()),
         (REASON_HEADER, failed_job.reason.clone()),
@@ -221,7 +225,7 @@ pub fn to_dead_letter(event: Event, failed_job: &FailedJob, stream: &str, group:
 
 /// Whether a header was added when the event became a dead letter.
 pub fn is_dead_letter_header(key: &str) -> bool {
-    key.starts_with(HEADER_PREFIX)
+    key.starts_with(DEAD_LETTER_HEADER_PREFIX)
 }
 
 /// Parses the dead-letter headers. Returns `None` if the event is not a dead letter.
@@ -240,7 +244,7 @@ pub fn parse_dead_letter(headers: &[Header]) -> Option<DeadLetterInfo> {
         },
     };
     Some(DeadLetterInfo {
-        position: EventPosition { lane, offset: Offset(header_value(OFFSET_HEADER)?.parse().ok()?) },
+        position: EventPosition { lane, offset: Offset(header_value(ORIGINAL_OFFSET_HEADER)?.parse().ok()?) },
         group: header_value(GROUP_HEADER)?.to_owned(),
         tries: header_value(TRIES_HEADER)?.parse().ok()?,
         reason: header_value(REASON_HEADER).unwrap_or_default().to_owned(),
@@ -253,27 +257,32 @@ mod tests {
 
     #[test]
     fn limits_tracked_streams_and_calls() {
-        let mut letters = DeadLetters::default();
+        let mut dead_letters = DeadLetters::default();
         for index in 0..MAX_DEAD_LETTER_STREAMS as u64 {
-            letters.stream_mut(StreamId(index)).count = u64::from(index != 5);
+            dead_letters.stream_mut(StreamId(index)).count = u64::from(index != 5);
         }
-        letters.stream_mut(StreamId(1000)).count = 1;
-        letters.stream_mut(StreamId(1001)).count = 1;
-        let remaining_stream_ids: Vec<u64> = letters.streams.keys().map(|stream| stream.0).take(6).collect();
+        dead_letters.stream_mut(StreamId(1000)).count = 1;
+        dead_letters.stream_mut(StreamId(1001)).count = 1;
+        let remaining_stream_ids: Vec<u64> =
+            dead_letters.streams.keys().map(|stream| stream.0).take(6).collect();
         assert_eq!(
-            (remaining_stream_ids, letters.streams.len()),
+            (remaining_stream_ids, dead_letters.streams.len()),
             (vec![1, 2, 3, 4, 6, 7], MAX_DEAD_LETTER_STREAMS)
         );
 
         let id = |index: u8| Bytes::from(vec![index]);
-        for index in 0..=MAX_REDRIVE_CALLS as u8 {
-            letters.call_mut(&id(index)).result.redriven = u32::from(index) + 1;
+        for index in 0..=MAX_REMEMBERED_REDRIVE_CALLS as u8 {
+            dead_letters.get_or_insert_call(&id(index)).result.redriven_count = u32::from(index) + 1;
         }
         assert_eq!(
-            (letters.call_mut(&id(1)).result.redriven, letters.redrive_calls.len()),
-            (2, MAX_REDRIVE_CALLS)
+            (dead_letters.get_or_insert_call(&id(1)).result.redriven_count, dead_letters.redrive_calls.len()),
+            (2, MAX_REMEMBERED_REDRIVE_CALLS)
         );
-        assert_eq!(letters.call_mut(&id(0)).result, RedriveResult::default(), "it was long ago");
+        assert_eq!(
+            dead_letters.get_or_insert_call(&id(0)).result,
+            RedriveResult::default(),
+            "it was long ago"
+        );
     }
 
     #[test]
@@ -291,13 +300,16 @@ mod tests {
         assert_eq!(letter.headers[0], build_header("trace", "1"));
         assert_eq!(letter.headers[1], build_header("meridian-dead-stream", "orders"));
         assert_eq!(letter.headers.len(), 7, "another queue's headers are omitted");
-        let parsed = parse_dead_letter(&letter.headers).unwrap();
+        let parsed_info = parse_dead_letter(&letter.headers).unwrap();
         let expected =
             DeadLetterInfo { position, group: "billing".into(), tries: 4, reason: "no such customer".into() };
-        assert_eq!(parsed, expected);
+        assert_eq!(parsed_info, expected);
         assert_eq!(parse_dead_letter(&letter.headers[..1]), None);
         assert_eq!(
-            parse_dead_letter(&[build_header(LANE_HEADER, "7/3/2"), build_header(OFFSET_HEADER, "1")]),
+            parse_dead_letter(&[
+                build_header(LANE_HEADER, "7/3/2"),
+                build_header(ORIGINAL_OFFSET_HEADER, "1")
+            ]),
             None
         );
     }

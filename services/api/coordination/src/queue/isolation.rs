@@ -10,27 +10,33 @@ use super::jobs::{EventPosition, Job, JobState};
 use super::{LeaseRequest, LeasedEvent, Queue};
 use crate::group::Now;
 
-/// Tries after which a job with an expired lease is suspected of crashing its worker. More than one, because most
-/// expiries are restarts and isolation costs throughput.
+/// The number of tries after which a job with an expired lease is suspected of crashing its worker, and is run alone.
+/// One try is not enough: most leases expire because a worker restarted, and running a job alone reduces throughput.
 const SUSPECT_AFTER_TRIES: u32 = 2;
-/// If the worker chosen to run a suspect job has not polled for this long, another worker is chosen.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// A job suspected of crashing workers is reserved for one worker. If that worker has not polled for this long, another
+/// worker is chosen.
+const CHOSEN_WORKER_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Queue {
-    pub(super) fn is_suspect(&self, job: &Job) -> bool {
-        let min_tries = SUSPECT_AFTER_TRIES.min(self.settings.max_tries.saturating_sub(1));
-        matches!(job.state, JobState::Expired { .. }) && u32::from(job.tries) >= min_tries
+    pub(super) fn is_crash_suspect(&self, job: &Job) -> bool {
+        let min_suspect_tries = SUSPECT_AFTER_TRIES.min(self.settings.max_tries.saturating_sub(1));
+        matches!(job.state, JobState::Expired { .. }) && u32::from(job.tries) >= min_suspect_tries
     }
 
-    /// Whether any job suspected of crashing workers is waiting or running. If so, some workers may be denied jobs that
-    /// others would get.
-    pub fn is_isolating(&self) -> bool {
+    /// Whether a job that is suspected of crashing workers is waiting or running. Such a job runs alone on its worker,
+    /// so that worker is denied other jobs.
+    pub fn is_isolating_crash_suspects(&self) -> bool {
         !self.crash_suspects.is_empty() || !self.isolated_workers.is_empty()
     }
 
-    /// Handles a lease request from a worker that is reserved for a job suspected of crashing workers. Returns that one
-    /// job, or no events. Returns `None` if the worker may lease ordinary jobs.
-    pub(super) fn lease_isolated(&mut self, request: &LeaseRequest, now: Now) -> Option<Vec<LeasedEvent>> {
+    /// Handles a lease request if the worker is reserved for a job that is suspected of crashing workers. Returns
+    /// either that single job or an empty list. Returns `None` if the worker is not reserved, and so may lease ordinary
+    /// jobs.
+    pub(super) fn lease_isolated_job(
+        &mut self,
+        request: &LeaseRequest,
+        now: Now,
+    ) -> Option<Vec<LeasedEvent>> {
         let jobs = &self.jobs;
         self.isolated_workers.retain(|_, (position, lease_id)| {
             jobs.get(position)
@@ -39,7 +45,7 @@ impl Queue {
         if self.isolated_workers.contains_key(&request.worker) {
             return Some(Vec::new());
         }
-        let position = self.next_suspect(request)?;
+        let position = self.pop_crash_suspect(request)?;
         if self.jobs.lease_count(&request.worker) == 0 {
             let leased = self.lease(position, None, None, request, now);
             self.isolated_workers.insert(request.worker.clone(), (position, leased.lease_id));
@@ -47,10 +53,10 @@ impl Queue {
             return Some(vec![leased]);
         }
         self.enqueue(position);
-        // A suspect job needs an idle worker. Under load none is idle, so withhold new jobs from one worker until it
-        // is.
+        // A job suspected of crashing workers must run alone on an idle worker. Under load no worker is idle, so
+        // withhold new jobs from one worker until that worker becomes idle.
         let is_another_draining = self.draining_worker.as_ref().is_some_and(|(worker, polled_at)| {
-            *worker != request.worker && now.instant < *polled_at + DRAIN_TIMEOUT
+            *worker != request.worker && now.instant < *polled_at + CHOSEN_WORKER_POLL_TIMEOUT
         });
         if is_another_draining {
             return None;
@@ -59,7 +65,7 @@ impl Queue {
         Some(Vec::new())
     }
 
-    fn next_suspect(&mut self, request: &LeaseRequest) -> Option<EventPosition> {
+    fn pop_crash_suspect(&mut self, request: &LeaseRequest) -> Option<EventPosition> {
         while let Some(position) = self.crash_suspects.pop(&request.lanes) {
             self.jobs.set_enqueued(&position, false);
             match self
@@ -67,7 +73,7 @@ impl Queue {
                 .get(&position)
                 .filter(|job| job.is_available() && self.is_first_for_key(position, job.key))
             {
-                Some(job) if self.is_suspect(&job) => return Some(position),
+                Some(job) if self.is_crash_suspect(&job) => return Some(position),
                 Some(_) => self.enqueue(position),
                 None => {}
             }

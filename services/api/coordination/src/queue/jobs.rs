@@ -1,7 +1,8 @@
 //! The table of a queue's jobs: events that are leased, delayed or waiting for a retry.
 //!
-//! Jobs are stored in pages, whose rows are reused, and a job keeps its slot until it is removed. A queue may have a
-//! million jobs, so entries are small and frequently requested counts are maintained incrementally.
+//! Jobs are stored in pages of slots, with one state row per page. A job keeps its slot until the job is removed, and
+//! the slot is then reused. A queue may have a million jobs, so entries are small and frequently requested counts are
+//! maintained incrementally.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,15 +18,16 @@ use super::string_pool::{StringId, StringPool};
 /// regions.
 const JOBS_PER_PAGE: usize = 16;
 /// Maximum number of job pages, because a page number takes two bytes in its row's key.
-const MAX_PAGES: usize = 1 << 16;
+const MAX_JOB_PAGES: usize = 1 << 16;
 /// Maximum number of jobs in one queue.
-pub const MAX_JOBS: usize = MAX_PAGES * JOBS_PER_PAGE;
+pub const MAX_JOBS: usize = MAX_JOB_PAGES * JOBS_PER_PAGE;
 
 /// Estimated memory used by one page of jobs.
-const PAGE_BYTES: usize = JOBS_PER_PAGE * SLOT_BYTES + 32;
+const PAGE_MEMORY_BYTES: usize = JOBS_PER_PAGE * SLOT_BYTES + 32;
 const SLOT_BYTES: usize = 64;
-/// Memory that a job uses outside its page: in the index, and in the timers or the retry list.
-const INDEX_BYTES_PER_JOB: usize = 88;
+/// The bytes of memory that a job uses in addition to its entry in a job page: its index entry, and its timer or retry
+/// list entry.
+const OVERHEAD_BYTES_PER_JOB: usize = 88;
 
 /// The lane and offset of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,7 +36,8 @@ pub struct EventPosition {
     pub offset: Offset,
 }
 
-/// The hash of an event's key. Colliding keys block each other, which is harmless.
+/// The hash of an event's key. Events whose keys have the same hash wait for each other as if they had the same key,
+/// which delays them but does not affect correctness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(NonZeroU64);
 
@@ -72,11 +75,13 @@ pub struct Job {
     pub key: Option<KeyHash>,
     /// Reason for the last failed try.
     pub reason: StringId,
-    /// Number of tries. Saturates above the highest value that the settings allow.
+    /// Number of times that the job has been leased. Saturates at `u16::MAX`, which exceeds any configurable limit on
+    /// tries.
     pub tries: u16,
-    /// Whether the job was redriven from a dead letter. Its lane already counts the event as settled.
+    /// Whether the job was redriven from the dead-letter queue. If so, the lane's progress already counts the event as
+    /// settled.
     pub is_redriven: bool,
-    /// Whether the job is in one of the lists from which workers lease.
+    /// Whether the job is listed as ready for a worker to lease.
     is_enqueued: bool,
 }
 
@@ -103,9 +108,9 @@ impl Job {
 
 /// The index of a job's slot, counted across all pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Slot(u32);
+struct JobSlot(u32);
 
-impl Slot {
+impl JobSlot {
     fn new(page: u16, index: usize) -> Self {
         Self((usize::from(page) * JOBS_PER_PAGE + index) as u32)
     }
@@ -130,7 +135,7 @@ type Page = [Option<JobEntry>; JOBS_PER_PAGE];
 /// Statistics of a worker that holds leases.
 #[derive(Clone, Copy, Debug, Default)]
 struct WorkerLoad {
-    leases: u32,
+    lease_count: u32,
     /// The highest number of leases that the worker has held at once since it last held none.
     peak_leases: u32,
     /// Time at which the worker last took or extended a lease.
@@ -141,8 +146,8 @@ struct WorkerLoad {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
     pub leased: u64,
-    pub delayed: u64,
-    /// Number of redriven jobs, excluding failed ones.
+    pub delayed_jobs: u64,
+    /// Number of jobs that were redriven from the dead-letter queue and have not failed again.
     pub redriven: u64,
 }
 
@@ -152,16 +157,16 @@ pub struct JobTable {
     pub clock: Clock,
     strings: StringPool,
     pages: BTreeMap<u16, Box<Page>>,
-    slots: BTreeMap<Lane, BTreeMap<Offset, Slot>>,
-    len: usize,
+    slots: BTreeMap<Lane, BTreeMap<Offset, JobSlot>>,
+    job_count: usize,
     /// Pages that have been used and have a free slot.
     pages_with_space: BTreeSet<u16>,
-    /// The lowest page number from which no page has ever been used.
+    /// No page with this number or a higher one has ever been used.
     first_unused_page: u32,
     /// Pages that must be written to the log.
     dirty_pages: BTreeSet<u16>,
     /// Deadlines of leases and delays.
-    timers: BTreeSet<(Tick, Slot)>,
+    timers: BTreeSet<(Tick, JobSlot)>,
     failed_jobs: BTreeSet<EventPosition>,
     workers: HashMap<StringId, WorkerLoad>,
     counts: JobCounts,
@@ -169,11 +174,11 @@ pub struct JobTable {
 
 impl JobTable {
     pub fn has_capacity(&self) -> bool {
-        self.len < MAX_JOBS
+        self.job_count < MAX_JOBS
     }
 
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.job_count == 0
     }
 
     pub fn get(&self, position: &EventPosition) -> Option<Job> {
@@ -185,8 +190,8 @@ impl JobTable {
         self.strings.get(text)
     }
 
-    /// Changes a job without marking its page as dirty.
-    pub fn update_in_memory<T>(
+    /// Changes a job in memory only. The page that stores the job is not marked as needing to be written.
+    pub fn update_without_marking_dirty<T>(
         &mut self,
         position: &EventPosition,
         change: impl FnOnce(&mut Job, &mut StringPool) -> T,
@@ -196,9 +201,9 @@ impl JobTable {
         let mut job = old_job;
         let result = change(&mut job, &mut self.strings);
         // Acquire the new strings before releasing the old ones, so that a string in both is not freed.
-        job.string_ids().into_iter().for_each(|text| self.strings.acquire(text));
+        job.string_ids().into_iter().for_each(|text| self.strings.add_reference(text));
         self.untrack(slot, *position, &old_job);
-        self.track(slot, *position, &job);
+        self.add_to_statistics(slot, *position, &job);
         old_job.string_ids().into_iter().for_each(|text| self.strings.release(text));
         if let Some(entry) = self.entry_mut(slot) {
             entry.job = job;
@@ -214,7 +219,7 @@ impl JobTable {
     ) -> Option<T> {
         let page = self.slot(position)?.page();
         self.dirty_pages.insert(page);
-        self.update_in_memory(position, change)
+        self.update_without_marking_dirty(position, change)
     }
 
     /// Adds a job that is not yet in the table. Returns `false` if the table is full.
@@ -227,7 +232,7 @@ impl JobTable {
         true
     }
 
-    /// Adds a stored job. Of two jobs with the same position, the one with the later lease wins.
+    /// Adds a job loaded from storage. If a job already has the same position, the job with the later lease is kept.
     pub fn restore(
         &mut self,
         page: u16,
@@ -243,11 +248,11 @@ impl JobTable {
             self.remove(&position);
         }
         self.put(page, position, job);
-        self.update_in_memory(&position, init);
+        self.update_without_marking_dirty(&position, init);
     }
 
-    /// Inserts a job into a page. A page is full only if the stored state is invalid. The job is then dropped, and its
-    /// event is read again from the stream.
+    /// Inserts a job into `page`. If the page is full, which happens only if the stored state is invalid, the job is
+    /// dropped and its event is read again from the stream.
     fn put(&mut self, page: u16, position: EventPosition, job: Job) {
         self.pages_with_space.extend((self.first_unused_page..=u32::from(page)).map(|page| page as u16));
         self.first_unused_page = self.first_unused_page.max(u32::from(page) + 1);
@@ -257,14 +262,15 @@ impl JobTable {
         if jobs.iter().all(Option::is_some) {
             self.pages_with_space.remove(&page);
         }
-        let slot = Slot::new(page, index);
+        let slot = JobSlot::new(page, index);
         self.slots.entry(position.lane).or_default().insert(position.offset, slot);
-        self.len += 1;
-        job.string_ids().into_iter().for_each(|text| self.strings.acquire(text));
-        self.track(slot, position, &job);
+        self.job_count += 1;
+        job.string_ids().into_iter().for_each(|text| self.strings.add_reference(text));
+        self.add_to_statistics(slot, position, &job);
     }
 
-    /// Removes a job. The string ids in the returned job may no longer be valid.
+    /// Removes a job and releases its strings from the string pool, so the string ids in the returned job may no longer
+    /// be valid.
     pub fn remove(&mut self, position: &EventPosition) -> Option<Job> {
         let slot = self.slot(position)?;
         let page = self.pages.get_mut(&slot.page())?;
@@ -275,7 +281,7 @@ impl JobTable {
         if let Some(offsets) = self.slots.get_mut(&position.lane) {
             offsets.remove(&position.offset);
         }
-        self.len -= 1;
+        self.job_count -= 1;
         self.pages_with_space.insert(slot.page());
         self.dirty_pages.insert(slot.page());
         self.untrack(slot, *position, &job);
@@ -283,36 +289,36 @@ impl JobTable {
         Some(job)
     }
 
-    fn slot(&self, position: &EventPosition) -> Option<Slot> {
+    fn slot(&self, position: &EventPosition) -> Option<JobSlot> {
         self.slots.get(&position.lane)?.get(&position.offset).copied()
     }
 
-    fn entry(&self, slot: Slot) -> Option<JobEntry> {
+    fn entry(&self, slot: JobSlot) -> Option<JobEntry> {
         self.pages.get(&slot.page())?[slot.index()]
     }
 
-    fn entry_mut(&mut self, slot: Slot) -> Option<&mut JobEntry> {
+    fn entry_mut(&mut self, slot: JobSlot) -> Option<&mut JobEntry> {
         self.pages.get_mut(&slot.page())?[slot.index()].as_mut()
     }
 
     /// Adds a job to the counts, timers and worker statistics.
-    fn track(&mut self, slot: Slot, position: EventPosition, job: &Job) {
+    fn add_to_statistics(&mut self, slot: JobSlot, position: EventPosition, job: &Job) {
         match job.state {
             JobState::Waiting | JobState::Expired { .. } => {}
             JobState::Leased { worker, until } => {
                 self.timers.insert((until, slot));
                 self.counts.leased += 1;
                 let load = self.workers.entry(worker).or_default();
-                let leases = load.leases + 1;
+                let lease_count = load.lease_count + 1;
                 *load = WorkerLoad {
-                    leases,
-                    peak_leases: load.peak_leases.max(leases),
+                    lease_count,
+                    peak_leases: load.peak_leases.max(lease_count),
                     last_seen: self.clock.now(),
                 };
             }
             JobState::Delayed { until } => {
                 self.timers.insert((until, slot));
-                self.counts.delayed += 1;
+                self.counts.delayed_jobs += 1;
             }
             JobState::Failed => {
                 self.failed_jobs.insert(position);
@@ -322,22 +328,22 @@ impl JobTable {
     }
 
     /// Removes a job from the counts, timers and worker statistics.
-    fn untrack(&mut self, slot: Slot, position: EventPosition, job: &Job) {
+    fn untrack(&mut self, slot: JobSlot, position: EventPosition, job: &Job) {
         match job.state {
             JobState::Waiting | JobState::Expired { .. } => {}
             JobState::Leased { worker, until } => {
                 self.timers.remove(&(until, slot));
                 self.counts.leased -= 1;
                 if let Entry::Occupied(mut load) = self.workers.entry(worker) {
-                    load.get_mut().leases -= 1;
-                    if load.get().leases == 0 {
+                    load.get_mut().lease_count -= 1;
+                    if load.get().lease_count == 0 {
                         load.remove();
                     }
                 }
             }
             JobState::Delayed { until } => {
                 self.timers.remove(&(until, slot));
-                self.counts.delayed -= 1;
+                self.counts.delayed_jobs -= 1;
             }
             JobState::Failed => {
                 self.failed_jobs.remove(&position);
@@ -367,9 +373,9 @@ impl JobTable {
         slots.filter_map(move |(offset, slot)| Some((*offset, self.entry(*slot)?.job)))
     }
 
-    /// Number of jobs that are leased to a worker.
+    /// Returns the number of jobs that are leased to `worker`.
     pub fn lease_count(&self, worker: &str) -> u32 {
-        self.strings.find(worker).and_then(|text| self.workers.get(&text)).map_or(0, |load| load.leases)
+        self.strings.find(worker).and_then(|text| self.workers.get(&text)).map_or(0, |load| load.lease_count)
     }
 
     /// Whether a leased job has shared its worker with other jobs.
@@ -392,12 +398,12 @@ impl JobTable {
     /// Iterates over the workers that hold leases, with each one's lease count and last activity.
     pub fn workers(&self) -> impl Iterator<Item = (&str, u32, Instant)> {
         self.workers.iter().filter_map(move |(worker, load)| {
-            Some((self.resolve_string(*worker), load.leases, self.clock.to_instant(load.last_seen)?))
+            Some((self.resolve_string(*worker), load.lease_count, self.clock.to_instant(load.last_seen)?))
         })
     }
 
     /// Returns a job whose lease or delay has expired.
-    pub fn next_due(&self) -> Option<EventPosition> {
+    pub fn next_due_job(&self) -> Option<EventPosition> {
         let (deadline, slot) = self.timers.first()?;
         if *deadline > self.clock.now() {
             return None;
@@ -417,7 +423,7 @@ impl JobTable {
     }
 
     /// Clears the `is_enqueued` flag of all jobs.
-    pub fn clear_enqueued(&mut self) {
+    pub fn clear_enqueued_flags(&mut self) {
         let entry = self.pages.values_mut().flat_map(|page| page.iter_mut().flatten());
         entry.for_each(|entry| entry.job.is_enqueued = false);
     }
@@ -425,8 +431,8 @@ impl JobTable {
     /// Takes the pages of jobs that have changed since the last call.
     pub fn take_dirty_pages(&mut self) -> Vec<(u16, Vec<(EventPosition, Job)>)> {
         let jobs_in_page = |page: u16| {
-            let entry = self.pages.get(&page).into_iter().flat_map(|page| page.iter().flatten());
-            entry.map(|entry| (entry.position, entry.job)).collect()
+            let page_entries = self.pages.get(&page).into_iter().flat_map(|page| page.iter().flatten());
+            page_entries.map(|page_entries| (page_entries.position, page_entries.job)).collect()
         };
         std::mem::take(&mut self.dirty_pages).into_iter().map(|page| (page, jobs_in_page(page))).collect()
     }
@@ -438,7 +444,9 @@ impl JobTable {
 
     /// Returns the table's estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.pages.len() * PAGE_BYTES + self.len * INDEX_BYTES_PER_JOB + self.strings.memory_bytes()
+        self.pages.len() * PAGE_MEMORY_BYTES
+            + self.job_count * OVERHEAD_BYTES_PER_JOB
+            + self.strings.memory_bytes()
     }
 }
 

@@ -8,11 +8,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::group::Now;
 
-fn position(offset: u64) -> EventPosition {
+fn position_at(offset: u64) -> EventPosition {
     EventPosition { lane: Lane::default(), offset: Offset(offset) }
 }
 
-fn job(lease_id: u64) -> Job {
+fn job_with_lease(lease_id: u64) -> Job {
     Job { lease_id, tries: 1, ..Job::new(None) }
 }
 
@@ -34,7 +34,7 @@ impl JobTable {
                     *leases_by_worker.entry(worker).or_default() += 1;
                 }
                 JobState::Delayed { until } => {
-                    counts.delayed += 1;
+                    counts.delayed_jobs += 1;
                     timers.insert((until, slot));
                 }
                 JobState::Failed => {
@@ -46,8 +46,8 @@ impl JobTable {
         }
         assert_eq!((self.counts, &self.timers, &self.failed_jobs), (counts, &timers, &failed));
         let tracked_leases: HashMap<StringId, u32> =
-            self.workers.iter().map(|(worker, load)| (*worker, load.leases)).collect();
-        assert_eq!((tracked_leases, self.len), (leases_by_worker, self.iter().count()));
+            self.workers.iter().map(|(worker, load)| (*worker, load.lease_count)).collect();
+        assert_eq!((tracked_leases, self.job_count), (leases_by_worker, self.iter().count()));
         let has_free_slot =
             |page: &u16| self.pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
         assert!(self.pages_with_space.iter().all(has_free_slot), "{:?}", self.pages_with_space);
@@ -57,57 +57,58 @@ impl JobTable {
 #[test]
 fn fills_pages_in_order_and_reuses_slots() {
     let mut jobs = JobTable::default();
-    (0..17).for_each(|offset| assert!(jobs.add(position(offset), job(offset))));
+    (0..17).for_each(|offset| assert!(jobs.add(position_at(offset), job_with_lease(offset))));
     assert_eq!(dirty_page_sizes(&mut jobs), [(0, 16), (1, 1)]);
     assert_eq!(dirty_page_sizes(&mut jobs), []);
-    jobs.update_in_memory(&position(1), |job, _| job.tries = 2).unwrap();
+    jobs.update_without_marking_dirty(&position_at(1), |job, _| job.tries = 2).unwrap();
     assert_eq!(dirty_page_sizes(&mut jobs), [], "this need not be kept");
-    jobs.update(&position(16), |job, _| job.tries = 2).unwrap();
-    assert_eq!(jobs.remove(&position(3)), Some(job(3)));
+    jobs.update(&position_at(16), |job, _| job.tries = 2).unwrap();
+    assert_eq!(jobs.remove(&position_at(3)), Some(job_with_lease(3)));
     assert_eq!(dirty_page_sizes(&mut jobs), [(0, 15), (1, 1)]);
-    assert!(jobs.add(position(70), job(70)));
+    assert!(jobs.add(position_at(70), job_with_lease(70)));
     assert_eq!(dirty_page_sizes(&mut jobs), [(0, 16)]);
-    jobs.remove(&position(16));
+    jobs.remove(&position_at(16));
     assert_eq!(dirty_page_sizes(&mut jobs), [(1, 0)], "a page without events is kept as such");
 }
 
 #[test]
 fn limits_job_count_and_memory() {
     let mut jobs = JobTable::default();
-    (0..MAX_JOBS as u64).for_each(|offset| assert!(jobs.add(position(offset), job(1))));
+    (0..MAX_JOBS as u64).for_each(|offset| assert!(jobs.add(position_at(offset), job_with_lease(1))));
     assert_eq!(MAX_JOBS, 1_048_576);
-    assert!(!jobs.has_capacity() && !jobs.add(position(MAX_JOBS as u64), job(1)));
+    assert!(!jobs.has_capacity() && !jobs.add(position_at(MAX_JOBS as u64), job_with_lease(1)));
     let bytes_per_job = jobs.memory_bytes() / MAX_JOBS;
     assert!(bytes_per_job <= 154, "{bytes_per_job} bytes each");
-    jobs.remove(&position(7));
-    assert!(jobs.has_capacity() && jobs.add(position(MAX_JOBS as u64), job(1)));
+    jobs.remove(&position_at(7));
+    assert!(jobs.has_capacity() && jobs.add(position_at(MAX_JOBS as u64), job_with_lease(1)));
 }
 
-/// Relies on undocumented details of the standard B-tree: a node has capacity for 11 entries and holds at least 5, and
-/// an inner node has at least 6 children.
+/// Checks that the estimated memory per job covers the actual size. The calculation relies on undocumented details of
+/// the standard B-tree: a node has capacity for 11 entries and holds at least 5, and an inner node has at least 6
+/// children.
 #[test]
 fn memory_estimate_covers_job_size() {
-    let btree_bytes = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
+    let btree_bytes_per_entry = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
     let slot_bytes = size_of::<Option<JobEntry>>();
     assert!(slot_bytes <= SLOT_BYTES, "{slot_bytes}");
-    let index_bytes =
-        btree_bytes(size_of::<Offset>() + size_of::<Slot>()) + btree_bytes(size_of::<(Tick, Slot)>());
-    assert!(index_bytes <= INDEX_BYTES_PER_JOB, "{index_bytes}");
+    let index_bytes = btree_bytes_per_entry(size_of::<Offset>() + size_of::<JobSlot>())
+        + btree_bytes_per_entry(size_of::<(Tick, JobSlot)>());
+    assert!(index_bytes <= OVERHEAD_BYTES_PER_JOB, "{index_bytes}");
 }
 
 #[test]
 fn restore_prefers_later_lease() {
     let mut jobs = JobTable::default();
-    jobs.restore(4, position(1), job(7), |_, _| {});
-    jobs.restore(5, position(1), job(6), |_, _| {});
-    assert_eq!(jobs.get(&position(1)), Some(job(7)));
-    jobs.restore(6, position(1), job(8), |_, _| {});
-    assert_eq!(jobs.get(&position(1)), Some(job(8)));
+    jobs.restore(4, position_at(1), job_with_lease(7), |_, _| {});
+    jobs.restore(5, position_at(1), job_with_lease(6), |_, _| {});
+    assert_eq!(jobs.get(&position_at(1)), Some(job_with_lease(7)));
+    jobs.restore(6, position_at(1), job_with_lease(8), |_, _| {});
+    assert_eq!(jobs.get(&position_at(1)), Some(job_with_lease(8)));
     assert_eq!(dirty_page_sizes(&mut jobs), [(4, 0), (5, 0), (6, 1)]);
-    assert!(jobs.add(position(2), job(9)));
+    assert!(jobs.add(position_at(2), job_with_lease(9)));
     assert_eq!(dirty_page_sizes(&mut jobs), [(0, 1)], "pages before it are used, too");
-    jobs.restore(65_535, position(3), job(1), |_, _| {});
-    assert!(jobs.has_capacity() && jobs.add(position(4), job(1)));
+    jobs.restore(65_535, position_at(3), job_with_lease(1), |_, _| {});
+    assert!(jobs.has_capacity() && jobs.add(position_at(4), job_with_lease(1)));
     jobs.check_invariants();
 }
 
@@ -117,7 +118,7 @@ proptest! {
         let (mut jobs, start) = (JobTable::default(), Instant::now());
         for (lease_id, (step, offset, variant)) in (1..).zip(steps) {
             let now = start + Duration::from_millis(lease_id);
-            jobs.clock.update(Now { instant: now, time: Timestamp(lease_id) });
+            jobs.clock.update(Now { instant: now, wall_time: Timestamp(lease_id) });
             let until = jobs.clock.to_tick(now + Duration::from_millis(variant));
             let name = format!("w{variant}");
             let build_job_state = |strings: &mut StringPool| match step {
@@ -127,7 +128,7 @@ proptest! {
                 4 => JobState::Failed,
                 _ => JobState::Waiting,
             };
-            let job_position = position(offset);
+            let job_position = position_at(offset);
             if step == 7 {
                 jobs.remove(&job_position);
             } else if jobs.get(&job_position).is_some() {
@@ -137,12 +138,12 @@ proptest! {
                 });
                 prop_assert_eq!(jobs.resolve_string(jobs.get(&job_position).unwrap().reason), name.as_str());
             } else {
-                jobs.add(job_position, Job { is_redriven: variant == 0, ..job(lease_id) });
+                jobs.add(job_position, Job { is_redriven: variant == 0, ..job_with_lease(lease_id) });
             }
             jobs.check_invariants();
         }
         for offset in 0..40 {
-            jobs.remove(&position(offset));
+            jobs.remove(&position_at(offset));
         }
         jobs.check_invariants();
         prop_assert_eq!(jobs.memory_bytes(), 0);

@@ -6,16 +6,17 @@ use std::collections::{HashMap, VecDeque};
 use super::jobs::{EventPosition, KeyHash};
 
 /// Estimated memory per event key, assuming the worst case of a half-full hash table.
-pub const KEY_ENTRY_BYTES: usize = 76;
-const BLOCKED_EVENT_BYTES: usize = 48;
+pub const MEMORY_PER_KEY_BYTES: usize = 76;
+const BLOCKED_EVENT_MEMORY_BYTES: usize = 48;
 
-/// The active event of each key, and the events that it blocks.
+/// Keeps events with the same key in order. For each key, tracks the one event that may be processed now and the events
+/// that wait behind it.
 #[derive(Debug, Default)]
 pub struct KeyOrder {
     /// The event of each key that may be processed now.
-    active_event: HashMap<KeyHash, EventPosition>,
+    active_event_by_key: HashMap<KeyHash, EventPosition>,
     /// For each key, the events that wait behind its active event. Keys without any have no entry.
-    blocked: HashMap<KeyHash, VecDeque<EventPosition>>,
+    blocked_by_key: HashMap<KeyHash, VecDeque<EventPosition>>,
     /// Total number of events in `blocked`.
     blocked_count: usize,
 }
@@ -23,11 +24,11 @@ pub struct KeyOrder {
 impl KeyOrder {
     /// Adds an event. Returns whether it is the first of its key.
     pub fn insert(&mut self, key: KeyHash, position: EventPosition) -> bool {
-        if let Entry::Vacant(entry) = self.active_event.entry(key) {
+        if let Entry::Vacant(entry) = self.active_event_by_key.entry(key) {
             entry.insert(position);
             return true;
         }
-        let positions = self.blocked.entry(key).or_default();
+        let positions = self.blocked_by_key.entry(key).or_default();
         // A redriven event goes before later offsets of its lane, but never displaces the key's active event.
         let mut insert_at = positions.len();
         for (index, other) in
@@ -45,10 +46,10 @@ impl KeyOrder {
 
     /// Removes an event. If it was the first of its key, returns the event that becomes first.
     pub fn remove(&mut self, key: KeyHash, position: EventPosition) -> Option<EventPosition> {
-        let was_first = self.active_event(key)? == position;
-        let Some(positions) = self.blocked.get_mut(&key) else {
+        let was_first = self.active_event_by_key(key)? == position;
+        let Some(positions) = self.blocked_by_key.get_mut(&key) else {
             if was_first {
-                self.active_event.remove(&key);
+                self.active_event_by_key.remove(&key);
             }
             return None;
         };
@@ -56,16 +57,16 @@ impl KeyOrder {
         let removed = positions.remove(index);
         self.blocked_count -= 1;
         if positions.is_empty() {
-            self.blocked.remove(&key);
+            self.blocked_by_key.remove(&key);
         }
         let next_event = removed.filter(|_| was_first)?;
-        self.active_event.insert(key, next_event);
+        self.active_event_by_key.insert(key, next_event);
         Some(next_event)
     }
 
     /// Returns the event of `key` that may be processed now.
-    pub fn active_event(&self, key: KeyHash) -> Option<EventPosition> {
-        self.active_event.get(&key).copied()
+    pub fn active_event_by_key(&self, key: KeyHash) -> Option<EventPosition> {
+        self.active_event_by_key.get(&key).copied()
     }
 
     /// Returns the number of events that wait for another event with the same key.
@@ -79,7 +80,8 @@ impl KeyOrder {
 
     /// Returns the estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.active_event.len() * KEY_ENTRY_BYTES + self.blocked_count * BLOCKED_EVENT_BYTES
+        self.active_event_by_key.len() * MEMORY_PER_KEY_BYTES
+            + self.blocked_count * BLOCKED_EVENT_MEMORY_BYTES
     }
 }
 
@@ -89,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    fn position(partition: u32, offset: u64) -> EventPosition {
+    fn event_position(partition: u32, offset: u64) -> EventPosition {
         EventPosition {
             lane: Lane { partition: Partition(partition), ..Lane::default() },
             offset: Offset(offset),
@@ -100,33 +102,41 @@ mod tests {
     fn releases_events_of_key_in_order() {
         let (mut keys, first_key, second_key) = (KeyOrder::default(), KeyHash::new(1), KeyHash::new(2));
         assert!(
-            keys.insert(first_key, position(0, 5)) && keys.insert(second_key, position(0, 6)),
+            keys.insert(first_key, event_position(0, 5)) && keys.insert(second_key, event_position(0, 6)),
             "keys are not in each other's way"
         );
         assert!(
-            !keys.insert(first_key, position(0, 9))
-                && !keys.insert(first_key, position(1, 2))
-                && !keys.insert(first_key, position(0, 7))
+            !keys.insert(first_key, event_position(0, 9))
+                && !keys.insert(first_key, event_position(1, 2))
+                && !keys.insert(first_key, event_position(0, 7))
         );
         assert_eq!(keys.blocked_count(), 3);
-        assert_eq!(keys.remove(first_key, position(0, 9)), None, "it was not its turn");
-        assert_eq!(keys.remove(first_key, position(0, 9)), None);
-        assert_eq!(keys.remove(first_key, position(0, 5)), Some(position(0, 7)), "in the order of the lane");
+        assert_eq!(keys.remove(first_key, event_position(0, 9)), None, "it was not its turn");
+        assert_eq!(keys.remove(first_key, event_position(0, 9)), None);
         assert_eq!(
-            (keys.active_event(first_key), keys.remove(first_key, position(0, 7))),
-            (Some(position(0, 7)), Some(position(1, 2)))
+            keys.remove(first_key, event_position(0, 5)),
+            Some(event_position(0, 7)),
+            "in the order of the lane"
         );
         assert_eq!(
-            (keys.remove(first_key, position(1, 2)), keys.active_event(first_key), keys.blocked_count()),
+            (keys.active_event_by_key(first_key), keys.remove(first_key, event_position(0, 7))),
+            (Some(event_position(0, 7)), Some(event_position(1, 2)))
+        );
+        assert_eq!(
+            (
+                keys.remove(first_key, event_position(1, 2)),
+                keys.active_event_by_key(first_key),
+                keys.blocked_count()
+            ),
             (None, None, 0)
         );
-        assert_eq!(keys.memory_bytes(), KEY_ENTRY_BYTES, "a key without events takes no memory");
+        assert_eq!(keys.memory_bytes(), MEMORY_PER_KEY_BYTES, "a key without events takes no memory");
     }
 
     #[test]
     fn memory_estimate_covers_key_size() {
         // A hash table has one control byte per entry. It doubles when 7/8 full, so it is at least 7/16 full.
         let entry_bytes = size_of::<KeyHash>() + size_of::<EventPosition>() + 1;
-        assert!(entry_bytes * 16 / 7 <= KEY_ENTRY_BYTES, "{entry_bytes}");
+        assert!(entry_bytes * 16 / 7 <= MEMORY_PER_KEY_BYTES, "{entry_bytes}");
     }
 }

@@ -6,53 +6,58 @@ use meridian_wire::v1;
 /// lane's progress.
 const MAX_LOSS_RANGES: usize = 32;
 
-/// Status of an offset in the loss record.
+/// Whether the event at an offset in [`LostEvents`] was certainly lost, or only possibly lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum LossCertainty {
     Certain,
-    /// The offset lies in a merged range, which also contains handled events.
+    /// The offset may have been lost. It lies in a range that was merged from several losses, and so also contains
+    /// handled events.
     Possible,
 }
 
 /// An exact count of lost offsets, and their ranges. Beyond [`MAX_LOSS_RANGES`] the oldest ranges are merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Losses {
+pub struct LostEvents {
     count: u64,
     /// Half-open offset ranges in ascending order.
-    ranges: Vec<(u64, u64)>,
+    offset_ranges: Vec<(u64, u64)>,
     is_first_range_merged: bool,
 }
 
-impl Losses {
+impl LostEvents {
     pub fn count(&self) -> u64 {
         self.count
     }
 
     pub fn add(&mut self, start_offset: u64, end_offset: u64) {
         self.count += end_offset - start_offset;
-        let index = self.ranges.partition_point(|(_, end)| *end < start_offset);
-        match self.ranges.get_mut(index) {
+        let index = self.offset_ranges.partition_point(|(_, end)| *end < start_offset);
+        match self.offset_ranges.get_mut(index) {
             Some(range) if range.0 <= end_offset => {
                 *range = (range.0.min(start_offset), range.1.max(end_offset))
             }
-            _ => self.ranges.insert(index, (start_offset, end_offset)),
+            _ => self.offset_ranges.insert(index, (start_offset, end_offset)),
         }
-        if self.ranges.len() > MAX_LOSS_RANGES {
-            self.ranges[0].1 = self.ranges.remove(1).1;
+        if self.offset_ranges.len() > MAX_LOSS_RANGES {
+            self.offset_ranges[0].1 = self.offset_ranges.remove(1).1;
             self.is_first_range_merged = true;
         }
     }
 
-    pub fn find(&self, offset: u64) -> Option<Loss> {
+    pub fn find(&self, offset: u64) -> Option<LossCertainty> {
         let index = self
-            .ranges
+            .offset_ranges
             .iter()
             .position(|(start_offset, end_offset)| (*start_offset..*end_offset).contains(&offset))?;
-        Some(if index == 0 && self.is_first_range_merged { Loss::Possible } else { Loss::Certain })
+        Some(if index == 0 && self.is_first_range_merged {
+            LossCertainty::Possible
+        } else {
+            LossCertainty::Certain
+        })
     }
 
     pub fn memory_bytes(&self) -> usize {
-        size_of_val(&self.ranges[..])
+        size_of_val(&self.offset_ranges[..])
     }
 
     /// Returns the stored form, or `None` if no event was lost.
@@ -60,7 +65,7 @@ impl Losses {
         (self.count > 0).then(|| v1::StoredLosses {
             count: self.count,
             ranges: self
-                .ranges
+                .offset_ranges
                 .iter()
                 .flat_map(|(start_offset, end_offset)| [*start_offset, *end_offset])
                 .collect(),
@@ -69,14 +74,14 @@ impl Losses {
     }
 
     pub fn from_stored(stored: &v1::StoredLosses) -> Self {
-        let ranges = stored
+        let offset_ranges = stored
             .ranges
             .as_chunks::<2>()
             .0
             .iter()
             .map(|[start_offset, end_offset]| (*start_offset, *end_offset))
             .collect();
-        Self { count: stored.count, ranges, is_first_range_merged: stored.merged }
+        Self { count: stored.count, offset_ranges, is_first_range_merged: stored.merged }
     }
 }
 
@@ -86,14 +91,25 @@ mod tests {
 
     #[test]
     fn count_stays_exact_when_ranges_merge() {
-        let mut losses = Losses::default();
+        let mut losses = LostEvents::default();
         losses.add(0, 2);
         losses.add(2, 3);
-        assert_eq!((losses.find(2), losses.find(3)), (Some(Loss::Certain), None));
+        assert_eq!((losses.find(2), losses.find(3)), (Some(LossCertainty::Certain), None));
         (1..=MAX_LOSS_RANGES as u64).for_each(|range| losses.add(range * 10, range * 10 + 1));
-        assert_eq!((losses.count(), losses.ranges.len()), (3 + MAX_LOSS_RANGES as u64, MAX_LOSS_RANGES));
+        assert_eq!(
+            (losses.count(), losses.offset_ranges.len()),
+            (3 + MAX_LOSS_RANGES as u64, MAX_LOSS_RANGES)
+        );
         let loss_statuses = [5, 10, 15, 20].map(|offset| losses.find(offset));
-        assert_eq!(loss_statuses, [Some(Loss::Possible), Some(Loss::Possible), None, Some(Loss::Certain)]);
-        assert_eq!(Losses::from_stored(&losses.to_stored().unwrap()), losses);
+        assert_eq!(
+            loss_statuses,
+            [
+                Some(LossCertainty::Possible),
+                Some(LossCertainty::Possible),
+                None,
+                Some(LossCertainty::Certain)
+            ]
+        );
+        assert_eq!(LostEvents::from_stored(&losses.to_stored().unwrap()), losses);
     }
 }

@@ -1,10 +1,13 @@
 //! Merges the lanes of a key-ordered queue by storage time (HLC).
 //!
-//! A key's events lie in several lanes after partitions were added, after a restore, or when it is published in several
-//! regions. So an event is admitted only when no other lane can hold an earlier one. A lane that is stalled, and not
-//! merely unread, holds back only the lanes that are expected to share its keys: those of its partition, or all if
-//! partitions were added. An origin that no worker requests holds back nothing: a share group need not subscribe to
-//! every region's topic.
+//! A key's events can be in several lanes: after partitions were added, after a restore, or when the key is published
+//! in several regions. An event is therefore admitted to the queue only when no other lane can hold an earlier event.
+//! There are two exceptions:
+//!
+//! - A lane that is stalled, rather than merely unread, holds back only the lanes that are expected to share its keys.
+//!   These are the lanes of the same partition, or all lanes if partitions were added.
+//! - The lanes of an origin that no worker requests hold back nothing, because a share group need not subscribe to
+//!   every region's topic.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -13,13 +16,16 @@ use std::time::Instant;
 use meridian_types::{Hlc, Lane, Offset};
 
 use super::lanes::LaneFilter;
-use super::{Admission, EventContent, Queue, READ_AHEAD_BYTES, READ_AHEAD_EVENTS, ReadAction, UntriedEvent};
+use super::{
+    EventContent, Queue, READ_AHEAD_BYTES, READ_AHEAD_EVENTS, ReadAction, TakeEventOutcome, UntriedEvent,
+};
 use crate::group::Now;
 
 impl Queue {
-    /// Records the end offsets of the lanes, and whether partitions were ever added. Call this before passing new
-    /// events to [`Queue::on_events`]. Look `ends` up after those events were stored, so that `ends` covers every
-    /// earlier event.
+    /// Records the end offsets of the lanes, and whether partitions were ever added to the stream.
+    ///
+    /// Call this before passing new events to [`Queue::on_events`]. `ends` must have been read after the new events
+    /// were stored, so that `ends` covers every earlier event.
     pub fn set_end_offsets(
         &mut self,
         ends: impl IntoIterator<Item = (Lane, Offset)>,
@@ -34,7 +40,7 @@ impl Queue {
     }
 
     /// Returns the earliest untried event whose key is not blocked.
-    pub(super) fn next_in_order(
+    pub(super) fn next_unblocked_event(
         &mut self,
         lanes: &LaneFilter,
         now: Now,
@@ -51,11 +57,15 @@ impl Queue {
                     // This lane may hold the earliest event, so wait until it has been read.
                     return None;
                 }
-                match if lanes.matches(lane) { self.admit(lane, now, next_at) } else { Admission::Stalled } {
-                    Admission::Ready(untried) => return Some(untried),
-                    Admission::Blocked => continue,
-                    Admission::Stalled if self.has_added_partitions => return None,
-                    Admission::Stalled => stalled_partitions.insert(lane.partition),
+                match if lanes.matches(lane) {
+                    self.admit(lane, now, next_at)
+                } else {
+                    TakeEventOutcome::Stalled
+                } {
+                    TakeEventOutcome::Ready(untried) => return Some(untried),
+                    TakeEventOutcome::Blocked => continue,
+                    TakeEventOutcome::Stalled if self.has_added_partitions => return None,
+                    TakeEventOutcome::Stalled => stalled_partitions.insert(lane.partition),
                 };
             }
             lower_bound = Bound::Excluded((hlc, lane));
@@ -88,7 +98,7 @@ impl Queue {
         let awaited_lane = runnable_lanes.first().copied().filter(|lane| !self.buffered_lanes.contains(lane));
         let needs_space = awaited_lane.is_some() || !blocked_lanes.is_disjoint(&self.buffered_lanes);
         let mut has_changed =
-            needs_space && self.is_buffer_full() && self.evict_latest_events(&blocked_lanes);
+            needs_space && self.is_buffer_full() && self.evict_newest_buffered_events(&blocked_lanes);
         if awaited_lane.is_some_and(|lane| self.paused_lanes.contains_key(&lane)) {
             self.resume_paused_lanes(&runnable_lanes);
             has_changed = true;
@@ -96,13 +106,14 @@ impl Queue {
         if has_changed { Some(ReadAction::Restart) } else { awaited_lane.map(|_| ReadAction::Continue) }
     }
 
-    /// Shrinks the read-ahead buffer to about half by evicting its latest batches, and pauses reading the affected
-    /// lanes. Returns whether any lane was newly paused.
-    fn evict_latest_events(&mut self, blocked_lanes: &BTreeSet<Lane>) -> bool {
+    /// Shrinks the read-ahead buffer to about half its limit by evicting the most recently stored batches, and pauses
+    /// reading their lanes. Returns whether any lane was newly paused.
+    fn evict_newest_buffered_events(&mut self, blocked_lanes: &BTreeSet<Lane>) -> bool {
         let mut buffered_events: Vec<(Hlc, Lane, usize)> = Vec::new();
         for &lane in self.buffered_lanes.difference(blocked_lanes) {
-            let buffer = self.lanes.get(&lane).into_iter().flat_map(|lane_state| &lane_state.buffer);
-            buffered_events.extend(buffer.map(|content| (content.hlc, lane, content.bytes())));
+            let buffer =
+                self.lanes.get(&lane).into_iter().flat_map(|lane_state| &lane_state.read_ahead_buffer);
+            buffered_events.extend(buffer.map(|content| (content.hlc, lane, content.memory_bytes())));
         }
         buffered_events.sort_unstable();
         let (mut last_retained, mut bytes) = (None, 0);
@@ -112,23 +123,27 @@ impl Queue {
                 break;
             }
         }
-        let mut has_paused = false;
+        let mut has_paused_lane = false;
         for lane in self.buffered_lanes.clone() {
             let Some(lane_state) = self.lanes.get(&lane) else { continue };
             let is_retained = |content: &EventContent| {
                 !blocked_lanes.contains(&lane) && Some((content.hlc, lane)) <= last_retained
             };
-            let keep_count = lane_state.buffer.partition_point(is_retained);
-            let Some(first_evicted) = lane_state.buffer.get(keep_count) else { continue };
-            let batch =
-                lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first_evicted.hlc);
-            has_paused |= self.paused_lanes.insert(lane, batch.map(EventContent::bytes).sum()).is_none();
+            let keep_count = lane_state.read_ahead_buffer.partition_point(is_retained);
+            let Some(first_evicted) = lane_state.read_ahead_buffer.get(keep_count) else { continue };
+            let batch = lane_state
+                .read_ahead_buffer
+                .range(keep_count..)
+                .take_while(|content| content.hlc == first_evicted.hlc);
+            has_paused_lane |=
+                self.paused_lanes.insert(lane, batch.map(EventContent::memory_bytes).sum()).is_none();
             self.rewind(lane, keep_count);
         }
-        has_paused
+        has_paused_lane
     }
 
-    /// Resumes the first paused lanes, until their next batches would fill the buffer.
+    /// Resumes paused lanes in the order of `runnable_lanes`, until the next batches of the resumed lanes total
+    /// `READ_AHEAD_BYTES`.
     fn resume_paused_lanes(&mut self, runnable_lanes: &[Lane]) {
         let mut resumed_bytes = 0;
         for lane in runnable_lanes.iter().filter(|lane| !self.buffered_lanes.contains(*lane)) {

@@ -1,18 +1,19 @@
-//! Tests the order of a key whose events lie in several lanes.
+//! Tests the order in which a queue leases events that share a key but are stored in different lanes.
 
 use super::*;
 
 /// Each lane's batches: their storage time, and their number of events.
-type Batches = Vec<Vec<(u64, u64)>>;
+type BatchesByLane = Vec<Vec<(u64, u64)>>;
 
-/// Simulates the reader and one worker. Returns the events' storage times in lease order, and the peak buffer size.
-fn lease_all_events(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
+/// Simulates the queue's reader and one worker. Returns the time at which each event was stored, in the order of
+/// leasing, and the peak number of buffered events.
+fn lease_all_events(lanes: &BatchesByLane, batches_per_read: usize) -> (Vec<u64>, usize) {
     let (mut queue, now) = (queue(true), time_at(Instant::now(), 0));
     let end_offset_of = |batches: &Vec<(u64, u64)>| Offset(batches.iter().map(|(_, events)| events).sum());
     queue.set_end_offsets((0..).map(lane).zip(lanes.iter().map(end_offset_of)), true);
     let (mut cursor, mut lease_order, mut peak_buffered_events) = (queue.read_cursor(), Vec::new(), 0);
     for partition in (0..lanes.len()).cycle().take(2_000) {
-        match queue.read_action(now) {
+        match queue.next_read_action(now) {
             ReadAction::Restart => cursor = queue.read_cursor(),
             ReadAction::Pause => {}
             ReadAction::Continue => {
@@ -36,7 +37,7 @@ fn lease_all_events(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usiz
         peak_buffered_events = peak_buffered_events.max(queue.buffer_usage.events);
         while let Some(leased) = lease_events(&mut queue, 1, now).pop() {
             lease_order.push(leased.content.unwrap().hlc.0);
-            queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
+            queue.settle(leased.position, leased.lease_id, JobOutcome::Done, now).unwrap();
         }
     }
     (lease_order, peak_buffered_events)
@@ -44,10 +45,11 @@ fn lease_all_events(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usiz
 
 #[test]
 fn merges_large_backlog_by_storage_time() {
-    let interleaved: Batches =
+    let interleaved_batches: BatchesByLane =
         (0..6).map(|lane| (0..200).map(|at| (at * 6 + lane + 1, 10)).collect()).collect();
-    let oldest_last: Batches = (0..6).map(|lane| vec![(20 - lane, 1_500), (40 - lane, 500)]).collect();
-    for (lanes, batches_per_read) in [(interleaved, 150), (oldest_last, 1)] {
+    let oldest_in_last_lane: BatchesByLane =
+        (0..6).map(|lane| vec![(20 - lane, 1_500), (40 - lane, 500)]).collect();
+    for (lanes, batches_per_read) in [(interleaved_batches, 150), (oldest_in_last_lane, 1)] {
         let (lease_order, peak_buffered_events) = lease_all_events(&lanes, batches_per_read);
         assert!(lease_order.is_sorted());
         assert_eq!(lease_order.len(), 12_000);
@@ -62,7 +64,7 @@ fn event_waits_until_earlier_lanes_are_read_or_lost() {
     queue.on_events(lane(1), Hlc(9), vec![event(0, "k")], now);
     assert_eq!(lease_events(&mut queue, 1, now), []);
     queue.on_gap(lane(0), Offset(5));
-    assert_eq!(positions(&lease_events(&mut queue, 1, now)), [(1, 0)]);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 1, now)), [(1, 0)]);
 }
 
 #[test]
@@ -76,7 +78,7 @@ fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
         }
         let lanes = LaneFilter([other_origin_lane, lane(1)].into());
         assert_eq!(
-            positions(&queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 9) }, now).0),
+            leased_positions(&queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 9) }, now).0),
             expected
         );
     }
@@ -97,7 +99,13 @@ fn unrequested_origin_blocks_nothing() {
         [],
         "another worker may be about to ask for it"
     );
-    assert_eq!(positions(&queue.lease_events(&local_request, time_at(start, 1_000)).0), [(0, 0), (1, 0)]);
-    let remaining = lease_events(&mut queue, 9, time_at(start, 1_000));
-    assert_eq!(remaining.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(), [other_region_lane]);
+    assert_eq!(
+        leased_positions(&queue.lease_events(&local_request, time_at(start, 1_000)).0),
+        [(0, 0), (1, 0)]
+    );
+    let remaining_events = lease_events(&mut queue, 9, time_at(start, 1_000));
+    assert_eq!(
+        remaining_events.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(),
+        [other_region_lane]
+    );
 }

@@ -1,11 +1,12 @@
 //! The coordinator's state machine for a work queue: it buffers events from the stream, leases them to workers and
 //! applies the outcomes.
 //!
-//! Changes must be written to the log before workers are notified. An event is never leased to two workers at once,
-//! lost, or leased again once done. With key ordering, the events of a key are leased one at a time, in storage order.
+//! Changes must be written to the log before workers are notified. An event is never lost, never leased to two workers
+//! at once, and never leased again once done. With key ordering, the events of a key are leased one at a time, in
+//! storage order.
 //!
-//! Events that were never tried are not stored, but read again from the stream. Only a read-ahead buffer of them is in
-//! memory.
+//! The queue stores no state for an event that has never been leased, and reads such events from the stream again when
+//! needed. Only a read-ahead buffer of these events is in memory.
 
 mod arrival_times;
 mod clock;
@@ -50,26 +51,27 @@ const READ_AHEAD_BYTES: usize = 1 << 20;
 /// Maximum number of events that wait for an earlier event with the same key.
 const MAX_BLOCKED_EVENTS: usize = 65_536;
 /// Maximum bytes of blocked events kept in memory. The rest are reread from the stream when unblocked.
-const MAX_BLOCKED_BYTES: usize = 4 << 20;
+const MAX_BLOCKED_EVENT_BYTES: usize = 4 << 20;
 /// Assumed size of an event whose content is not in memory.
 const ESTIMATED_EVENT_BYTES: usize = 16 * 1024;
 /// Memory that an event uses in addition to its key, value and headers.
 const EVENT_OVERHEAD_BYTES: usize = 200;
-/// If the read-ahead buffer is full, a lane whose next event is delayed for longer than this is evicted and read again
-/// later.
+/// When the read-ahead buffer is full, a lane whose next event is delayed for longer than this has its events evicted
+/// from the buffer. The lane is read again later.
 const LONG_DELAY_THRESHOLD: Duration = Duration::from_secs(5);
-/// An evicted lane is read again this long before its next event is due.
+/// If a lane's events were evicted from the read-ahead buffer, the lane is read again this long before its next event
+/// is due.
 const PREFETCH_LEAD_TIME: Duration = Duration::from_secs(2);
-/// Lease ids hold the queue's term (its ownership generation) modulo this number, so that consecutive terms never share
-/// an id. Must be a power of two.
+/// Each lease id includes the queue's term (its ownership generation) modulo this number, so that leases from
+/// consecutive terms never have the same id. Must be a power of two.
 const LEASE_TERM_MODULUS: u64 = 16;
 /// Failure reasons are truncated to this length.
-const MAX_REASON_BYTES: usize = 500;
+const MAX_FAILURE_REASON_BYTES: usize = 500;
 /// Estimated memory used by the state of one lane.
 const LANE_OVERHEAD_BYTES: usize = 500;
-const BLOCKED_ENTRY_BYTES: usize = 160;
+const BLOCKED_EVENT_OVERHEAD_BYTES: usize = 160;
 /// Estimated memory of one entry in `Queue::redriven_from`, which tracks the dead letters that were queued again.
-const REDRIVEN_ENTRY_BYTES: usize = 80;
+const REDRIVEN_ENTRY_MEMORY_BYTES: usize = 80;
 
 /// An event and the HLC at which it was stored.
 #[derive(Clone, Debug, PartialEq)]
@@ -79,14 +81,14 @@ pub struct EventContent {
 }
 
 impl EventContent {
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let optional_len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-        let headers =
+        let header_sizes =
             self.event.headers.iter().map(|header| header.key.len() + optional_len(&header.value) + 64);
         EVENT_OVERHEAD_BYTES
             + optional_len(&self.event.key)
             + optional_len(&self.event.value)
-            + headers.sum::<usize>()
+            + header_sizes.sum::<usize>()
     }
 }
 
@@ -128,11 +130,12 @@ pub struct LeasedEvent {
 
 /// A worker's report on a leased event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum JobOutcome {
     Done,
     /// Extends the lease to this long from now.
     Extend(Duration),
-    /// Retries the event after `delay`, or after the configured backoff. If `untried` is set, this try does not count.
+    /// Retries the event after `delay`, or after the configured backoff if `delay` is `None`. If `untried` is set, this
+    /// delivery does not count towards the queue's maximum number of tries.
     Retry {
         delay: Option<Duration>,
         reason: String,
@@ -167,11 +170,12 @@ struct BlockedEvent {
 type UntriedEvent = (EventPosition, Option<KeyHash>, Option<EventContent>);
 
 /// The result of trying to take a lane's next event from the read-ahead buffer for leasing.
-enum Admission {
+enum TakeEventOutcome {
     Ready(UntriedEvent),
     /// The event now waits for an earlier event with the same key.
     Blocked,
-    /// The event stays in the buffer, or the buffer is empty.
+    /// No event can be taken now: the buffer is empty, or its next event must stay there, for example until its
+    /// delivery delay ends.
     Stalled,
 }
 
@@ -181,16 +185,16 @@ struct LaneState {
     progress: LaneProgress,
     /// The next offset expected from the reader.
     next_read_offset: Offset,
-    buffer: VecDeque<EventContent>,
-    /// When the delivery delay started for each event that has not been leased yet.
+    read_ahead_buffer: VecDeque<EventContent>,
+    /// The time at which each unleased event started to wait for the queue's delivery delay.
     arrivals: ArrivalTimes,
     /// The highest end offset known for the lane.
     known_end_offset: Offset,
     /// Lower bound of the storage time of the events from `next_read_offset` on.
     min_unread_hlc: Hlc,
-    /// The HLC under which the lane is listed in `Queue::pending_lanes`, if it is listed.
-    pending_hlc: Option<Hlc>,
-    /// The first offset that this region still stores. See [`Queue::set_retained`].
+    /// The HLC that is this lane's sort key in `Queue::pending_lanes`. `None` if the lane is not in that collection.
+    pending_lanes_hlc: Option<Hlc>,
+    /// The lane's first offset that is still retained, as recorded by [`Queue::set_first_retained_offsets`].
     first_retained_offset: Offset,
     first_untrimmed_offset: Offset,
 }
@@ -215,21 +219,21 @@ pub struct Queue {
     /// The group's term (its ownership generation). Stored rows of other terms are ignored.
     pub term: u64,
     /// The start position of each lane.
-    start: Cursor,
+    start_cursor: Cursor,
     lanes: BTreeMap<Lane, LaneState>,
     /// Memory that the lanes use to track settled events.
     settled_bytes: usize,
     /// Lanes with events in their read-ahead buffer.
     buffered_lanes: BTreeSet<Lane>,
-    /// Round-robin position among the lanes.
+    /// The lane that was served last, so that lanes are served in round-robin order.
     last_served_lane: Lane,
     /// Lanes whose reading is suspended to leave buffer space for other lanes, each with the time at which its next
     /// event started waiting.
     stalled_lanes: BTreeMap<Lane, Instant>,
     /// Lanes that have buffered or unread events, ordered by a lower bound of their next event's storage time.
     pending_lanes: BTreeSet<(Hlc, Lane)>,
-    /// Lanes whose reading is paused until the earlier events of other lanes have been taken, each with the size of its
-    /// next batch.
+    /// The size of the next batch of each paused lane. Reading of a lane is paused until earlier events in other lanes
+    /// have been taken.
     paused_lanes: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_added_partitions: bool,
@@ -237,22 +241,22 @@ pub struct Queue {
     /// The worker that polled last, and the time of that poll.
     last_poll: Option<(Arc<str>, Instant)>,
     /// When a worker last polled or settled, or a job's last lease expired.
-    last_active: Option<Instant>,
+    last_active_at: Option<Instant>,
     buffer_usage: BufferUsage,
     jobs: JobTable,
     blocked_events: BTreeMap<EventPosition, BlockedEvent>,
     blocked_bytes: usize,
     key_order: KeyOrder,
     /// Jobs that are ready for another try, which are leased before any untried event. Entries may be stale.
-    retries: ReadyList,
-    /// Formerly blocked events, which are leased once the job table has capacity. Entries may be stale.
+    jobs_to_retry: ReadyList,
+    /// Events that are no longer blocked, and will be leased once the job table has capacity. Entries may be stale.
     unblocked_events: ReadyList,
     /// Jobs suspected of crashing their worker. Each waits for a worker that has no other jobs.
     crash_suspects: ReadyList,
     /// Workers that are running a job suspected of crashing workers, each with that job's position and lease id.
     isolated_workers: BTreeMap<Arc<str>, (EventPosition, u64)>,
-    /// The worker that gets no new jobs, so that it can run a suspected crashing job alone, and the time of its last
-    /// poll.
+    /// The worker that is being drained, and the time of its last poll. The worker gets no new jobs, so that it can
+    /// then run, on its own, a job that is suspected of crashing workers.
     draining_worker: Option<(Arc<str>, Instant)>,
     dead_letters: DeadLetters,
     /// For each redriven job, the position of its copy in the dead-letter stream.
@@ -264,11 +268,11 @@ pub struct Queue {
 
 impl Queue {
     /// Creates an empty queue that reads from `start`.
-    pub fn new(settings: Settings, term: u64, start: Cursor) -> Self {
+    pub fn new(settings: Settings, term: u64, start_cursor: Cursor) -> Self {
         Self {
             settings,
             term,
-            start,
+            start_cursor,
             lanes: BTreeMap::new(),
             settled_bytes: 0,
             buffered_lanes: BTreeSet::new(),
@@ -279,13 +283,13 @@ impl Queue {
             has_added_partitions: false,
             lane_demand: LaneDemand::default(),
             last_poll: None,
-            last_active: None,
+            last_active_at: None,
             buffer_usage: BufferUsage::default(),
             jobs: JobTable::default(),
             blocked_events: BTreeMap::new(),
             blocked_bytes: 0,
             key_order: KeyOrder::default(),
-            retries: ReadyList::default(),
+            jobs_to_retry: ReadyList::default(),
             unblocked_events: ReadyList::default(),
             crash_suspects: ReadyList::default(),
             isolated_workers: BTreeMap::new(),
@@ -297,7 +301,7 @@ impl Queue {
         }
     }
 
-    /// Returns a queue with the same settings and dead letters that reads from `start`.
+    /// Returns a new queue that reads from `start`, and keeps this queue's settings and dead letters.
     pub fn reset_to(&self, term: u64, start: Cursor) -> Self {
         let mut dead_letters = DeadLetters { is_dirty: true, last_batch: None, ..self.dead_letters.clone() };
         let previous_cursor = self.cursor();
@@ -314,15 +318,21 @@ impl Queue {
         let ordering_changed = settings.ordered_by_key != self.settings.ordered_by_key;
         self.settings = settings;
         if ordering_changed {
-            self.rebuild_order();
+            self.rebuild_lease_order();
         }
     }
 
-    /// Buffers events of a lane, given in stream order. Each must have been passed to [`detach_buffers`].
+    /// Buffers a lane's `events`, which must be in offset order. Each event must first have been passed to
+    /// [`detach_buffers`].
     pub fn on_events(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: Now) {
         if let Some(last_event) = events.last() {
-            let delay = self.settings.delivery_delay;
-            self.lane_state_mut(lane).arrivals.record(Offset(last_event.offset).plus(1), hlc, delay, now);
+            let delivery_delay = self.settings.delivery_delay;
+            self.lane_state_mut(lane).arrivals.record(
+                Offset(last_event.offset).plus(1),
+                hlc,
+                delivery_delay,
+                now,
+            );
         }
         if self.is_suspended(lane) {
             return;
@@ -338,18 +348,19 @@ impl Queue {
             lane_state.progress.mark_skipped(lane_state.next_read_offset, offset);
             (lane_state.next_read_offset, lane_state.min_unread_hlc) = (offset.plus(1), hlc);
             let position = EventPosition { lane, offset };
-            let is_known = self.jobs.get(&position).is_some() || self.blocked_events.contains_key(&position);
-            if is_known || lane_state.progress.is_settled(offset) {
+            let is_already_tracked =
+                self.jobs.get(&position).is_some() || self.blocked_events.contains_key(&position);
+            if is_already_tracked || lane_state.progress.is_settled(offset) {
                 continue;
             }
             let content = EventContent { hlc, event };
             self.buffer_usage.events += 1;
-            self.buffer_usage.bytes += content.bytes();
-            lane_state.buffer.push_back(content);
+            self.buffer_usage.bytes += content.memory_bytes();
+            lane_state.read_ahead_buffer.push_back(content);
             self.buffered_lanes.insert(lane);
         }
         self.settled_bytes = self.settled_bytes + lane_state.progress.memory_bytes() - bytes_before;
-        self.reindex(lane);
+        self.update_lane_indexes(lane);
     }
 
     /// Advances a lane's read position to `next`, over offsets that hold only transaction markers and aborted events.
@@ -363,7 +374,7 @@ impl Queue {
         });
     }
 
-    /// Whether incoming events of a lane are currently ignored.
+    /// Whether a lane is stalled or paused, in which case the queue ignores the lane's incoming events.
     fn is_suspended(&self, lane: Lane) -> bool {
         self.stalled_lanes.contains_key(&lane) || self.paused_lanes.contains_key(&lane)
     }
@@ -371,7 +382,7 @@ impl Queue {
     /// Returns a lane's state. A new lane is created at the queue's start position.
     fn lane_state_mut(&mut self, lane: Lane) -> &mut LaneState {
         let new_lane_state =
-            || LaneState::new(LaneProgress::new(self.start.next(lane.origin, lane.partition)));
+            || LaneState::new(LaneProgress::new(self.start_cursor.next(lane.origin, lane.partition)));
         self.lanes.entry(lane).or_insert_with(new_lane_state)
     }
 
@@ -382,19 +393,21 @@ impl Queue {
         change(lane_state);
         let bytes_after = lane_state.progress.memory_bytes();
         self.settled_bytes = self.settled_bytes + bytes_after - bytes_before;
-        self.reindex(lane);
+        self.update_lane_indexes(lane);
     }
 
-    /// Updates `pending_lanes` and `dirty_lanes` after a lane has changed.
-    fn reindex(&mut self, lane: Lane) {
+    /// Updates the lane's entries in `pending_lanes` and `dirty_lanes` to match its state. Call this after each change
+    /// to the lane.
+    fn update_lane_indexes(&mut self, lane: Lane) {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
         if lane_state.progress.is_dirty() {
             self.dirty_lanes.insert(lane);
         }
-        let unread_hlc =
+        let min_unread_hlc =
             (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.min_unread_hlc);
-        let pending_hlc = lane_state.buffer.front().map(|first_event| first_event.hlc).or(unread_hlc);
-        let previous_hlc = std::mem::replace(&mut lane_state.pending_hlc, pending_hlc);
+        let pending_hlc =
+            lane_state.read_ahead_buffer.front().map(|first_event| first_event.hlc).or(min_unread_hlc);
+        let previous_hlc = std::mem::replace(&mut lane_state.pending_lanes_hlc, pending_hlc);
         if previous_hlc != pending_hlc {
             if let Some(hlc) = previous_hlc {
                 self.pending_lanes.remove(&(hlc, lane));
@@ -403,22 +416,23 @@ impl Queue {
         }
     }
 
-    /// Drops a lane's buffered events after the first `keep_count`. They are read again.
+    /// Drops a lane's buffered events after the first `keep_count`, and moves the read position back so that the
+    /// dropped events are read again.
     fn rewind(&mut self, lane: Lane, keep_count: usize) {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
-        let dropped_events = lane_state.buffer.split_off(keep_count);
-        lane_state.buffer.shrink_to_fit();
+        let dropped_events = lane_state.read_ahead_buffer.split_off(keep_count);
+        lane_state.read_ahead_buffer.shrink_to_fit();
         if let Some(first_event) = dropped_events.front() {
             lane_state.known_end_offset = lane_state.known_end_offset.max(lane_state.next_read_offset);
             (lane_state.next_read_offset, lane_state.min_unread_hlc) =
                 (Offset(first_event.event.offset), first_event.hlc);
         }
         self.buffer_usage.events -= dropped_events.len();
-        self.buffer_usage.bytes -= dropped_events.iter().map(EventContent::bytes).sum::<usize>();
+        self.buffer_usage.bytes -= dropped_events.iter().map(EventContent::memory_bytes).sum::<usize>();
         if keep_count == 0 {
             self.buffered_lanes.remove(&lane);
         }
-        self.reindex(lane);
+        self.update_lane_indexes(lane);
     }
 
     /// Drops the read-ahead buffers of an idle queue. The events are read again when needed.
@@ -434,28 +448,32 @@ impl Queue {
         let index_bytes = self.jobs.memory_bytes()
             + self.key_order.memory_bytes()
             + self.lanes.len() * (LANE_OVERHEAD_BYTES + arrival_span_bytes);
-        let event_bytes =
-            self.buffer_usage.bytes + self.blocked_events.len() * BLOCKED_ENTRY_BYTES + self.blocked_bytes;
-        index_bytes + event_bytes + self.settled_bytes + self.redriven_from.len() * REDRIVEN_ENTRY_BYTES
+        let event_bytes = self.buffer_usage.bytes
+            + self.blocked_events.len() * BLOCKED_EVENT_OVERHEAD_BYTES
+            + self.blocked_bytes;
+        index_bytes
+            + event_bytes
+            + self.settled_bytes
+            + self.redriven_from.len() * REDRIVEN_ENTRY_MEMORY_BYTES
     }
 
     /// Returns the position from which to continue reading the stream.
     pub fn read_cursor(&self) -> Cursor {
-        let mut cursor = self.start.clone();
+        let mut cursor = self.start_cursor.clone();
         for (lane, lane_state) in &self.lanes {
             // Start a paused lane at its end, because events read from it would be discarded.
-            let next = if self.paused_lanes.contains_key(lane) {
+            let next_offset = if self.paused_lanes.contains_key(lane) {
                 lane_state.known_end_offset
             } else {
                 lane_state.next_read_offset
             };
-            cursor.set(lane.origin, lane.partition, next);
+            cursor.set(lane.origin, lane.partition, next_offset);
         }
         cursor
     }
 
     /// Suspends and resumes lanes as needed, and returns the reader's next action.
-    pub fn read_action(&mut self, now: Now) -> ReadAction {
+    pub fn next_read_action(&mut self, now: Now) -> ReadAction {
         let can_resume = |(lane, since): &(&Lane, &Instant)| {
             let lane_state = self.lanes.get(*lane);
             **since + self.settings.delivery_delay <= now.instant + PREFETCH_LEAD_TIME
@@ -487,45 +505,49 @@ impl Queue {
         self.buffer_usage.events >= READ_AHEAD_EVENTS || self.buffer_usage.bytes >= READ_AHEAD_BYTES
     }
 
-    /// Returns the time since which a lane's next buffered event has waited, if it cannot be leased soon or no worker
-    /// requests its lane.
+    /// Returns when a lane's next buffered event started waiting, if the lane is stalled. A lane is stalled if that
+    /// event cannot be leased soon, or if no worker requests the lane.
     fn stalled_since(&self, lane: Lane, now: Now) -> Option<Instant> {
         let lane_state = self.lanes.get(&lane)?;
-        let first_event = lane_state.buffer.front()?;
+        let first_event = lane_state.read_ahead_buffer.front()?;
         let offset = Offset(first_event.event.offset);
         let key = key_hash(first_event.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
-        let is_blocked = key.is_some_and(|key| self.key_order.active_event(key).is_some());
+        let is_blocked = key.is_some_and(|key| self.key_order.active_event_by_key(key).is_some());
         let is_at_capacity = !lane_state.progress.is_in_bitmap_range(offset)
             || is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS;
         let waiting_since = lane_state.arrivals.waiting_since(offset, first_event.hlc, now);
-        let is_delayed = waiting_since + self.settings.delivery_delay > now.instant + LONG_DELAY_THRESHOLD;
-        (is_at_capacity || is_delayed || !self.lane_demand.is_requested(lane)).then_some(waiting_since)
+        let has_long_delay =
+            waiting_since + self.settings.delivery_delay > now.instant + LONG_DELAY_THRESHOLD;
+        (is_at_capacity || has_long_delay || !self.lane_demand.is_requested(lane)).then_some(waiting_since)
     }
 
     /// Leases events to a worker. Also returns the time at which more may become available, if known.
     pub fn lease_events(&mut self, request: &LeaseRequest, now: Now) -> (Vec<LeasedEvent>, Option<Instant>) {
         self.tick(now);
-        self.lane_demand.record(&request.lanes, |lane| self.lanes.contains_key(lane), now.instant);
+        self.lane_demand.record_request(&request.lanes, |lane| self.lanes.contains_key(lane), now.instant);
         self.last_poll = Some((request.worker.clone(), now.instant));
-        self.last_active = Some(now.instant);
-        if let Some(leased) = self.lease_isolated(request, now) {
+        self.last_active_at = Some(now.instant);
+        if let Some(leased) = self.lease_isolated_job(request, now) {
             return (leased, self.jobs.next_timer());
         }
         let (mut leased, mut bytes, mut next_due_at) = (Vec::new(), 0, None);
         while leased.len() < request.max_events && bytes < request.max_bytes {
-            let candidate = match self.next_available(&request.lanes) {
+            let candidate = match self.next_available_event(&request.lanes) {
                 Some(position) => {
-                    let blocked = self.blocked_events.remove(&position);
-                    let key = blocked.as_ref().map(|blocked| blocked.key);
-                    let content = blocked.and_then(|blocked| blocked.content).map(|content| *content);
-                    self.blocked_bytes -= content.as_ref().map_or(0, EventContent::bytes);
+                    let blocked_event = self.blocked_events.remove(&position);
+                    let key = blocked_event.as_ref().map(|blocked_event| blocked_event.key);
+                    let content =
+                        blocked_event.and_then(|blocked_event| blocked_event.content).map(|content| *content);
+                    self.blocked_bytes -= content.as_ref().map_or(0, EventContent::memory_bytes);
                     Some((position, key, content))
                 }
-                None if self.jobs.has_capacity() => self.next_untried(&request.lanes, now, &mut next_due_at),
+                None if self.jobs.has_capacity() => {
+                    self.next_untried_event(&request.lanes, now, &mut next_due_at)
+                }
                 None => None,
             };
             let Some((position, key, content)) = candidate else { break };
-            bytes += content.as_ref().map_or(ESTIMATED_EVENT_BYTES, EventContent::bytes);
+            bytes += content.as_ref().map_or(ESTIMATED_EVENT_BYTES, EventContent::memory_bytes);
             leased.push(self.lease(position, key, content, request, now));
         }
         (leased, [next_due_at, self.jobs.next_timer()].into_iter().flatten().min())
@@ -541,7 +563,7 @@ impl Queue {
     ) -> LeasedEvent {
         // Put the queue's term (ownership generation) in the low bits of the lease id, so that consecutive terms never
         // share an id, even if the clock goes back.
-        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0
+        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.wall_time).0
             | (self.term % LEASE_TERM_MODULUS);
         let (lease_id, expires_at) = (
             self.last_lease_id,
@@ -561,8 +583,8 @@ impl Queue {
 
     /// Returns the next job to retry, or else the next unblocked event. Retries are returned even if the job table is
     /// full, because the queue would otherwise deadlock.
-    fn next_available(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
-        while let Some(position) = self.retries.pop(lanes) {
+    fn next_available_event(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
+        while let Some(position) = self.jobs_to_retry.pop(lanes) {
             self.jobs.set_enqueued(&position, false);
             let job = self.jobs.get(&position).filter(Job::is_available);
             if job.is_some_and(|job| self.is_first_for_key(position, job.key)) {
@@ -572,8 +594,10 @@ impl Queue {
         while self.jobs.has_capacity()
             && let Some(position) = self.unblocked_events.pop(lanes)
         {
-            let blocked = self.blocked_events.get(&position);
-            if blocked.is_some_and(|blocked| self.is_first_for_key(position, Some(blocked.key))) {
+            let blocked_event = self.blocked_events.get(&position);
+            if blocked_event
+                .is_some_and(|blocked_event| self.is_first_for_key(position, Some(blocked_event.key)))
+            {
                 return Some(position);
             }
         }
@@ -582,19 +606,19 @@ impl Queue {
 
     fn is_first_for_key(&self, position: EventPosition, key: Option<KeyHash>) -> bool {
         !self.settings.ordered_by_key
-            || key.is_none_or(|key| self.key_order.active_event(key) == Some(position))
+            || key.is_none_or(|key| self.key_order.active_event_by_key(key) == Some(position))
     }
 
     /// Returns the next event that has never been leased, visiting the lanes round-robin. Sets `next_due_at` to the
     /// time at which a delayed event is due.
-    fn next_untried(
+    fn next_untried_event(
         &mut self,
         lanes: &LaneFilter,
         now: Now,
         next_due_at: &mut Option<Instant>,
     ) -> Option<UntriedEvent> {
         if self.settings.ordered_by_key {
-            return self.next_in_order(lanes, now, next_due_at);
+            return self.next_unblocked_event(lanes, now, next_due_at);
         }
         for _ in 0..self.buffered_lanes.len() {
             let later_lanes = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
@@ -602,7 +626,7 @@ impl Queue {
                 *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
             self.last_served_lane = lane;
             if lanes.matches(lane)
-                && let Admission::Ready(untried) = self.admit(lane, now, next_due_at)
+                && let TakeEventOutcome::Ready(untried) = self.admit(lane, now, next_due_at)
             {
                 return Some(untried);
             }
@@ -610,45 +634,50 @@ impl Queue {
         None
     }
 
-    /// Takes a lane's next event out of the buffer, unless it has to wait.
-    fn admit(&mut self, lane: Lane, now: Now, next_due_at: &mut Option<Instant>) -> Admission {
-        let Some(lane_state) = self.lanes.get_mut(&lane) else { return Admission::Stalled };
-        let Some(first_event) = lane_state.buffer.front() else { return Admission::Stalled };
+    /// Takes a lane's next event out of the buffer, unless the event must wait, for example because its delivery delay
+    /// has not elapsed.
+    fn admit(&mut self, lane: Lane, now: Now, next_due_at: &mut Option<Instant>) -> TakeEventOutcome {
+        let Some(lane_state) = self.lanes.get_mut(&lane) else { return TakeEventOutcome::Stalled };
+        let Some(first_event) = lane_state.read_ahead_buffer.front() else {
+            return TakeEventOutcome::Stalled;
+        };
         let position = EventPosition { lane, offset: Offset(first_event.event.offset) };
         if !lane_state.progress.is_in_bitmap_range(position.offset) {
-            return Admission::Stalled;
+            return TakeEventOutcome::Stalled;
         }
         let due_at = lane_state.arrivals.waiting_since(position.offset, first_event.hlc, now)
             + self.settings.delivery_delay;
         if due_at > now.instant {
             *next_due_at = Some(next_due_at.map_or(due_at, |earliest| earliest.min(due_at)));
-            return Admission::Stalled;
+            return TakeEventOutcome::Stalled;
         }
         let key = key_hash(first_event.event.key.as_ref());
         let ordering_key = key.filter(|_| self.settings.ordered_by_key);
-        let is_blocked = ordering_key.is_some_and(|key| self.key_order.active_event(key).is_some());
+        let is_blocked = ordering_key.is_some_and(|key| self.key_order.active_event_by_key(key).is_some());
         if is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS {
-            return Admission::Stalled;
+            return TakeEventOutcome::Stalled;
         }
-        let Some(content) = lane_state.buffer.pop_front() else { return Admission::Stalled };
+        let Some(content) = lane_state.read_ahead_buffer.pop_front() else {
+            return TakeEventOutcome::Stalled;
+        };
         self.buffer_usage.events -= 1;
-        self.buffer_usage.bytes -= content.bytes();
-        if lane_state.buffer.is_empty() {
+        self.buffer_usage.bytes -= content.memory_bytes();
+        if lane_state.read_ahead_buffer.is_empty() {
             self.buffered_lanes.remove(&lane);
         }
-        self.reindex(lane);
+        self.update_lane_indexes(lane);
         if let Some(key) = ordering_key
             && !self.key_order.insert(key, position)
         {
-            let total_bytes = self.blocked_bytes + content.bytes();
-            let content = (total_bytes <= MAX_BLOCKED_BYTES).then(|| Box::new(content));
+            let total_bytes = self.blocked_bytes + content.memory_bytes();
+            let content = (total_bytes <= MAX_BLOCKED_EVENT_BYTES).then(|| Box::new(content));
             if content.is_some() {
                 self.blocked_bytes = total_bytes;
             }
             self.blocked_events.insert(position, BlockedEvent { key, content });
-            return Admission::Blocked;
+            return TakeEventOutcome::Blocked;
         }
-        Admission::Ready((position, key, Some(content)))
+        TakeEventOutcome::Ready((position, key, Some(content)))
     }
 
     /// Makes an event available for leasing.
@@ -656,19 +685,20 @@ impl Queue {
         if self.blocked_events.contains_key(&position) {
             self.unblocked_events.push(position);
         } else if !self.jobs.set_enqueued(&position, true) {
-            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspect(&job));
-            if is_suspect { self.crash_suspects.push(position) } else { self.retries.push(position) }
+            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_crash_suspect(&job));
+            if is_suspect { self.crash_suspects.push(position) } else { self.jobs_to_retry.push(position) }
         }
     }
 
     /// Rebuilds the per-key order and the lists of events that can be leased.
-    fn rebuild_order(&mut self) {
+    fn rebuild_lease_order(&mut self) {
         self.key_order.clear();
-        (self.retries, self.unblocked_events, self.crash_suspects) = Default::default();
-        self.jobs.clear_enqueued();
+        (self.jobs_to_retry, self.unblocked_events, self.crash_suspects) = Default::default();
+        self.jobs.clear_enqueued_flags();
         let is_ordered = self.settings.ordered_by_key;
-        let mut available = Vec::new();
-        // Insert leased jobs first, so that each remains ahead of other events with the same key.
+        let mut available_positions = Vec::new();
+        // Insert leased jobs into `key_order` first, so that a leased job stays ahead of the other events with its
+        // key.
         for is_leased in [true, false] {
             for (position, job) in self.jobs.iter().filter(|(_, job)| job.state != JobState::Failed) {
                 if matches!(job.state, JobState::Leased { .. }) != is_leased {
@@ -677,11 +707,11 @@ impl Queue {
                 let is_first_for_key =
                     !is_ordered || job.key.is_none_or(|key| self.key_order.insert(key, position));
                 if is_first_for_key && job.is_available() {
-                    available.push(position);
+                    available_positions.push(position);
                 }
             }
         }
-        for position in available {
+        for position in available_positions {
             self.enqueue(position);
         }
         for (position, blocked) in &self.blocked_events {
@@ -693,7 +723,7 @@ impl Queue {
 }
 
 fn truncate_reason(reason: &str) -> &str {
-    &reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]
+    &reason[..reason.floor_char_boundary(MAX_FAILURE_REASON_BYTES)]
 }
 
 #[cfg(test)]

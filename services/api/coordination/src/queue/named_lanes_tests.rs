@@ -11,16 +11,18 @@ fn lease_from(queue: &mut Queue, partitions: &[u32], now: Now) -> Vec<LeasedEven
 fn lane_filter_applies_to_new_events_and_retries() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     (0..3).for_each(|partition| feed_events(&mut queue, partition, 0, &["", ""]));
-    let mut leased = lease_from(&mut queue, &[1, 9], now);
-    assert_eq!(positions(&leased), [(1, 0), (1, 1)]);
+    let mut leased_events = lease_from(&mut queue, &[1, 9], now);
+    assert_eq!(leased_positions(&leased_events), [(1, 0), (1, 1)]);
     assert_eq!(lease_from(&mut queue, &[1], now), []);
-    leased.extend(lease_events(&mut queue, 10, now));
-    leased.sort_by_key(|leased| (leased.position.offset, leased.position.lane));
-    for leased in leased {
-        queue.settle(leased.position, leased.lease_id, retry(Some(0), false), now).unwrap();
+    leased_events.extend(lease_events(&mut queue, 10, now));
+    leased_events.sort_by_key(|leased_events| (leased_events.position.offset, leased_events.position.lane));
+    for leased_events in leased_events {
+        queue
+            .settle(leased_events.position, leased_events.lease_id, retry_outcome(Some(0), false), now)
+            .unwrap();
     }
-    assert_eq!(positions(&lease_from(&mut queue, &[1], now)), [(1, 0), (1, 1)]);
-    assert_eq!(positions(&lease_events(&mut queue, 10, now)), [(0, 0), (2, 0), (0, 1), (2, 1)]);
+    assert_eq!(leased_positions(&lease_from(&mut queue, &[1], now)), [(1, 0), (1, 1)]);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 10, now)), [(0, 0), (2, 0), (0, 1), (2, 1)]);
 }
 
 #[test]
@@ -30,13 +32,13 @@ fn evicts_unrequested_lane_and_resumes_on_request() {
     assert_eq!(lease_from(&mut queue, &[0], time_at(start, 0)).len(), 10);
     // The worker of lane 0 may just have been busy, so the lane is not evicted yet.
     assert_eq!(lease_from(&mut queue, &[1], time_at(start, 60_000)), []);
-    assert_eq!(queue.read_action(time_at(start, 60_000)), ReadAction::Pause);
+    assert_eq!(queue.next_read_action(time_at(start, 60_000)), ReadAction::Pause);
     let later = time_at(start, 61_000);
     assert_eq!(lease_from(&mut queue, &[1], later), []);
-    assert_eq!([queue.read_action(later), queue.read_action(later)], [ReadAction::Continue; 2]);
+    assert_eq!([queue.next_read_action(later), queue.next_read_action(later)], [ReadAction::Continue; 2]);
     feed_events(&mut queue, 1, 0, &[""]);
-    assert_eq!(positions(&lease_from(&mut queue, &[1], later)), [(1, 0)]);
+    assert_eq!(leased_positions(&lease_from(&mut queue, &[1], later)), [(1, 0)]);
     assert_eq!(lease_from(&mut queue, &[0], later).len(), 10, "those whose leases are over");
-    assert_eq!(queue.read_action(later), ReadAction::Restart);
+    assert_eq!(queue.next_read_action(later), ReadAction::Restart);
     assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(10));
 }

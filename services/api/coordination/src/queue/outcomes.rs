@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::jobs::{EventPosition, JobState, KeyHash};
 use super::string_pool::worker_name;
-use super::{LeaseLost, Outcome, Queue, truncate_reason};
+use super::{JobOutcome, LeaseLost, Queue, truncate_reason};
 use crate::group::Now;
 
 /// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
@@ -16,23 +16,25 @@ impl Queue {
         &mut self,
         position: EventPosition,
         lease_id: u64,
-        outcome: Outcome,
+        outcome: JobOutcome,
         now: Now,
     ) -> Result<(), LeaseLost> {
         self.tick(now);
-        self.last_active = Some(now.instant);
+        self.last_active_at = Some(now.instant);
         let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
         let (JobState::Leased { worker, .. } | JobState::Expired { worker }) = job.state else {
             return Err(LeaseLost);
         };
         let tries = u32::from(job.tries);
         match outcome {
-            Outcome::Done => self.finish(position),
-            Outcome::Extend(time) => {
-                let until = self.jobs.clock.to_tick(now.instant + time);
-                self.jobs.update(&position, |job, _| job.state = JobState::Leased { worker, until });
+            JobOutcome::Done => self.settle_job(position),
+            JobOutcome::Extend(time) => {
+                let lease_expires_at = self.jobs.clock.to_tick(now.instant + time);
+                self.jobs.update(&position, |job, _| {
+                    job.state = JobState::Leased { worker, until: lease_expires_at }
+                });
             }
-            Outcome::Retry { delay, reason, untried } => {
+            JobOutcome::Retry { delay, reason, untried } => {
                 let retry_delay = if untried { Duration::ZERO } else { self.settings.retry_backoff(tries) };
                 let is_last_try = !untried && tries >= self.settings.max_tries;
                 self.jobs.update(&position, |job, strings| {
@@ -47,7 +49,7 @@ impl Queue {
                     self.schedule_retry(position, delay.unwrap_or(retry_delay), now)
                 }
             }
-            Outcome::Reject(reason) => {
+            JobOutcome::Reject(reason) => {
                 self.jobs
                     .update(&position, |job, strings| job.reason = strings.intern(truncate_reason(&reason)));
                 self.mark_failed(position);
@@ -71,10 +73,10 @@ impl Queue {
         self.jobs.clock.update(now);
         let (max_tries, mut has_expired) = (self.settings.max_tries, false);
         for _ in 0..MAX_EXPIRIES_PER_TICK {
-            let Some(position) = self.jobs.next_due() else { break };
+            let Some(position) = self.jobs.next_due_job() else { break };
             has_expired = true;
             let had_shared_worker = self.jobs.has_shared_worker(&position);
-            let was_last_try = self.jobs.update_in_memory(&position, |job, strings| {
+            let was_last_try = self.jobs.update_without_marking_dirty(&position, |job, strings| {
                 let JobState::Leased { worker, .. } = job.state else {
                     job.state = JobState::Waiting;
                     return false;
@@ -91,7 +93,7 @@ impl Queue {
                 self.jobs.update(&position, |job, _| job.tries -= 1);
                 self.enqueue(position);
             } else {
-                self.last_active = Some(now.instant);
+                self.last_active_at = Some(now.instant);
                 self.mark_failed(position);
             }
         }
@@ -102,12 +104,12 @@ impl Queue {
     pub(super) fn is_settled(&self, position: EventPosition) -> bool {
         match self.lanes.get(&position.lane) {
             Some(lane_state) => lane_state.progress.is_settled(position.offset),
-            None => position.offset < self.start.next(position.lane.origin, position.lane.partition),
+            None => position.offset < self.start_cursor.next(position.lane.origin, position.lane.partition),
         }
     }
 
     /// Removes a job and marks its event as settled.
-    pub(super) fn finish(&mut self, position: EventPosition) {
+    pub(super) fn settle_job(&mut self, position: EventPosition) {
         let Some(job) = self.jobs.remove(&position) else { return };
         if job.is_redriven {
             self.redriven_from.remove(&position);

@@ -1,61 +1,66 @@
-//! Tracks which events of a lane are settled: all below a floor, and individual ones above it.
+//! Tracks which events of a lane are settled: all events below an offset called the floor, and individual events above
+//! the floor.
 //!
-//! The log stores those above the floor as bitmaps of [`EVENTS_PER_CHUNK`] events, in a ring of [`MAX_CHUNKS_PER_LANE`]
-//! rows. This limits how far workers can get ahead of the lane's oldest unsettled event.
+//! The shard's log stores the settled events above the floor as bitmaps of [`EVENTS_PER_CHUNK`] events each, in a ring
+//! of [`MAX_CHUNKS_PER_LANE`] rows. The ring's size limits how far workers can get ahead of the lane's oldest unsettled
+//! event.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::Offset;
 
-use super::losses::{Loss, Losses};
+use super::losses::{LossCertainty, LostEvents};
 
 /// Number of events covered by one chunk: a bitmap of settled events, stored as one row.
 pub const EVENTS_PER_CHUNK: u64 = 4096;
-/// Number of bitmap rows per lane, which are reused as a ring.
+/// Maximum number of stored rows per lane for the bitmap of settled events. Each row holds one chunk, and the rows are
+/// reused as a ring.
 pub const MAX_CHUNKS_PER_LANE: u64 = 256;
 const CHUNK_WORDS: usize = EVENTS_PER_CHUNK as usize / 64;
 
 /// Estimated memory per bitmap chunk, including its map entry.
-const CHUNK_BYTES: usize = CHUNK_WORDS * 8 + 48;
-const SKIPPED_RANGE_BYTES: usize = 56;
+const CHUNK_MEMORY_BYTES: usize = CHUNK_WORDS * 8 + 48;
+const MEMORY_BYTES_PER_RANGE: usize = 56;
 
 type Bitmap = Box<[u64; CHUNK_WORDS]>;
 
-/// A range of offsets without events for workers.
+/// A range of offsets that has no events for workers to process, because the offsets were skipped or their events were
+/// lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SkippedRange {
     end_offset: u64,
     is_lost: bool,
 }
 
-/// The settled offsets of one lane.
+/// Tracks which events of one lane are settled, meaning that the queue has finished with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneProgress {
     settled_below: Offset,
     /// Bitmaps of settled (finished) events by chunk number, starting at the chunk that contains `settled_below`.
-    chunks: BTreeMap<u64, Bitmap>,
+    settled_chunks: BTreeMap<u64, Bitmap>,
     /// Number of set bits in `chunks`.
     settled_count: u64,
     /// Disjoint ranges of skipped or lost offsets above `settled_below`, keyed by first offset. Not stored, because
     /// rereading the lane finds them again.
     skipped_ranges: BTreeMap<u64, SkippedRange>,
-    /// Number of lost offsets in `skipped_ranges`. They move to `losses` once all earlier offsets are settled.
-    pending_losses: u64,
-    losses: Losses,
-    /// Chunks that must be written to the log.
+    /// Number of lost offsets in `skipped_ranges`. A lost offset is added to `losses` only once all earlier offsets are
+    /// settled.
+    pending_lost_offsets: u64,
+    losses: LostEvents,
+    /// The numbers of the bitmap chunks that have changed and must be written to the shard's log.
     dirty_chunks: BTreeSet<u64>,
 }
 
 impl LaneProgress {
-    /// Creates a state in which exactly the offsets below `floor` are settled.
+    /// Creates a state in which exactly the offsets below `settled_below` are settled.
     pub fn new(settled_below: Offset) -> Self {
         Self { settled_below, ..Self::default() }
     }
 
     /// Restores the state from stored chunks, as returned by [`LaneProgress::take_dirty_chunks`].
-    pub fn restored<'a>(
+    pub fn from_stored_chunks<'a>(
         floor: Offset,
-        losses: Losses,
+        losses: LostEvents,
         chunks: impl Iterator<Item = (u64, &'a [u8])>,
     ) -> Self {
         let mut progress = Self { losses, ..Self::new(floor) };
@@ -65,7 +70,7 @@ impl LaneProgress {
                 bits[index / 8] |= u64::from(*byte) << (index % 8 * 8);
             }
             progress.settled_count += count_ones(&bits[..]);
-            progress.chunks.insert(chunk, bits);
+            progress.settled_chunks.insert(chunk, bits);
         }
         progress.advance_settled_below();
         progress
@@ -88,10 +93,10 @@ impl LaneProgress {
     }
 
     fn has_settled_bit(&self, offset: u64) -> bool {
-        let bit = (offset % EVENTS_PER_CHUNK) as usize;
-        self.chunks
+        let bit_index = (offset % EVENTS_PER_CHUNK) as usize;
+        self.settled_chunks
             .get(&(offset / EVENTS_PER_CHUNK))
-            .is_some_and(|bits| bits[bit / 64] >> (bit % 64) & 1 == 1)
+            .is_some_and(|bits| bits[bit_index / 64] >> (bit_index % 64) & 1 == 1)
     }
 
     fn skipped_range_at(&self, offset: u64) -> Option<SkippedRange> {
@@ -108,8 +113,8 @@ impl LaneProgress {
             return;
         }
         let (chunk, bit) = (offset.0 / EVENTS_PER_CHUNK, (offset.0 % EVENTS_PER_CHUNK) as usize);
-        let bits = self.chunks.entry(chunk).or_insert_with(|| Box::new([0; CHUNK_WORDS]));
-        bits[bit / 64] |= 1 << (bit % 64);
+        let settled_bitmap = self.settled_chunks.entry(chunk).or_insert_with(|| Box::new([0; CHUNK_WORDS]));
+        settled_bitmap[bit / 64] |= 1 << (bit % 64);
         self.settled_count += 1;
         self.dirty_chunks.insert(chunk);
         self.advance_settled_below();
@@ -120,13 +125,15 @@ impl LaneProgress {
         self.skip(first, next, false);
     }
 
-    /// Records that the events in `first..next` were deleted. The unsettled ones count as lost.
+    /// Records that the events in `first..next` were deleted. Any of these events that the queue had not finished with
+    /// (settled) count as lost.
     pub fn mark_lost(&mut self, first: Offset, next: Offset) {
         self.skip(first, next, true);
     }
 
-    /// Records the loss of a redriven event, which the lane already counts as settled.
-    pub fn mark_settled_lost(&mut self, offset: Offset) {
+    /// Records the loss of an event that was redriven from the dead-letter stream. The lane already counts that event
+    /// as settled.
+    pub fn mark_redriven_lost(&mut self, offset: Offset) {
         self.losses.add(offset.0, offset.0 + 1);
         self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
     }
@@ -135,13 +142,13 @@ impl LaneProgress {
         if first >= end_offset {
             return;
         }
-        let floor = self.settled_below;
+        let previous_settled_below = self.settled_below;
         for (first, end_offset) in self.unsettled_ranges(first, end_offset) {
             self.skipped_ranges.insert(first, SkippedRange { end_offset, is_lost });
-            self.pending_losses += if is_lost { end_offset - first } else { 0 };
+            self.pending_lost_offsets += if is_lost { end_offset - first } else { 0 };
         }
         self.advance_settled_below();
-        if self.settled_below > floor {
+        if self.settled_below > previous_settled_below {
             self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
         }
     }
@@ -156,7 +163,7 @@ impl LaneProgress {
             }
             let next_skipped_offset =
                 self.skipped_ranges.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
-            let run_end = match self.chunks.range(offset / EVENTS_PER_CHUNK..).next() {
+            let run_end = match self.settled_chunks.range(offset / EVENTS_PER_CHUNK..).next() {
                 Some((chunk, _)) => (chunk * EVENTS_PER_CHUNK).max(offset + 1).min(next_skipped_offset),
                 None => next_skipped_offset,
             };
@@ -171,38 +178,40 @@ impl LaneProgress {
     }
 
     pub fn lost_count(&self) -> u64 {
-        self.losses.count() + self.pending_losses
+        self.losses.count() + self.pending_lost_offsets
     }
 
-    /// Returns whether the event was deleted before a worker handled it: certainly, possibly, or `None` if it was not.
-    pub fn loss(&self, offset: Offset) -> Option<Loss> {
+    /// Checks whether the event at `offset` was lost: deleted before a worker handled it. Returns `None` if it was not
+    /// lost, and otherwise whether the loss is certain or only possible.
+    pub fn loss_at(&self, offset: Offset) -> Option<LossCertainty> {
         let pending_loss = self.skipped_range_at(offset.0).filter(|skipped| skipped.is_lost);
-        pending_loss.map(|_| Loss::Certain).or_else(|| self.losses.find(offset.0))
+        pending_loss.map(|_| LossCertainty::Certain).or_else(|| self.losses.find(offset.0))
     }
 
-    /// Returns the record of lost events that is written to the log. Excludes losses after the lane's oldest unsettled
-    /// event.
-    pub fn losses(&self) -> &Losses {
+    /// Returns the lane's lost events, as they are persisted in the shard's log. Losses after the lane's oldest
+    /// unfinished event are not included.
+    pub fn losses(&self) -> &LostEvents {
         &self.losses
     }
 
     /// Returns the number of settled (finished) events at or above `first`, counting only those after the lane's oldest
     /// unsettled event.
-    pub fn settled_count_from(&self, first: Offset) -> u64 {
-        let first = first.max(self.settled_below).0;
-        let (chunk, bit) = (first / EVENTS_PER_CHUNK, (first % EVENTS_PER_CHUNK) as usize);
-        let in_earlier_chunks: u64 = self.chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
-        let settled_in_same_chunk = self.chunks.get(&chunk).map_or(0, |bits| {
+    pub fn settled_count_from(&self, first_offset: Offset) -> u64 {
+        let first_offset = first_offset.max(self.settled_below).0;
+        let (chunk, bit) = (first_offset / EVENTS_PER_CHUNK, (first_offset % EVENTS_PER_CHUNK) as usize);
+        let settled_in_earlier_chunks: u64 =
+            self.settled_chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
+        let settled_in_same_chunk = self.settled_chunks.get(&chunk).map_or(0, |bits| {
             let (words, rest) = (bit / 64, bit % 64);
             count_ones(&bits[..words]) + count_ones(&[bits[words] & !(u64::MAX << rest)])
         });
-        self.settled_count - in_earlier_chunks - settled_in_same_chunk
+        self.settled_count - settled_in_earlier_chunks - settled_in_same_chunk
     }
 
     /// Returns the estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.chunks.len() * CHUNK_BYTES
-            + self.skipped_ranges.len() * SKIPPED_RANGE_BYTES
+        self.settled_chunks.len() * CHUNK_MEMORY_BYTES
+            + self.skipped_ranges.len() * MEMORY_BYTES_PER_RANGE
             + self.losses.memory_bytes()
     }
 
@@ -213,20 +222,23 @@ impl LaneProgress {
 
     /// Returns the bitmaps of the chunks that have changed since the last call, without trailing zero bytes.
     pub fn take_dirty_chunks(&mut self) -> Vec<(u64, Vec<u8>)> {
-        let bytes = |chunk: u64| {
-            let bits = self.chunks.get(&chunk);
-            let mut bytes: Vec<u8> =
-                bits.into_iter().flat_map(|bits| bits.iter()).flat_map(|word| word.to_le_bytes()).collect();
+        let chunk_bytes = |chunk: u64| {
+            let chunk_bitmap = self.settled_chunks.get(&chunk);
+            let mut bytes: Vec<u8> = chunk_bitmap
+                .into_iter()
+                .flat_map(|chunk_bitmap| chunk_bitmap.iter())
+                .flat_map(|word| word.to_le_bytes())
+                .collect();
             bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
             bytes
         };
-        std::mem::take(&mut self.dirty_chunks).into_iter().map(|chunk| (chunk, bytes(chunk))).collect()
+        std::mem::take(&mut self.dirty_chunks).into_iter().map(|chunk| (chunk, chunk_bytes(chunk))).collect()
     }
 
     /// Marks all chunks for writing to the log.
     pub fn mark_all_dirty(&mut self) {
         self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
-        self.dirty_chunks.extend(self.chunks.keys());
+        self.dirty_chunks.extend(self.settled_chunks.keys());
     }
 
     fn advance_settled_below(&mut self) {
@@ -235,20 +247,22 @@ impl LaneProgress {
             if let Some(SkippedRange { end_offset, is_lost }) = self.skipped_ranges.remove(&floor) {
                 self.settled_below = Offset(end_offset);
                 if is_lost {
-                    self.pending_losses -= end_offset - floor;
+                    self.pending_lost_offsets -= end_offset - floor;
                     self.losses.add(floor, end_offset);
                 }
                 continue;
             }
             let (chunk, bit) = (floor / EVENTS_PER_CHUNK, (floor % EVENTS_PER_CHUNK) as usize);
-            let unset_bit = self.chunks.get(&chunk).map_or(bit, |bits| first_unset_bit(bits, bit));
+            let unset_bit = self.settled_chunks.get(&chunk).map_or(bit, |bits| first_unset_bit(bits, bit));
             if unset_bit == bit {
                 break;
             }
             self.settled_below = Offset(chunk * EVENTS_PER_CHUNK + unset_bit as u64);
         }
-        let floor_chunk = self.settled_below.0 / EVENTS_PER_CHUNK;
-        while let Some(entry) = self.chunks.first_entry().filter(|entry| *entry.key() < floor_chunk) {
+        let first_unsettled_chunk = self.settled_below.0 / EVENTS_PER_CHUNK;
+        while let Some(entry) =
+            self.settled_chunks.first_entry().filter(|entry| *entry.key() < first_unsettled_chunk)
+        {
             self.settled_count -= count_ones(&entry.remove()[..]);
         }
     }
@@ -261,15 +275,15 @@ fn count_ones(words: &[u64]) -> u64 {
 /// Returns the index of the first zero bit at or after `from`, or [`EVENTS_PER_CHUNK`] if there is none.
 fn first_unset_bit(bits: &[u64; CHUNK_WORDS], from: usize) -> usize {
     let mut word_index = from / 64;
-    let mut unset_bit = !bits[word_index] & (u64::MAX << (from % 64));
-    while unset_bit == 0 {
+    let mut unset_bits = !bits[word_index] & (u64::MAX << (from % 64));
+    while unset_bits == 0 {
         word_index += 1;
         if word_index == CHUNK_WORDS {
             return EVENTS_PER_CHUNK as usize;
         }
-        unset_bit = !bits[word_index];
+        unset_bits = !bits[word_index];
     }
-    word_index * 64 + unset_bit.trailing_zeros() as usize
+    word_index * 64 + unset_bits.trailing_zeros() as usize
 }
 
 #[cfg(test)]
@@ -278,7 +292,7 @@ mod tests {
 
     use super::*;
 
-    fn progress_with(from: u64, offsets: impl IntoIterator<Item = u64>) -> LaneProgress {
+    fn progress_with_settled(from: u64, offsets: impl IntoIterator<Item = u64>) -> LaneProgress {
         let mut progress = LaneProgress::new(Offset(from));
         offsets.into_iter().for_each(|offset| progress.settle(Offset(offset)));
         progress
@@ -286,22 +300,22 @@ mod tests {
 
     #[test]
     fn floor_advances_over_settled_offsets() {
-        let mut progress = progress_with(10, [11, 12, 14]);
+        let mut progress = progress_with_settled(10, [11, 12, 14]);
         assert_eq!((progress.settled_below(), progress.settled_count_from(Offset::ZERO)), (Offset(10), 3));
         progress.settle(Offset(10));
         assert_eq!((progress.settled_below(), progress.settled_count_from(Offset::ZERO)), (Offset(13), 1));
         assert!(progress.is_settled(Offset(14)) && !progress.is_settled(Offset(13)));
-        let fully_settled = progress_with(0, (1..3 * EVENTS_PER_CHUNK).chain([0]));
+        let fully_settled_progress = progress_with_settled(0, (1..3 * EVENTS_PER_CHUNK).chain([0]));
         assert_eq!(
-            (fully_settled.settled_below(), fully_settled.settled_count_from(Offset::ZERO)),
+            (fully_settled_progress.settled_below(), fully_settled_progress.settled_count_from(Offset::ZERO)),
             (Offset(3 * EVENTS_PER_CHUNK), 0)
         );
-        assert!(fully_settled.chunks.is_empty(), "what is behind the floor takes no memory");
+        assert!(fully_settled_progress.settled_chunks.is_empty(), "what is behind the floor takes no memory");
     }
 
     #[test]
-    fn floor_advances_over_skipped_ranges() {
-        let mut progress = progress_with(5, [5]);
+    fn settled_below_advances_over_skipped_ranges() {
+        let mut progress = progress_with_settled(5, [5]);
         progress.mark_skipped(Offset(8), Offset(1_000_000));
         assert!(progress.is_settled(Offset(8)) && !progress.is_settled(Offset(1_000_000)));
         assert_eq!(progress.settled_below(), Offset(6));
@@ -332,12 +346,12 @@ mod tests {
                 }
             }
             prop_assert_eq!(floor, progress.settled_below(), "the last row that was written knows it");
-            let restored = LaneProgress::restored(floor, Losses::default(), rows.iter().map(|(chunk, bytes)| (*chunk, &bytes[..])));
-            let above_floor = progress.settled_below().0..4 * EVENTS_PER_CHUNK;
-            let settled = above_floor.filter(|offset| progress.is_settled(Offset(*offset))).count() as u64;
-            prop_assert_eq!((restored.settled_count_from(Offset::ZERO), progress.settled_count_from(Offset::ZERO)), (settled, settled));
+            let restored_progress = LaneProgress::from_stored_chunks(floor, LostEvents::default(), rows.iter().map(|(chunk, bytes)| (*chunk, &bytes[..])));
+            let offsets_above_floor = progress.settled_below().0..4 * EVENTS_PER_CHUNK;
+            let settled_count = offsets_above_floor.filter(|offset| progress.is_settled(Offset(*offset))).count() as u64;
+            prop_assert_eq!((restored_progress.settled_count_from(Offset::ZERO), progress.settled_count_from(Offset::ZERO)), (settled_count, settled_count));
             for offset in 0..4 * EVENTS_PER_CHUNK {
-                prop_assert_eq!(restored.is_settled(Offset(offset)), progress.is_settled(Offset(offset)), "{}", offset);
+                prop_assert_eq!(restored_progress.is_settled(Offset(offset)), progress.is_settled(Offset(offset)), "{}", offset);
             }
         }
     }

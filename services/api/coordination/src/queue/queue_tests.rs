@@ -1,4 +1,4 @@
-//! Tests the guarantees of a work queue with examples, and provides the helpers for its other tests.
+//! Example-based tests of a work queue's guarantees, and the helpers that the other work queue tests share.
 
 use meridian_batch::Sequence;
 use meridian_storage::StateRow;
@@ -57,7 +57,7 @@ fn queue(ordered_by_key: bool) -> Queue {
 
 /// Returns the time `millis` after `start`. The test events are stored at time 0.
 fn time_at(start: Instant, millis: u64) -> Now {
-    Now { instant: start + Duration::from_millis(millis), time: Timestamp(millis) }
+    Now { instant: start + Duration::from_millis(millis), wall_time: Timestamp(millis) }
 }
 
 fn event(offset: u64, key: &str) -> v1::StoredEvent {
@@ -92,38 +92,38 @@ fn lease_events(queue: &mut Queue, events: usize, now: Now) -> Vec<LeasedEvent> 
     queue.lease_events(&lease_request("w", events), now).0
 }
 
-fn positions(leased: &[LeasedEvent]) -> Vec<(u32, u64)> {
+fn leased_positions(leased: &[LeasedEvent]) -> Vec<(u32, u64)> {
     leased.iter().map(|leased| (leased.position.lane.partition.0, leased.position.offset.0)).collect()
 }
 
-fn counts(queue: &Queue) -> v1::QueueCounts {
+fn queue_counts(queue: &Queue) -> v1::QueueCounts {
     queue.counts(|_| false)
 }
 
 /// Dead-letters the failed jobs as one batch in the only lane of `stream`.
-fn dead_letter(queue: &mut Queue, stream: StreamId, end: u64) {
+fn dead_letter_failed_jobs(queue: &mut Queue, stream: StreamId, end: u64) {
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let letters =
+    let job_leases =
         failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
-    let batch = DeadLetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, letters };
+    let batch = DeadLetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, job_leases };
     queue.set_dead_letter_batch(Some(batch.clone()));
     queue.on_dead_letters_stored(&batch, (Lane { stream, ..lane(0) }, Offset(end)));
 }
 
 /// Builds a redrive batch of consecutive dead letters in the only lane of `stream`.
-fn redrive_batch(stream: StreamId, from: u64, letters: &[Option<EventPosition>]) -> RedriveBatch {
+fn redrive_batch(stream: StreamId, from: u64, dead_letters: &[Option<EventPosition>]) -> RedriveBatch {
     let to_redrive_entry = |position: &Option<EventPosition>| {
-        position.map(|position| RedriveEntry { position, key: None, is_lost: false })
+        position.map(|position| RedriveEntry { position, key_hash: None, is_lost: false })
     };
-    let letters = (from + 1..).map(Offset).zip(letters.iter().map(to_redrive_entry)).collect();
-    RedriveBatch { lane: Lane { stream, ..lane(0) }, start_offset: Offset(from), letters }
+    let dead_letters = (from + 1..).map(Offset).zip(dead_letters.iter().map(to_redrive_entry)).collect();
+    RedriveBatch { lane: Lane { stream, ..lane(0) }, start_offset: Offset(from), dead_letters }
 }
 
 fn lease_and_reject(queue: &mut Queue, now: Now) {
     let leased = lease_events(queue, 1, now);
-    queue.settle(leased[0].position, leased[0].lease_id, Outcome::Reject("never".into()), now).unwrap();
+    queue.settle(leased[0].position, leased[0].lease_id, JobOutcome::Reject("never".into()), now).unwrap();
 }
 
 fn restore_from_rows(queue: &Queue, rows: &[StateRow], now: Now) -> Queue {
@@ -133,8 +133,8 @@ fn restore_from_rows(queue: &Queue, rows: &[StateRow], now: Now) -> Queue {
     loader.finish()
 }
 
-fn retry(delay: Option<u64>, untried: bool) -> Outcome {
-    Outcome::Retry { delay: delay.map(Duration::from_millis), reason: "busy".into(), untried }
+fn retry_outcome(delay: Option<u64>, untried: bool) -> JobOutcome {
+    JobOutcome::Retry { delay: delay.map(Duration::from_millis), reason: "busy".into(), untried }
 }
 
 #[test]
@@ -142,10 +142,11 @@ fn leases_events_round_robin_across_lanes() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     // Each partition's events arrive as one batch, which must not affect the order.
     (0..3).for_each(|partition| feed_events(&mut queue, partition, 0, &[""; 40]));
-    let first_six: Vec<_> = (0..6).flat_map(|_| positions(&lease_events(&mut queue, 1, now))).collect();
-    assert_eq!(first_six, [(0, 0), (1, 0), (2, 0), (0, 1), (1, 1), (2, 1)]);
+    let first_six_positions: Vec<_> =
+        (0..6).flat_map(|_| leased_positions(&lease_events(&mut queue, 1, now))).collect();
+    assert_eq!(first_six_positions, [(0, 0), (1, 0), (2, 0), (0, 1), (1, 1), (2, 1)]);
     assert_eq!(lease_events(&mut queue, 1_000, now).len(), 114);
-    assert_eq!((lease_events(&mut queue, 1, now).len(), counts(&queue).leased), (0, 120));
+    assert_eq!((lease_events(&mut queue, 1, now).len(), queue_counts(&queue).leased), (0, 120));
 }
 
 #[test]
@@ -158,30 +159,30 @@ fn expired_lease_goes_to_next_worker() {
     let extend_result = queue.settle(
         first_leases[1].position,
         first_leases[1].lease_id,
-        Outcome::Extend(Duration::from_secs(60)),
+        JobOutcome::Extend(Duration::from_secs(60)),
         time_at(start, 9_999),
     );
     assert_eq!(extend_result, Ok(()));
     let second_leases = lease_events(&mut queue, 2, time_at(start, 10_000));
-    assert_eq!((positions(&second_leases), second_leases[0].tries), (vec![(0, 0)], 2));
+    assert_eq!((leased_positions(&second_leases), second_leases[0].tries), (vec![(0, 0)], 2));
     let after_expiry = time_at(start, 10_001);
     assert_eq!(
-        queue.settle(first_leases[0].position, first_leases[0].lease_id, Outcome::Done, after_expiry),
+        queue.settle(first_leases[0].position, first_leases[0].lease_id, JobOutcome::Done, after_expiry),
         Err(LeaseLost)
     );
     assert_eq!(
-        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, after_expiry),
+        queue.settle(second_leases[0].position, second_leases[0].lease_id, JobOutcome::Done, after_expiry),
         Ok(())
     );
     assert_eq!(
-        queue.settle(second_leases[0].position, second_leases[0].lease_id, Outcome::Done, after_expiry),
+        queue.settle(second_leases[0].position, second_leases[0].lease_id, JobOutcome::Done, after_expiry),
         Err(LeaseLost)
     );
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(1));
     // This lease has expired too, but the event was not leased again, so the late result is accepted.
     let much_later = time_at(start, 80_000);
     assert_eq!(
-        queue.settle(first_leases[1].position, first_leases[1].lease_id, Outcome::Done, much_later),
+        queue.settle(first_leases[1].position, first_leases[1].lease_id, JobOutcome::Done, much_later),
         Ok(())
     );
     assert!(lease_events(&mut queue, 2, much_later).is_empty() && queue.is_idle());
@@ -193,20 +194,24 @@ fn retry_blocks_only_its_key() {
     feed_events(&mut queue, 0, 0, &["a", "a", "b", "a", "", ""]);
     let now = time_at(start, 0);
     let first_leases = lease_events(&mut queue, 10, now);
-    assert_eq!(positions(&first_leases), [(0, 0), (0, 2), (0, 4), (0, 5)]);
-    let blocked = queue.event_status(position(0, 3));
-    assert_eq!((blocked.state(), blocked.behind), (State::BehindKey, Some(0)));
-    assert_eq!(counts(&queue).behind_keys, 2);
-    queue.settle(first_leases[0].position, first_leases[0].lease_id, retry(None, false), now).unwrap();
+    assert_eq!(leased_positions(&first_leases), [(0, 0), (0, 2), (0, 4), (0, 5)]);
+    let blocked_status = queue.event_status(position(0, 3));
+    assert_eq!((blocked_status.state(), blocked_status.behind), (State::BehindKey, Some(0)));
+    assert_eq!(queue_counts(&queue).behind_keys, 2);
+    queue
+        .settle(first_leases[0].position, first_leases[0].lease_id, retry_outcome(None, false), now)
+        .unwrap();
     feed_events(&mut queue, 0, 6, &["b", "c", "a"]);
-    assert_eq!(positions(&lease_events(&mut queue, 10, now)), [(0, 7)]);
-    queue.settle(first_leases[1].position, first_leases[1].lease_id, Outcome::Done, now).unwrap();
-    assert_eq!(positions(&lease_events(&mut queue, 10, now)), [(0, 6)]);
-    let retried = lease_events(&mut queue, 10, time_at(start, 1_000));
-    assert_eq!(positions(&retried), [(0, 0)]);
-    queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, time_at(start, 1_000)).unwrap();
+    assert_eq!(leased_positions(&lease_events(&mut queue, 10, now)), [(0, 7)]);
+    queue.settle(first_leases[1].position, first_leases[1].lease_id, JobOutcome::Done, now).unwrap();
+    assert_eq!(leased_positions(&lease_events(&mut queue, 10, now)), [(0, 6)]);
+    let retry_leases = lease_events(&mut queue, 10, time_at(start, 1_000));
+    assert_eq!(leased_positions(&retry_leases), [(0, 0)]);
+    queue
+        .settle(retry_leases[0].position, retry_leases[0].lease_id, JobOutcome::Done, time_at(start, 1_000))
+        .unwrap();
     let next_leases = lease_events(&mut queue, 10, time_at(start, 1_000));
-    assert_eq!((positions(&next_leases), next_leases[0].content.is_some()), (vec![(0, 1)], true));
+    assert_eq!((leased_positions(&next_leases), next_leases[0].content.is_some()), (vec![(0, 1)], true));
 }
 
 #[test]
@@ -215,18 +220,23 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     feed_events(&mut queue, 0, 0, &["a", "b"]);
     let mut elapsed_ms = 0;
     for tries in 1..=3 {
-        let leased = lease_events(&mut queue, 1, time_at(start, elapsed_ms));
-        assert_eq!((positions(&leased), leased[0].tries), (vec![(0, 0)], tries));
+        let leased_events = lease_events(&mut queue, 1, time_at(start, elapsed_ms));
+        assert_eq!((leased_positions(&leased_events), leased_events[0].tries), (vec![(0, 0)], tries));
         queue
-            .settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, elapsed_ms))
+            .settle(
+                leased_events[0].position,
+                leased_events[0].lease_id,
+                retry_outcome(Some(5), false),
+                time_at(start, elapsed_ms),
+            )
             .unwrap();
         elapsed_ms += 5;
     }
     let rejected = lease_events(&mut queue, 2, time_at(start, elapsed_ms));
-    assert_eq!(positions(&rejected), [(0, 1)]);
-    let rejection = Outcome::Reject("no such customer".into());
+    assert_eq!(leased_positions(&rejected), [(0, 1)]);
+    let rejection = JobOutcome::Reject("no such customer".into());
     queue.settle(rejected[0].position, rejected[0].lease_id, rejection, time_at(start, elapsed_ms)).unwrap();
-    assert_eq!((counts(&queue).dead, queue.event_status(position(0, 0)).state()), (2, State::Dead));
+    assert_eq!((queue_counts(&queue).dead, queue.event_status(position(0, 0)).state()), (2, State::Dead));
 
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
@@ -234,13 +244,13 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     let failures: Vec<_> =
         failed_jobs.iter().map(|failed_jobs| (failed_jobs.tries, failed_jobs.reason.as_str())).collect();
     assert_eq!(failures, [(3, "busy"), (1, "no such customer")]);
-    let letters =
+    let job_leases =
         failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
     let batch = DeadLetterBatch {
         stream: DEAD_LETTER_STREAM,
         producer: ProducerId(5),
         sequence: Sequence::ZERO,
-        letters,
+        job_leases,
     };
     queue.set_dead_letter_batch(Some(batch.clone()));
     assert_eq!(
@@ -256,10 +266,13 @@ fn dead_letters_once_after_max_tries_and_redrives() {
 
     let mut batch_to_redrive =
         redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)), None, Some(position(0, 1))]);
-    batch_to_redrive.letters[2].1.as_mut().unwrap().is_lost = true;
+    batch_to_redrive.dead_letters[2].1.as_mut().unwrap().is_lost = true;
     let (first_call_id, second_call_id) = (Bytes::from("one"), Bytes::from("other"));
     assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &first_call_id), Some(RedriveStep::Done));
-    assert_eq!(queue.finish_redrive(&first_call_id), RedriveResult { redriven: 1, already_deleted: 0 });
+    assert_eq!(
+        queue.finish_redrive(&first_call_id),
+        RedriveResult { redriven_count: 1, already_deleted_count: 0 }
+    );
     assert_eq!(
         queue.redrive(batch_to_redrive.clone(), 1, &second_call_id),
         None,
@@ -267,18 +280,23 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     );
     let remaining_batch = RedriveBatch {
         start_offset: Offset(2),
-        letters: batch_to_redrive.letters[2..].to_vec(),
+        dead_letters: batch_to_redrive.dead_letters[2..].to_vec(),
         ..batch_to_redrive
     };
     assert_eq!(queue.redrive(remaining_batch, 9, &second_call_id), Some(RedriveStep::Continue));
     assert_eq!(
         (queue.finish_redrive(&second_call_id), queue.dead_letter_count()),
-        (RedriveResult { redriven: 0, already_deleted: 1 }, 0)
+        (RedriveResult { redriven_count: 0, already_deleted_count: 1 }, 0)
     );
-    let retried = lease_events(&mut queue, 9, time_at(start, elapsed_ms));
-    assert_eq!((positions(&retried), retried[0].tries), (vec![(0, 0)], 1));
+    let retried_events = lease_events(&mut queue, 9, time_at(start, elapsed_ms));
+    assert_eq!((leased_positions(&retried_events), retried_events[0].tries), (vec![(0, 0)], 1));
     queue
-        .settle(retried[0].position, retried[0].lease_id, Outcome::Done, time_at(start, elapsed_ms))
+        .settle(
+            retried_events[0].position,
+            retried_events[0].lease_id,
+            JobOutcome::Done,
+            time_at(start, elapsed_ms),
+        )
         .unwrap();
     assert!(queue.is_idle() && lease_events(&mut queue, 9, time_at(start, elapsed_ms + 99_999)).is_empty());
 }
@@ -288,21 +306,21 @@ fn redrive_stops_at_unconfirmed_dead_letter() {
     let (mut queue, now, call) = (queue(false), time_at(Instant::now(), 0), Bytes::from("call"));
     feed_events(&mut queue, 0, 0, &["a"]);
     lease_and_reject(&mut queue, now);
-    let letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[None, Some(position(0, 0))]);
-    assert_eq!(queue.redrive(letters, 9, &call), Some(RedriveStep::RetryLater));
-    let redriven = queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
-    assert_eq!((redriven, counts(&queue).dead), (Offset(1), 1));
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
+    let dead_letter_batch = redrive_batch(DEAD_LETTER_STREAM, 0, &[None, Some(position(0, 0))]);
+    assert_eq!(queue.redrive(dead_letter_batch, 9, &call), Some(RedriveStep::RetryLater));
+    let next_redrive_offset = queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
+    assert_eq!((next_redrive_offset, queue_counts(&queue).dead), (Offset(1), 1));
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 0))]), 9, &call),
         Some(RedriveStep::Continue)
     );
     assert_eq!(
         queue.finish_redrive(&call),
-        RedriveResult { redriven: 1, already_deleted: 0 },
+        RedriveResult { redriven_count: 1, already_deleted_count: 0 },
         "of all its parts"
     );
-    assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(0, 0)]);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), [(0, 0)]);
 }
 
 #[test]
@@ -312,48 +330,52 @@ fn tracks_old_dead_letter_stream_until_deleted() {
     feed_events(&mut queue, 0, 0, &["", "", ""]);
     lease_and_reject(&mut queue, now);
     lease_and_reject(&mut queue, now);
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
     queue.set_settings(Settings { dead_letter_stream: "elsewhere".into(), ..settings(false) });
     lease_and_reject(&mut queue, now);
-    dead_letter(&mut queue, other_stream, 1);
+    dead_letter_failed_jobs(&mut queue, other_stream, 1);
     assert_eq!(
         (queue.dead_letter_streams(), queue.dead_letter_count()),
         (vec![DEAD_LETTER_STREAM, other_stream], 3)
     );
-    let counts_without = |deleted: StreamId| queue.counts(|stream| stream == deleted);
-    assert_eq!((counts_without(other_stream).dead, counts_without(other_stream).lost), (2, 1));
-    assert_eq!((counts_without(DEAD_LETTER_STREAM).dead, counts_without(DEAD_LETTER_STREAM).lost), (1, 2));
+    let counts_if_deleted = |deleted: StreamId| queue.counts(|stream| stream == deleted);
+    assert_eq!((counts_if_deleted(other_stream).dead, counts_if_deleted(other_stream).lost), (2, 1));
+    assert_eq!(
+        (counts_if_deleted(DEAD_LETTER_STREAM).dead, counts_if_deleted(DEAD_LETTER_STREAM).lost),
+        (1, 2)
+    );
 
-    // Retention has deleted a dead letter from the first stream, which is not reported individually.
-    let mut remaining = redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]);
-    remaining.start_offset = Offset(0);
-    assert_eq!(queue.redrive(remaining, 9, &call), Some(RedriveStep::Continue));
-    assert_eq!((queue.finish_redrive(&call).redriven, queue.dead_letter_count()), (1, 1));
+    // Retention has deleted one dead letter from the first dead-letter stream, so the batch covers that offset but has
+    // no entry for it.
+    let mut remaining_batch = redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]);
+    remaining_batch.start_offset = Offset(0);
+    assert_eq!(queue.redrive(remaining_batch, 9, &call), Some(RedriveStep::Continue));
+    assert_eq!((queue.finish_redrive(&call).redriven_count, queue.dead_letter_count()), (1, 1));
     queue.remove_dead_letter_streams(|stream| stream == other_stream);
     assert_eq!((queue.dead_letter_streams(), queue.dead_letter_count()), (vec![DEAD_LETTER_STREAM], 0));
 }
 
 #[test]
-fn dead_count_excludes_expired_letters() {
+fn dead_letter_count_excludes_expired_events() {
     let (mut queue, now, call) = (queue(false), time_at(Instant::now(), 0), Bytes::from("call"));
     feed_events(&mut queue, 0, 0, &["", "", ""]);
     for end in 1..=3 {
         lease_and_reject(&mut queue, now);
-        dead_letter(&mut queue, DEAD_LETTER_STREAM, end);
+        dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, end);
     }
-    let start_at = |first_offset: u64| {
+    let dead_letter_start_offsets = |first_offset: u64| {
         BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first_offset))])
     };
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(1));
-    assert_eq!((queue.dead_letter_count(), counts(&queue).dead), (2, 2));
+    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &dead_letter_start_offsets(1));
+    assert_eq!((queue.dead_letter_count(), queue_counts(&queue).dead), (2, 2));
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
         Some(RedriveStep::Continue)
     );
     assert_eq!(queue.dead_letter_count(), 1, "what was driven is not dropped as well");
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(3));
+    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &dead_letter_start_offsets(3));
     assert_eq!(queue.dead_letter_count(), 0);
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(0));
+    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &dead_letter_start_offsets(0));
     assert_eq!(queue.dead_letter_count(), 1, "a replica that has more answers again");
 }
 
@@ -363,7 +385,7 @@ fn redrive_is_idempotent_across_failover() {
     feed_events(&mut queue, 0, 0, &["", ""]);
     lease_and_reject(&mut queue, now);
     lease_and_reject(&mut queue, now);
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0))]), 9, &call),
         Some(RedriveStep::Continue)
@@ -376,7 +398,7 @@ fn redrive_is_idempotent_across_failover() {
         Some(RedriveStep::Continue)
     );
     let result = second_coordinator.finish_redrive(&call);
-    assert_eq!(result, RedriveResult { redriven: 2, already_deleted: 0 });
+    assert_eq!(result, RedriveResult { redriven_count: 2, already_deleted_count: 0 });
     let rows = second_coordinator.take_rows(&queue_id());
     let mut third_coordinator = restore_from_rows(&second_coordinator, &rows, now);
     assert_eq!(
@@ -390,17 +412,23 @@ fn redrive_is_idempotent_across_failover() {
 #[test]
 fn counts_dead_letters_in_legacy_rows() {
     let (queue, now) = (queue(false), time_at(Instant::now(), 0));
-    let mut redriven = Cursor::start(DEAD_LETTER_STREAM);
-    redriven.set(lane(0).origin, Partition(0), Offset(4));
-    let stored = v1::StoredLetters {
+    let mut redrive_cursor = Cursor::start(DEAD_LETTER_STREAM);
+    redrive_cursor.set(lane(0).origin, Partition(0), Offset(4));
+    let stored_dead_letters = v1::StoredLetters {
         term: 1,
         dead: 3,
-        driven: vec![redriven.to_bytes().into()],
+        driven: vec![redrive_cursor.to_bytes().into()],
         ..v1::StoredLetters::default()
     };
-    let row = StateRow { key: queue_id().dead_letters_key().into(), value: stored.encode_to_vec().into() };
+    let row = StateRow {
+        key: queue_id().dead_letters_key().into(),
+        value: stored_dead_letters.encode_to_vec().into(),
+    };
     let restored = restore_from_rows(&queue, &[row], now);
-    assert_eq!((restored.dead_letter_count(), restored.redrive_cursor(DEAD_LETTER_STREAM)), (3, redriven));
+    assert_eq!(
+        (restored.dead_letter_count(), restored.redrive_cursor(DEAD_LETTER_STREAM)),
+        (3, redrive_cursor)
+    );
 }
 
 #[test]
@@ -408,26 +436,27 @@ fn full_queue_still_retries_existing_jobs() {
     let (mut queue, start) = (queue(true), Instant::now());
     feed_events(&mut queue, 0, 0, &["a", "a"]);
     let first_leases = lease_events(&mut queue, 9, time_at(start, 0));
-    assert_eq!(positions(&first_leases), [(0, 0)]);
+    assert_eq!(leased_positions(&first_leases), [(0, 0)]);
     let filler_positions = (0..MAX_JOBS as u64 - 1).map(|offset| position(1, offset));
     filler_positions.for_each(|position| assert!(queue.jobs.add(position, Job::new(None))));
     assert!(!queue.jobs.has_capacity());
 
-    // The key's next event is unblocked, but the job table is full.
+    // Rejecting the first event unblocks the next event with the same key, but that event cannot be leased while the
+    // job table is full.
     queue
         .settle(
             first_leases[0].position,
             first_leases[0].lease_id,
-            Outcome::Reject("never".into()),
+            JobOutcome::Reject("never".into()),
             time_at(start, 0),
         )
         .unwrap();
     assert!(lease_events(&mut queue, 9, time_at(start, 0)).is_empty());
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 1);
-    assert_eq!(positions(&lease_events(&mut queue, 9, time_at(start, 0))), [(0, 1)]);
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 1);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, time_at(start, 0))), [(0, 1)]);
 
-    let retried = lease_events(&mut queue, 9, time_at(start, 10_000));
-    assert_eq!((positions(&retried), retried[0].tries), (vec![(0, 1)], 2));
+    let retried_events = lease_events(&mut queue, 9, time_at(start, 10_000));
+    assert_eq!((leased_positions(&retried_events), retried_events[0].tries), (vec![(0, 1)], 2));
 }
 
 #[test]
@@ -440,13 +469,13 @@ fn million_jobs_fit_in_256_mib() {
     let bytes_per_job = queue.memory_bytes() / MAX_JOBS;
     assert!(bytes_per_job <= 230, "{bytes_per_job} bytes each: docs/develop/queues.md says 230");
     // A mass expiry is spread over several ticks, so that other work can run in between.
-    queue.rebuild_order();
+    queue.rebuild_lease_order();
     let large_request = LeaseRequest { max_bytes: usize::MAX, ..lease_request("w", 5_000) };
     assert_eq!(queue.lease_events(&large_request, time_at(start, 0)).0.len(), 5_000);
     assert!(queue.tick(time_at(start, 10_000)));
-    assert_eq!(counts(&queue).leased, 4_000);
+    assert_eq!(queue_counts(&queue).leased, 4_000);
     while queue.tick(time_at(start, 10_000)) {}
-    assert_eq!(counts(&queue).leased, 0);
+    assert_eq!(queue_counts(&queue).leased, 0);
 }
 
 #[test]
@@ -454,12 +483,12 @@ fn abandons_unreadable_job_unless_failed() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { max_tries: 1, ..settings(false) });
     feed_events(&mut queue, 0, 0, &["", ""]);
-    let leased = lease_events(&mut queue, 2, time_at(start, 0));
-    queue.abandon(leased[0].position, leased[0].lease_id);
+    let leased_events = lease_events(&mut queue, 2, time_at(start, 0));
+    queue.abandon(leased_events[0].position, leased_events[0].lease_id);
     queue.tick(time_at(start, 10_000));
-    queue.abandon(leased[1].position, leased[1].lease_id);
+    queue.abandon(leased_events[1].position, leased_events[1].lease_id);
     assert!(queue.has_failed_jobs());
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 1);
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 1);
     assert!(!queue.has_failed_jobs() && queue.is_idle());
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(2));
 }
@@ -481,7 +510,8 @@ fn delay_is_unaffected_by_clock_skew() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { delivery_delay: Duration::from_secs(5), ..settings(false) });
     let hour_ms = 3_600_000;
-    // The origin region's clock is or was ahead, so its HLC times stand still.
+    // The origin region's clock once ran an hour ahead. HLC times never decrease, so both events get the same time,
+    // although they arrive a second apart.
     feed_events_at(&mut queue, 0, 1, hour_ms, time_at(start, 0));
     feed_events_at(&mut queue, 1, 1, hour_ms, time_at(start, 1_000));
     let delay_end_of = |queue: &Queue, offset, now| {
@@ -493,14 +523,14 @@ fn delay_is_unaffected_by_clock_skew() {
         (vec![], Some(time_at(start, 5_000).instant))
     );
     assert_eq!(delay_end_of(&queue, 0, time_at(start, 5_000)), None);
-    assert_eq!(positions(&lease_events(&mut queue, 9, time_at(start, 5_000))), [(0, 0)]);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, time_at(start, 5_000))), [(0, 0)]);
     // Now the coordinator's own clock jumps ahead as well.
-    let time_after_jump = |millis| Now { time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
+    let time_after_jump = |millis| Now { wall_time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
     assert_eq!(
         queue.lease_events(&lease_request("w", 9), time_after_jump(5_999)).1,
         Some(time_at(start, 6_000).instant)
     );
-    assert_eq!(positions(&lease_events(&mut queue, 9, time_after_jump(6_000))), [(0, 1)]);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, time_after_jump(6_000))), [(0, 1)]);
 }
 
 #[test]
@@ -510,30 +540,30 @@ fn rereading_event_does_not_restart_delay() {
     queue.set_settings(Settings { delivery_delay, lease_duration, ..settings(false) });
     let (hour_ms, last_offset) = (3_600_000, READ_AHEAD_EVENTS as u64);
     feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour_ms, time_at(start, 0));
-    assert_eq!(queue.read_action(time_at(start, 0)), ReadAction::Continue, "others have their turn");
+    assert_eq!(queue.next_read_action(time_at(start, 0)), ReadAction::Continue, "others have their turn");
     feed_events_at(&mut queue, last_offset, 1, hour_ms, time_at(start, 10_000));
-    assert_eq!(queue.read_action(time_at(start, 58_000)), ReadAction::Restart);
+    assert_eq!(queue.next_read_action(time_at(start, 58_000)), ReadAction::Restart);
     feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour_ms, time_at(start, 58_000));
     assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, time_at(start, 59_999)), []);
     assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, time_at(start, 60_000)).len(), READ_AHEAD_EVENTS);
     feed_events_at(&mut queue, last_offset, 1, hour_ms, time_at(start, 60_000));
     assert_eq!(lease_events(&mut queue, 1, time_at(start, 69_999)), []);
-    assert_eq!(positions(&lease_events(&mut queue, 1, time_at(start, 70_000))), [(0, last_offset)]);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 1, time_at(start, 70_000))), [(0, last_offset)]);
 }
 
 #[test]
 fn recreated_queue_rejects_old_leases() {
     // The clock stands still, so only the queue's term (its ownership generation) distinguishes the lease ids.
     let now = time_at(Instant::now(), 0);
-    let leased = |term| {
+    let lease_in_term = |term| {
         let mut queue = Queue::new(settings(false), term, Cursor::start(STREAM));
         feed_events(&mut queue, 0, 0, &[""]);
         let leased = lease_events(&mut queue, 1, now).remove(0);
         (queue, leased)
     };
-    let ((_, old_lease), (mut queue, new_lease)) = (leased(1), leased(2));
-    assert_eq!(queue.settle(old_lease.position, old_lease.lease_id, Outcome::Done, now), Err(LeaseLost));
-    assert_eq!(queue.settle(new_lease.position, new_lease.lease_id, Outcome::Done, now), Ok(()));
+    let ((_, old_lease), (mut queue, new_lease)) = (lease_in_term(1), lease_in_term(2));
+    assert_eq!(queue.settle(old_lease.position, old_lease.lease_id, JobOutcome::Done, now), Err(LeaseLost));
+    assert_eq!(queue.settle(new_lease.position, new_lease.lease_id, JobOutcome::Done, now), Ok(()));
 }
 
 #[test]
@@ -543,7 +573,12 @@ fn caps_restored_retry_delay_at_15_minutes() {
     let hour_ms = 3_600_000;
     let leased = lease_events(&mut queue, 1, time_at(start, hour_ms));
     queue
-        .settle(leased[0].position, leased[0].lease_id, retry(Some(5), false), time_at(start, hour_ms))
+        .settle(
+            leased[0].position,
+            leased[0].lease_id,
+            retry_outcome(Some(5), false),
+            time_at(start, hour_ms),
+        )
         .unwrap();
     let rows = queue.take_rows(&queue_id());
     // The next coordinator's clock is an hour behind.
@@ -559,7 +594,7 @@ fn untried_release_does_not_count_as_try() {
     for _ in 0..9 {
         let leased = lease_events(&mut queue, 1, now);
         assert_eq!(leased[0].tries, 1);
-        queue.settle(leased[0].position, leased[0].lease_id, retry(None, true), now).unwrap();
+        queue.settle(leased[0].position, leased[0].lease_id, retry_outcome(None, true), now).unwrap();
     }
 }
 
@@ -572,18 +607,18 @@ fn stalled_lane_does_not_block_others() {
     queue.skip_to(lane(0), Offset(max_offsets_ahead));
     feed_events(&mut queue, 0, max_offsets_ahead, &[""; READ_AHEAD_EVENTS]);
     assert!(lease_events(&mut queue, 1, now).is_empty(), "it is too far ahead of the oldest");
-    assert_eq!(queue.read_action(now), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(now), ReadAction::Continue);
     feed_events(&mut queue, 0, max_offsets_ahead + READ_AHEAD_EVENTS as u64, &[""]);
     feed_events(&mut queue, 1, 0, &[""]);
-    assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(1, 0)]);
-    queue.settle(oldest_lease[0].position, oldest_lease[0].lease_id, Outcome::Done, now).unwrap();
-    assert_eq!(queue.read_action(now), ReadAction::Restart);
+    assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), [(1, 0)]);
+    queue.settle(oldest_lease[0].position, oldest_lease[0].lease_id, JobOutcome::Done, now).unwrap();
+    assert_eq!(queue.next_read_action(now), ReadAction::Restart);
     assert_eq!(
         queue.read_cursor().next(lane(0).origin, Partition(0)),
         Offset(max_offsets_ahead),
         "nothing was lost"
     );
-    assert_eq!(queue.read_action(now), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(now), ReadAction::Continue);
 }
 
 #[test]
@@ -591,21 +626,21 @@ fn delayed_events_do_not_block_others() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { delivery_delay: Duration::from_secs(60), ..settings(false) });
     feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, time_at(start, 0));
-    assert_eq!(queue.read_action(time_at(start, 1_000)), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(time_at(start, 1_000)), ReadAction::Continue);
     feed_events_at(&mut queue, READ_AHEAD_EVENTS as u64, 1, 0, time_at(start, 1_000));
-    assert_eq!(queue.read_action(time_at(start, 57_000)), ReadAction::Continue);
-    assert_eq!(queue.read_action(time_at(start, 58_000)), ReadAction::Restart);
+    assert_eq!(queue.next_read_action(time_at(start, 57_000)), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(time_at(start, 58_000)), ReadAction::Restart);
     assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(0), "nothing was lost");
     feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, time_at(start, 58_000));
-    assert_eq!(queue.read_action(time_at(start, 58_000)), ReadAction::Pause, "their time is near");
-    assert_eq!(positions(&lease_events(&mut queue, 1, time_at(start, 60_000))), [(0, 0)]);
+    assert_eq!(queue.next_read_action(time_at(start, 58_000)), ReadAction::Pause, "their time is near");
+    assert_eq!(leased_positions(&lease_events(&mut queue, 1, time_at(start, 60_000))), [(0, 0)]);
 }
 
 #[test]
 fn limits_read_ahead() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; READ_AHEAD_EVENTS]);
-    assert_eq!(queue.read_action(now), ReadAction::Pause);
+    assert_eq!(queue.next_read_action(now), ReadAction::Pause);
     lease_events(&mut queue, 1, now);
-    assert_eq!(queue.read_action(now), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(now), ReadAction::Continue);
 }

@@ -1,5 +1,5 @@
-//! Redrives dead letters from all of a queue's dead-letter streams. Each is redriven once, and repeating a call has no
-//! further effect.
+//! Redrives dead letters: returns the events in a queue's dead-letter streams to the queue for another attempt. Each
+//! dead letter is redriven once, and repeating a call has no further effect.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use meridian_types::{Cursor, Lane, Offset, StreamId};
 use super::Queue;
 use super::dead_letters::{DeadLetterStream, RedriveCall, RedriveResult};
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
-use super::losses::Loss;
+use super::losses::LossCertainty;
 
 /// One of this queue's dead letters, read for a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RedriveEntry {
     pub position: EventPosition,
-    pub key: Option<KeyHash>,
+    pub key_hash: Option<KeyHash>,
     /// Whether the stream has deleted the event and the dead letter lacks its content.
     pub is_lost: bool,
 }
@@ -27,14 +27,15 @@ pub struct RedriveBatch {
     pub start_offset: Offset,
     /// For each event in the dead-letter stream: the offset after it, and its `RedriveEntry`, or `None` if the event is
     /// not a dead letter of this queue.
-    pub letters: Vec<(Offset, Option<RedriveEntry>)>,
+    pub dead_letters: Vec<(Offset, Option<RedriveEntry>)>,
 }
 
 /// The next step of a redrive after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RedriveStep {
     Continue,
-    /// The next dead letter is stored, but the queue has not recorded that yet. It can be redriven shortly.
+    /// The next dead letter is in the dead-letter stream, but the queue has not yet recorded the write. The dead letter
+    /// can be redriven shortly.
     RetryLater,
     /// The job table is full, or the requested limit is reached.
     Done,
@@ -68,13 +69,14 @@ impl Queue {
             .map_or_else(|| Cursor::start(stream), |stream_record| stream_record.redrive_cursor.clone())
     }
 
-    /// Returns the queue's record of its dead letters in a stream.
+    /// Returns the queue's record of the events that it has moved to the dead-letter stream `stream`.
     pub fn dead_letter_record(&self, stream: StreamId) -> DeadLetterStream {
         self.dead_letters.streams.get(&stream).cloned().unwrap_or_else(|| DeadLetterStream::new(stream))
     }
 
-    /// Corrects the dead-letter count after a reset: `valid_count` of the dead letters counted in `snapshot` can still
-    /// be redriven.
+    /// Corrects the dead-letter count after the queue was reset. `snapshot` is the dead-letter stream's record from
+    /// when the recount began, and `valid_count` is how many of the dead letters that it counted can still be redriven
+    /// (queued again).
     pub fn recount_dead_letters(&mut self, snapshot: &DeadLetterStream, valid_count: u64) {
         let Some(stream_record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else {
             return;
@@ -85,7 +87,7 @@ impl Queue {
         }
     }
 
-    /// The dead letter that a job was redriven from.
+    /// Returns the position of the dead letter from which the event at `position` was redriven (queued again), if any.
     pub fn redriven_from(&self, position: EventPosition) -> Option<EventPosition> {
         self.redriven_from.get(&position).copied()
     }
@@ -100,7 +102,7 @@ impl Queue {
     /// Finishes a redrive call and returns its result. Repeats of the call get the same result.
     pub fn finish_redrive(&mut self, call_id: &Bytes) -> RedriveResult {
         self.dead_letters.is_dirty = true;
-        let RedriveCall { result, is_finished, .. } = self.dead_letters.call_mut(call_id);
+        let RedriveCall { result, is_finished, .. } = self.dead_letters.get_or_insert_call(call_id);
         *is_finished = true;
         *result
     }
@@ -108,59 +110,61 @@ impl Queue {
     /// Requeues the events of a batch, up to `limit` across all batches of the call. Returns `None` if another call has
     /// already redriven this batch.
     pub fn redrive(&mut self, batch: RedriveBatch, limit: u32, call_id: &Bytes) -> Option<RedriveStep> {
-        let RedriveBatch { lane, start_offset, letters } = batch;
+        let RedriveBatch { lane, start_offset, dead_letters } = batch;
         let mut cursor = self.redrive_cursor(lane.stream);
         if cursor.next(lane.origin, lane.partition) > start_offset {
             return None;
         }
-        let RedriveCall { mut result, is_finished, .. } = self.dead_letters.call_mut(call_id).clone();
+        let RedriveCall { mut result, is_finished, .. } =
+            self.dead_letters.get_or_insert_call(call_id).clone();
         if is_finished {
             return Some(RedriveStep::Done);
         }
         let (mut processed_letters, mut step) = (0, RedriveStep::Continue);
-        for (next, letter) in letters {
-            if let Some(RedriveEntry { position, key, is_lost }) = letter {
+        for (next, letter) in dead_letters {
+            if let Some(RedriveEntry { position, key_hash, is_lost }) = letter {
                 // Stop at a dead letter whose job is still marked as failed. The job cannot be queued again yet, and
                 // advancing the cursor would skip its dead letter permanently.
                 if self.jobs.get(&position).is_some_and(|job| job.state == JobState::Failed) {
                     step = RedriveStep::RetryLater;
                     break;
                 }
-                if result.redriven >= limit || !self.jobs.has_capacity() {
+                if result.redriven_count >= limit || !self.jobs.has_capacity() {
                     step = RedriveStep::Done;
                     break;
                 }
                 processed_letters += 1;
                 if is_lost {
-                    result.already_deleted += 1;
+                    result.already_deleted_count += 1;
                     self.mark_dead_job_lost(position);
-                } else if self.requeue(position, key) {
+                } else if self.requeue(position, key_hash) {
                     self.redriven_from
                         .insert(position, EventPosition { lane, offset: Offset(next.0.saturating_sub(1)) });
-                    result.redriven += 1;
+                    result.redriven_count += 1;
                 }
             }
             cursor.set(lane.origin, lane.partition, next);
         }
         let stream_record = self.dead_letters.stream_mut(lane.stream);
-        // Reset the dead-letter count to zero at the end of the stream, because the count still includes dead letters
-        // that retention has deleted.
-        let is_empty = stream_record.end_cursor.lanes().next().is_some()
+        // If the redrive has reached the end of the dead-letter stream, reset the count to zero. Subtracting is not
+        // enough, because the count still includes dead letters that retention has deleted.
+        let is_fully_redriven = stream_record.end_cursor.lanes().next().is_some()
             && cursor.has_reached(&stream_record.end_cursor);
         stream_record.count =
-            if is_empty { 0 } else { stream_record.count.saturating_sub(processed_letters) };
+            if is_fully_redriven { 0 } else { stream_record.count.saturating_sub(processed_letters) };
         stream_record.redrive_cursor = cursor;
-        self.dead_letters.call_mut(call_id).result = result;
+        self.dead_letters.get_or_insert_call(call_id).result = result;
         self.dead_letters.is_dirty = true;
         Some(step)
     }
 
-    /// Records a dead job as lost, because neither the stream nor its dead letter has the content.
+    /// Records a dead-lettered event as lost, because its content is in neither the original stream nor the dead-letter
+    /// stream.
     fn mark_dead_job_lost(&mut self, position: EventPosition) {
-        let is_already_lost = self.loss(position) == Some(Loss::Certain);
+        let is_already_lost = self.find_loss(position) == Some(LossCertainty::Certain);
         if self.is_settled(position) && self.jobs.get(&position).is_none() && !is_already_lost {
             self.update_lane(position.lane, |lane_state| {
-                lane_state.progress.mark_settled_lost(position.offset)
+                lane_state.progress.mark_redriven_lost(position.offset)
             });
         }
     }

@@ -1,13 +1,13 @@
 //! Accounts for events that the stream deleted before a worker handled them.
 //!
-//! A loss is final once the reader reaches the gap. Without workers nothing is read, so losses are also derived from
-//! the lanes' first retained offsets. Those losses are not stored: the events may still exist in a region that is
-//! unreachable now.
+//! A loss is final once the queue's reader reaches the gap. A queue without workers reads nothing, so losses are also
+//! inferred from each lane's first retained offset. Inferred losses are not stored, because the events may still exist
+//! in a region that is currently unreachable.
 
 use meridian_types::{Cursor, Lane, Offset};
 
 use super::jobs::{EventPosition, Job, JobState};
-use super::losses::Loss;
+use super::losses::LossCertainty;
 use super::{LaneState, Queue};
 
 impl Queue {
@@ -33,18 +33,24 @@ impl Queue {
 
     /// Counts a leased job as lost, because its event can no longer be read.
     pub fn abandon(&mut self, position: EventPosition, lease_id: u64) {
-        // Skip a job that has failed meanwhile, because its dead letter reports the loss.
-        let is_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
-        let Some(job) = self.jobs.get(&position).filter(is_same_lease) else { return };
+        // Skip a job that has failed since it was leased, because the job's dead letter reports the lost event.
+        let is_unfailed_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
+        let Some(job) = self.jobs.get(&position).filter(is_unfailed_same_lease) else { return };
         self.update_lane(position.lane, |lane_state| match job.is_redriven {
-            true => lane_state.progress.mark_settled_lost(position.offset),
+            true => lane_state.progress.mark_redriven_lost(position.offset),
             false => lane_state.progress.mark_lost(position.offset, position.offset.plus(1)),
         });
-        self.finish(position);
+        self.settle_job(position);
     }
 
-    /// Records the first offset of a lane that any reachable region still has, and the first that was not trimmed.
-    pub fn set_retained(&mut self, lane: Lane, first_retained: Offset, first_untrimmed: Offset) {
+    /// Records two offsets of a lane: the first that any reachable region still stores, and the first that no trim has
+    /// deleted.
+    pub fn set_first_retained_offsets(
+        &mut self,
+        lane: Lane,
+        first_retained: Offset,
+        first_untrimmed: Offset,
+    ) {
         let lane_state = self.lane_state_mut(lane);
         (lane_state.first_retained_offset, lane_state.first_untrimmed_offset) =
             (first_retained.max(first_untrimmed), first_untrimmed);
@@ -62,42 +68,44 @@ impl Queue {
     pub fn next_offsets(&self) -> Cursor {
         let mut cursor = self.cursor();
         for (lane, lane_state) in &self.lanes {
-            let next =
+            let next_offset =
                 self.surviving_offsets(*lane, lane_state).fold(lane_state.first_retained_offset, Offset::min);
-            cursor.set(lane.origin, lane.partition, next.max(lane_state.progress.settled_below()));
+            cursor.set(lane.origin, lane.partition, next_offset.max(lane_state.progress.settled_below()));
         }
         cursor
     }
 
-    /// Number of events that were dropped before they were handled. It includes any unread markers and aborted events among them.
+    /// Returns the number of events that were dropped before they were handled. For dropped ranges that the queue never
+    /// read, the count also includes transaction markers and aborted events.
     pub(super) fn dropped_count(&self) -> u64 {
         let count_lane_losses = |(lane, lane_state): (&Lane, &LaneState)| {
-            lane_state.progress.lost_count() + self.unread_losses(*lane, lane_state)
+            lane_state.progress.lost_count() + self.count_unsettled_losses(*lane, lane_state)
         };
         self.lanes.iter().map(count_lane_losses).sum()
     }
 
-    pub(super) fn loss(&self, position: EventPosition) -> Option<Loss> {
+    pub(super) fn find_loss(&self, position: EventPosition) -> Option<LossCertainty> {
         let lane_state = self.lanes.get(&position.lane)?;
         let is_lost = match self.jobs.get(&position) {
             Some(job) => !job.is_redriven && !is_leased_or_failed(&job),
             None if lane_state.progress.is_settled(position.offset) => {
-                return lane_state.progress.loss(position.offset);
+                return lane_state.progress.loss_at(position.offset);
             }
             None => {
                 let buffer_index = lane_state
-                    .buffer
+                    .read_ahead_buffer
                     .binary_search_by_key(&position.offset.0, |content| content.event.offset);
                 let is_blocked =
                     self.blocked_events.get(&position).is_some_and(|blocked| blocked.content.is_some());
                 position.offset < lane_state.first_untrimmed_offset || !(buffer_index.is_ok() || is_blocked)
             }
         };
-        (is_lost && position.offset < lane_state.first_retained_offset).then_some(Loss::Certain)
+        (is_lost && position.offset < lane_state.first_retained_offset).then_some(LossCertainty::Certain)
     }
 
-    /// Counts the unsettled offsets for which [`Queue::loss`] reports a loss.
-    fn unread_losses(&self, lane: Lane, lane_state: &LaneState) -> u64 {
+    /// Counts a lane's events that the stream deleted before a worker could finish them. These are the unsettled
+    /// offsets for which [`Queue::loss`] reports a loss.
+    fn count_unsettled_losses(&self, lane: Lane, lane_state: &LaneState) -> u64 {
         let (floor, retained) = (lane_state.progress.settled_below(), lane_state.first_retained_offset);
         if retained <= floor {
             return 0;
@@ -118,23 +126,26 @@ impl Queue {
             .jobs
             .range(lane, floor, retained)
             .filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
-        // Events in memory are still delivered, unless they were trimmed.
+        // An event that is already in memory is still delivered after retention deletes it, but not after an explicit
+        // trim.
         let deliverable_offsets = lane_state.first_untrimmed_offset..retained;
-        let buffered = lane_state.buffer.iter().map(|content| Offset(content.event.offset));
-        let buffered = buffered.filter(move |offset| deliverable_offsets.contains(offset));
-        let blocked = self.blocked_events.range(
+        let buffered_offsets =
+            lane_state.read_ahead_buffer.iter().map(|content| Offset(content.event.offset));
+        let buffered_offsets = buffered_offsets.filter(move |offset| deliverable_offsets.contains(offset));
+        let blocked_offsets = self.blocked_events.range(
             EventPosition { lane, offset: lane_state.first_untrimmed_offset }..EventPosition {
                 lane,
                 offset: retained,
             },
         );
-        let blocked =
-            blocked.filter(|(_, blocked)| blocked.content.is_some()).map(|(position, _)| position.offset);
-        claimed_jobs.map(|(offset, _)| offset).chain(buffered).chain(blocked)
+        let blocked_offsets = blocked_offsets
+            .filter(|(_, blocked_offsets)| blocked_offsets.content.is_some())
+            .map(|(position, _)| position.offset);
+        claimed_jobs.map(|(offset, _)| offset).chain(buffered_offsets).chain(blocked_offsets)
     }
 }
 
-/// Whether a job can end without its event being read again.
+/// Whether a job is leased or has failed. Such a job can finish even if the stream has since deleted its event.
 fn is_leased_or_failed(job: &Job) -> bool {
     matches!(job.state, JobState::Leased { .. } | JobState::Failed)
 }

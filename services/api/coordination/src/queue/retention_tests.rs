@@ -1,4 +1,5 @@
-//! Tests events that the stream deletes before a queue handles them, and dead letters that a reset makes obsolete.
+//! Tests how a queue treats events that the stream deletes before they are handled, and dead letters that a reset makes
+//! obsolete.
 
 use super::*;
 
@@ -11,7 +12,7 @@ fn gap_counts_unhandled_events_as_lost_once() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; 2]);
     let leased = lease_events(&mut queue, 2, now);
-    queue.settle(leased[1].position, leased[1].lease_id, Outcome::Done, now).unwrap();
+    queue.settle(leased[1].position, leased[1].lease_id, JobOutcome::Done, now).unwrap();
     let mut log = BTreeMap::new();
     let mut persist_and_reload = |queue: &mut Queue| {
         log.extend(queue.take_rows(&queue_id()).into_iter().map(|row| (row.key.clone(), row)));
@@ -20,7 +21,7 @@ fn gap_counts_unhandled_events_as_lost_once() {
     for _ in 0..2 {
         persist_and_reload(&mut queue);
         queue.on_gap(lane(0), Offset(4));
-        assert_eq!(counts(&queue).dropped, 2);
+        assert_eq!(queue_counts(&queue).dropped, 2);
         assert_eq!(
             event_states(&queue, 5),
             [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]
@@ -29,7 +30,7 @@ fn gap_counts_unhandled_events_as_lost_once() {
     queue.abandon(leased[0].position, leased[0].lease_id);
     persist_and_reload(&mut queue);
     queue.on_gap(lane(0), Offset(4));
-    assert_eq!(counts(&queue).dropped, 3);
+    assert_eq!(queue_counts(&queue).dropped, 3);
     assert_eq!(event_states(&queue, 4), [State::Lost, State::Done, State::Lost, State::Lost]);
 }
 
@@ -38,13 +39,13 @@ fn reports_losses_before_gap_is_read() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; 2]);
     lease_events(&mut queue, 1, now);
-    queue.set_retained(lane(0), Offset(3), Offset(0));
+    queue.set_first_retained_offsets(lane(0), Offset(3), Offset(0));
     assert_eq!(event_states(&queue, 4), [State::Leased, State::Waiting, State::Lost, State::Waiting]);
-    assert_eq!(counts(&queue).dropped, 1, "the buffered event is still delivered");
-    queue.set_retained(lane(0), Offset(3), Offset(3));
-    assert_eq!(counts(&queue).dropped, 2, "unless it was trimmed");
-    queue.set_retained(lane(0), Offset(0), Offset(0));
-    assert_eq!(counts(&queue).dropped, 0, "a region that has the events is back");
+    assert_eq!(queue_counts(&queue).dropped, 1, "the buffered event is still delivered");
+    queue.set_first_retained_offsets(lane(0), Offset(3), Offset(3));
+    assert_eq!(queue_counts(&queue).dropped, 2, "unless it was trimmed");
+    queue.set_first_retained_offsets(lane(0), Offset(0), Offset(0));
+    assert_eq!(queue_counts(&queue).dropped, 0, "a region that has the events is back");
 }
 
 #[test]
@@ -52,12 +53,12 @@ fn next_offset_is_first_deliverable_event() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     let next_offset = |queue: &Queue| queue.next_offsets().next(lane(0).origin, Partition(0)).0;
     feed_events(&mut queue, 0, 0, &[""; 2]);
-    let leased = lease_events(&mut queue, 1, now).remove(0);
-    queue.set_retained(lane(0), Offset(5), Offset(0));
+    let leased_event = lease_events(&mut queue, 1, now).remove(0);
+    queue.set_first_retained_offsets(lane(0), Offset(5), Offset(0));
     assert_eq!(next_offset(&queue), 0, "the leased event");
-    queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
+    queue.settle(leased_event.position, leased_event.lease_id, JobOutcome::Done, now).unwrap();
     assert_eq!(next_offset(&queue), 1, "the buffered event");
-    queue.set_retained(lane(0), Offset(5), Offset(5));
+    queue.set_first_retained_offsets(lane(0), Offset(5), Offset(5));
     assert_eq!(next_offset(&queue), 5);
 }
 
@@ -66,16 +67,16 @@ fn dead_job_without_content_is_lost() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""]);
     lease_and_reject(&mut queue, now);
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
     // After another region takes the queue over, one job can have two dead letters.
-    let mut letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)); 2]);
-    for (_, dead_letter_at) in &mut letters.letters {
+    let mut redriven_batch = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)); 2]);
+    for (_, dead_letter_at) in &mut redriven_batch.dead_letters {
         dead_letter_at.as_mut().unwrap().is_lost = true;
     }
-    queue.redrive(letters, 9, &Bytes::from("call")).unwrap();
+    queue.redrive(redriven_batch, 9, &Bytes::from("call")).unwrap();
     let rows = queue.take_rows(&queue_id());
     let queue = restore_from_rows(&queue, &rows, now);
-    assert_eq!((event_states(&queue, 1), counts(&queue).dropped), (vec![State::Lost], 1));
+    assert_eq!((event_states(&queue, 1), queue_counts(&queue).dropped), (vec![State::Lost], 1));
 }
 
 #[test]
@@ -83,7 +84,7 @@ fn aborted_offsets_are_skipped_only_at_the_read_position() {
     let mut queue = queue(false);
     queue.skip_hidden(lane(0), Offset(0), Offset(2));
     queue.skip_hidden(lane(0), Offset(3), Offset(4));
-    queue.set_retained(lane(0), Offset(4), Offset(4));
+    queue.set_first_retained_offsets(lane(0), Offset(4), Offset(4));
     assert_eq!(event_states(&queue, 3), [State::Done, State::Done, State::Lost]);
 }
 
@@ -94,7 +95,7 @@ fn transaction_marker_is_not_counted_as_lost() {
     let rows = queue.take_rows(&queue_id());
     let mut queue = restore_from_rows(&queue, &rows, now);
     queue.on_gap(lane(0), Offset(1));
-    assert_eq!(counts(&queue).dropped, 0);
+    assert_eq!(queue_counts(&queue).dropped, 0);
 }
 
 #[test]
@@ -102,8 +103,8 @@ fn reset_makes_replayed_dead_letters_obsolete() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
     feed_events(&mut queue, 0, 0, &[""; 3]);
     (0..3).for_each(|_| lease_and_reject(&mut queue, now));
-    dead_letter(&mut queue, DEAD_LETTER_STREAM, 3);
-    let cursor = |offset| {
+    dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 3);
+    let cursor_at = |offset| {
         let mut cursor = Cursor::start(STREAM);
         cursor.set(lane(0).origin, Partition(0), Offset(offset));
         cursor
@@ -117,7 +118,7 @@ fn reset_makes_replayed_dead_letters_obsolete() {
             queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(dead_letter_at(at), position(0, at))
         })
     };
-    let mut queue = queue.reset_to(1, cursor(1));
+    let mut queue = queue.reset_to(1, cursor_at(1));
     assert_eq!(obsolete_flags(&queue), [false, true, true]);
     assert!(
         !queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(dead_letter_at(3), position(0, 1)),
@@ -125,9 +126,9 @@ fn reset_makes_replayed_dead_letters_obsolete() {
     );
 
     feed_events(&mut queue, 0, 1, &[""]);
-    let leased = lease_events(&mut queue, 1, now).remove(0);
-    queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
-    let mut queue = queue.reset_to(1, cursor(3));
+    let leased_event = lease_events(&mut queue, 1, now).remove(0);
+    queue.settle(leased_event.position, leased_event.lease_id, JobOutcome::Done, now).unwrap();
+    let mut queue = queue.reset_to(1, cursor_at(3));
     let rows = queue.take_rows(&queue_id());
     let queue = restore_from_rows(&queue, &rows, now);
     assert_eq!(obsolete_flags(&queue), [false, true, false], "the second reset skipped the last event");

@@ -1,8 +1,13 @@
-//! Stores a queue in the log as rows of bounded size with reused keys, and loads it again.
+//! Stores a queue in the log as state rows of bounded size with reused keys, and loads the queue again.
 //!
-//! After the group's key prefix, a row of settled events has partition u32 ‖ origin u32 ‖ chunk mod 256 u8, a row of
-//! jobs has its page u16, and the dead-letter row has nothing. Rows are written in key order, so an event is settled
-//! before its job is removed, and the job is removed before the dead-letter row changes.
+//! Each key is the group's key prefix, followed by:
+//!
+//! - for a row of settled events: the partition (u32), the origin (u32) and the chunk number mod 256 (u8);
+//! - for a row of jobs: the page number (u16);
+//! - for the dead-letter row: nothing.
+//!
+//! Rows are written in key order, so an event is settled before its job is removed, and the job is removed before the
+//! dead-letter row changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,17 +23,17 @@ use super::dead_letters::{
     DeadLetterBatch, DeadLetterStream, DeadLetters, QueueReplay, RedriveCall, RedriveResult,
 };
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
-use super::losses::Losses;
+use super::losses::LostEvents;
 use super::progress::{LaneProgress, MAX_CHUNKS_PER_LANE};
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
 use crate::group::Now;
-use crate::queue_settings::{MAX_DELAY_MS, Settings};
-use crate::stored::{GroupId, row};
+use crate::queue_settings::{MAX_DELIVERY_DELAY_MS, Settings};
+use crate::stored::{GroupId, encode_row};
 
 /// Caps the remaining time of a lease loaded from the log, because the previous coordinator's clock may have differed.
-const MAX_RESTORED_LEASE: Duration = Duration::from_secs(12 * 3600);
-const MAX_RESTORED_DELAY: Duration = Duration::from_millis(MAX_DELAY_MS);
+const MAX_RESTORED_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
+const MAX_RESTORED_RETRY_DELAY: Duration = Duration::from_millis(MAX_DELIVERY_DELAY_MS);
 
 impl Queue {
     /// Returns the rows that have changed since the last call, to be written to the log.
@@ -37,14 +42,15 @@ impl Queue {
         for lane in std::mem::take(&mut self.dirty_lanes) {
             let Some(lane_state) = self.lanes.get_mut(&lane) else { continue };
             let floor = lane_state.progress.settled_below().0;
-            for (chunk, settled) in lane_state.progress.take_dirty_chunks() {
-                let mut key = id.settled_prefix();
+            for (chunk, stored_settled) in lane_state.progress.take_dirty_chunks() {
+                let mut key = id.settled_rows_key_prefix();
                 key.extend_from_slice(&lane.partition.0.to_be_bytes());
                 key.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
                 key.push((chunk % MAX_CHUNKS_PER_LANE) as u8);
                 let losses = lane_state.progress.losses().to_stored();
-                let settled = v1::StoredSettled { term, chunk, floor, settled: settled.into(), losses };
-                rows.push(row(key, &settled));
+                let stored_settled =
+                    v1::StoredSettled { term, chunk, floor, settled: stored_settled.into(), losses };
+                rows.push(encode_row(key, &stored_settled));
             }
         }
         for (page, jobs) in self.jobs.take_dirty_pages() {
@@ -54,10 +60,10 @@ impl Queue {
                 continue;
             }
             let jobs = jobs.into_iter().map(|(position, job)| self.encode_job(position, &job)).collect();
-            rows.push(row(key, &v1::StoredJobs { term, jobs }));
+            rows.push(encode_row(key, &v1::StoredJobs { term, jobs }));
         }
         if std::mem::take(&mut self.dead_letters.is_dirty) {
-            rows.push(row(id.dead_letters_key(), &self.dead_letters.to_stored(term)));
+            rows.push(encode_row(id.dead_letters_key(), &self.dead_letters.to_stored(term)));
         }
         rows
     }
@@ -72,7 +78,7 @@ impl Queue {
         self.dead_letters.is_dirty = true;
     }
 
-    /// Makes this region continue a queue loaded from another region's rows, under a new `term` (ownership generation).
+    /// Takes over a queue that was loaded from another region's state rows. `term` is the new ownership generation.
     pub fn take_over(&mut self, term: u64) {
         // Forget the last batch of dead letters. It cannot be retried in this region, because producer sequence
         // numbers are per region.
@@ -80,7 +86,8 @@ impl Queue {
         self.mark_all_dirty();
     }
 
-    /// Settles events and adds jobs from a backup, before any worker runs. Returns how many events are too far ahead to be settled.
+    /// Restores the completed events and the jobs from a backup, before any worker runs. Returns the number of events
+    /// that could not be settled because their offsets are beyond the range that the lane tracks.
     pub fn restore(
         &mut self,
         completed_ranges: &[(Lane, Range<u64>)],
@@ -101,19 +108,20 @@ impl Queue {
         }
         self.jobs.clock.update(now);
         for (position, stored) in jobs {
-            let mut is_in_window = false;
+            let mut is_in_bitmap_range = false;
             self.update_lane(position.lane, |lane_state| {
-                is_in_window = lane_state.progress.is_in_bitmap_range(position.offset)
+                is_in_bitmap_range = lane_state.progress.is_in_bitmap_range(position.offset)
             });
             let mut job = Job::new(stored.key.map(KeyHash::new));
             job.is_redriven = self.is_settled(*position);
             job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
-            let is_new = is_in_window && self.jobs.has_capacity() && self.jobs.get(position).is_none();
-            if !is_new || !self.jobs.add(*position, job) {
+            let can_add_job =
+                is_in_bitmap_range && self.jobs.has_capacity() && self.jobs.get(position).is_none();
+            if !can_add_job || !self.jobs.add(*position, job) {
                 continue;
             }
-            let remaining_time =
-                Duration::from_millis(stored.until_ms.saturating_sub(now.time.0)).min(MAX_RESTORED_DELAY);
+            let remaining_time = Duration::from_millis(stored.until_ms.saturating_sub(now.wall_time.0))
+                .min(MAX_RESTORED_RETRY_DELAY);
             let until = self.jobs.clock.to_tick(now.instant + remaining_time);
             self.jobs.update(position, |job, strings| {
                 job.reason = strings.intern(super::truncate_reason(&stored.reason));
@@ -124,7 +132,7 @@ impl Queue {
                 };
             });
         }
-        self.rebuild_order();
+        self.rebuild_lease_order();
         unsettleable_count
     }
 
@@ -165,8 +173,8 @@ pub struct QueueLoader {
     /// The key prefixes of the queue's rows, in ascending order.
     pub key_prefixes: [Vec<u8>; 3],
     now: Now,
-    /// For each lane, the offset below which all events are settled and the bitmaps of later settled events. Buffered
-    /// until all have been loaded.
+    /// For each lane, the offset below which all events are settled, and the bitmaps of the settled events after that
+    /// offset. The bitmaps are buffered here until all of them have been loaded.
     settled_chunks: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
 }
 
@@ -174,7 +182,7 @@ impl QueueLoader {
     pub fn new((settings, term, start): (Settings, u64, Cursor), id: &GroupId, now: Now) -> Self {
         let mut queue = Queue::new(settings, term, start);
         queue.jobs.clock.update(now);
-        let key_prefixes = [id.settled_prefix(), id.jobs_prefix(), id.dead_letters_key()];
+        let key_prefixes = [id.settled_rows_key_prefix(), id.jobs_prefix(), id.dead_letters_key()];
         Self { queue, id: id.clone(), key_prefixes, now, settled_chunks: BTreeMap::new() }
     }
 
@@ -187,11 +195,14 @@ impl QueueLoader {
     pub fn load_row(&mut self, StateRow { key, value }: &StateRow) {
         let (term, [settled_prefix, jobs_prefix, letters_key]) = (self.queue.term, &self.key_prefixes);
         if let Some(suffix) = key.strip_prefix(&settled_prefix[..]) {
-            let settled = v1::StoredSettled::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
-            let (Some(settled), Some(lane)) = (settled, parse_lane(&self.id, suffix)) else { return };
+            let settled_chunk =
+                v1::StoredSettled::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
+            let (Some(settled_chunk), Some(lane)) = (settled_chunk, parse_lane(&self.id, suffix)) else {
+                return;
+            };
             let (floor, chunks) = self.settled_chunks.entry(lane).or_default();
-            *floor = settled.floor.max(*floor);
-            chunks.push(settled);
+            *floor = settled_chunk.floor.max(*floor);
+            chunks.push(settled_chunk);
         } else if let Some(suffix) = key.strip_prefix(&jobs_prefix[..]) {
             self.restore_lanes();
             let jobs = v1::StoredJobs::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
@@ -209,12 +220,13 @@ impl QueueLoader {
     /// Returns the loaded queue. Its leases stay valid until they expire.
     pub fn finish(mut self) -> Queue {
         self.restore_lanes();
-        // New lease ids must exceed those in the last dead-letter batch, so that a job that fails again is not
-        // mistaken for part of that batch.
-        let batch_jobs = self.queue.dead_letters.last_batch.iter().flat_map(|batch| &batch.letters);
-        let max_batch_lease_id = batch_jobs.map(|(_, lease_id)| *lease_id).max().unwrap_or(0);
+        // New lease ids must exceed the lease ids in the last dead-letter batch. Otherwise, a job that fails again
+        // could be mistaken for part of that batch.
+        let last_batch_letters =
+            self.queue.dead_letters.last_batch.iter().flat_map(|batch| &batch.job_leases);
+        let max_batch_lease_id = last_batch_letters.map(|(_, lease_id)| *lease_id).max().unwrap_or(0);
         self.queue.last_lease_id = self.queue.last_lease_id.max(max_batch_lease_id);
-        self.queue.rebuild_order();
+        self.queue.rebuild_lease_order();
         self.queue
     }
 
@@ -222,9 +234,9 @@ impl QueueLoader {
         for (lane, (floor, chunks)) in std::mem::take(&mut self.settled_chunks) {
             let losses =
                 chunks.iter().filter_map(|stored| stored.losses.as_ref()).max_by_key(|losses| losses.count);
-            let losses = losses.map(Losses::from_stored).unwrap_or_default();
+            let losses = losses.map(LostEvents::from_stored).unwrap_or_default();
             let chunks = chunks.iter().map(|stored| (stored.chunk, &stored.settled[..]));
-            let progress = LaneProgress::restored(Offset(floor), losses, chunks);
+            let progress = LaneProgress::from_stored_chunks(Offset(floor), losses, chunks);
             self.queue.settled_bytes += progress.memory_bytes();
             self.queue.lanes.insert(lane, LaneState::new(progress));
         }
@@ -246,11 +258,14 @@ impl QueueLoader {
                 .redriven_from
                 .insert(position, EventPosition { lane, offset: Offset(stored.letter_offset) });
         }
-        let max_remaining =
-            if stored.state() == State::Delayed { MAX_RESTORED_DELAY } else { MAX_RESTORED_LEASE };
-        let remaining_time =
-            Duration::from_millis(stored.until_ms.saturating_sub(self.now.time.0)).min(max_remaining);
-        let until = self.queue.jobs.clock.to_tick(self.now.instant + remaining_time);
+        let max_remaining_time = if stored.state() == State::Delayed {
+            MAX_RESTORED_RETRY_DELAY
+        } else {
+            MAX_RESTORED_LEASE_DURATION
+        };
+        let remaining_time = Duration::from_millis(stored.until_ms.saturating_sub(self.now.wall_time.0))
+            .min(max_remaining_time);
+        let deadline_tick = self.queue.jobs.clock.to_tick(self.now.instant + remaining_time);
         let mut job = Job::new(stored.key.map(KeyHash::new));
         (job.lease_id, job.is_redriven) = (stored.number, stored.again);
         job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
@@ -258,8 +273,10 @@ impl QueueLoader {
             job.reason = strings.intern(&stored.reason);
             job.state = match stored.state() {
                 State::Unspecified | State::Waiting => JobState::Waiting,
-                State::Leased => JobState::Leased { worker: strings.intern(&stored.worker), until },
-                State::Delayed => JobState::Delayed { until },
+                State::Leased => {
+                    JobState::Leased { worker: strings.intern(&stored.worker), until: deadline_tick }
+                }
+                State::Delayed => JobState::Delayed { until: deadline_tick },
                 State::Dying => JobState::Failed,
             };
         });
@@ -269,56 +286,57 @@ impl QueueLoader {
 impl DeadLetters {
     fn to_stored(&self, term: u64) -> v1::StoredLetters {
         let batch = self.last_batch.as_ref();
-        let letter = |(position, lease_id): &(EventPosition, u64)| v1::StoredLetter {
+        let to_stored_letter = |(position, lease_id): &(EventPosition, u64)| v1::StoredLetter {
             origin: Some(position.lane.origin.into()),
             partition: position.lane.partition.0,
             offset: position.offset.0,
             number: *lease_id,
         };
-        let replay = |replay: &QueueReplay| v1::StoredReplay {
-            letters_end: replay.letters_end.to_bytes().into(),
+        let encode_replay = |replay: &QueueReplay| v1::StoredReplay {
+            letters_end: replay.dead_letters_end.to_bytes().into(),
             from: replay.replay_start.to_bytes().into(),
             to: replay.replay_end.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
         };
-        let record = |record: &DeadLetterStream| v1::StoredGrave {
+        let encode_record = |record: &DeadLetterStream| v1::StoredGrave {
             dead: record.count,
             driven: record.redrive_cursor.to_bytes().into(),
             end: record.end_cursor.to_bytes().into(),
-            replays: record.replays.iter().map(replay).collect(),
+            replays: record.replays.iter().map(encode_replay).collect(),
             needs_recount: record.needs_recount,
         };
-        let call = |call: &RedriveCall| v1::StoredRedrive {
+        let encode_call = |call: &RedriveCall| v1::StoredRedrive {
             call_id: call.id.clone(),
-            redriven: call.result.redriven,
-            gone: call.result.already_deleted,
+            redriven: call.result.redriven_count,
+            gone: call.result.already_deleted_count,
             is_over: call.is_finished,
         };
         v1::StoredLetters {
             term,
-            graves: self.streams.values().map(record).collect(),
-            redrives: self.redrive_calls.iter().map(call).collect(),
+            graves: self.streams.values().map(encode_record).collect(),
+            redrives: self.redrive_calls.iter().map(encode_call).collect(),
             stream_id: batch.map_or(0, |batch| batch.stream.0),
             producer: batch.map_or(0, |batch| batch.producer.0),
             sequence: batch.map_or(0, |batch| batch.sequence.get()),
-            letters: batch.map_or_else(Vec::new, |batch| batch.letters.iter().map(letter).collect()),
+            letters: batch
+                .map_or_else(Vec::new, |batch| batch.job_leases.iter().map(to_stored_letter).collect()),
             ..v1::StoredLetters::default()
         }
     }
 
     fn from_stored(id: &GroupId, stored: &v1::StoredLetters) -> Self {
-        let replay = |replay: &v1::StoredReplay| {
+        let decode_replay = |replay: &v1::StoredReplay| {
             Some(QueueReplay {
-                letters_end: Cursor::from_bytes(&replay.letters_end).ok()?,
+                dead_letters_end: Cursor::from_bytes(&replay.letters_end).ok()?,
                 replay_start: Cursor::from_bytes(&replay.from).ok()?,
                 replay_end: Cursor::from_bytes(&replay.to).ok(),
             })
         };
-        let record = |record: &v1::StoredGrave| {
+        let decode_record = |record: &v1::StoredGrave| {
             let redrive_cursor = Cursor::from_bytes(&record.driven).ok()?;
             let end_cursor = Cursor::from_bytes(&record.end).ok()?;
             let stream = redrive_cursor.stream;
             let (count, needs_recount) = (record.dead, record.needs_recount);
-            let replays = record.replays.iter().filter_map(replay).collect();
+            let replays = record.replays.iter().filter_map(decode_replay).collect();
             Some((
                 stream,
                 DeadLetterStream {
@@ -331,29 +349,30 @@ impl DeadLetters {
                 },
             ))
         };
-        let call = |call: &v1::StoredRedrive| RedriveCall {
+        let decode_call = |call: &v1::StoredRedrive| RedriveCall {
             id: call.call_id.clone(),
-            result: RedriveResult { redriven: call.redriven, already_deleted: call.gone },
+            result: RedriveResult { redriven_count: call.redriven, already_deleted_count: call.gone },
             is_finished: call.is_over,
         };
-        let letter = |letter: &v1::StoredLetter| {
+        let decode_letter = |letter: &v1::StoredLetter| {
             let lane = stored_lane(id, letter.partition, letter.origin.as_ref())?;
             Some((EventPosition { lane, offset: Offset(letter.offset) }, letter.number))
         };
-        let letters: Vec<(EventPosition, u64)> = stored.letters.iter().filter_map(letter).collect();
+        let job_leases: Vec<(EventPosition, u64)> = stored.letters.iter().filter_map(decode_letter).collect();
         let batch = DeadLetterBatch {
             stream: StreamId(stored.stream_id),
             producer: ProducerId(stored.producer),
             sequence: Sequence::new(stored.sequence).unwrap_or_default(),
-            letters,
+            job_leases,
         };
         let mut dead_letters = Self {
-            streams: stored.graves.iter().filter_map(record).collect(),
-            redrive_calls: stored.redrives.iter().map(call).collect(),
-            last_batch: Some(batch).filter(|batch| !batch.letters.is_empty()),
+            streams: stored.graves.iter().filter_map(decode_record).collect(),
+            redrive_calls: stored.redrives.iter().map(decode_call).collect(),
+            last_batch: Some(batch).filter(|batch| !batch.job_leases.is_empty()),
             is_dirty: false,
         };
-        // Rows in the older format have one count for all streams.
+        // Load the older row format, which has one dead-letter count for all streams. That count is assigned to the
+        // newest stream.
         for redrive_cursor in stored.driven.iter().filter_map(|bytes| Cursor::from_bytes(bytes).ok()) {
             let stream = redrive_cursor.stream;
             dead_letters.stream_mut(stream).redrive_cursor = redrive_cursor;
@@ -374,7 +393,8 @@ fn stored_lane(id: &GroupId, partition: u32, origin: Option<&v1::Origin>) -> Opt
     Some(Lane { stream: id.stream, partition: Partition(partition), origin })
 }
 
-/// Parses the lane from the key suffix of a row of settled events.
+/// Parses the lane from the key of a state row that records settled events. `suffix` is the end of that key, starting
+/// at the partition number.
 fn parse_lane(id: &GroupId, suffix: &[u8]) -> Option<Lane> {
     let (partition, suffix) = suffix.split_first_chunk::<4>()?;
     let origin = Origin::from_u32(u32::from_be_bytes(*suffix.first_chunk::<4>()?));

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::queue_settings::millis;
+use crate::queue_settings::saturating_millis;
 
 /// A lease as its worker knows it.
 #[derive(Clone, Copy, Debug)]
@@ -20,36 +20,38 @@ struct Simulation {
     start: Instant,
     time_ms: u64,
     /// The keys of each lane's events.
-    lane_keys: [Vec<String>; 2],
+    event_keys_by_lane: [Vec<String>; 2],
     /// All leases that workers have received, including old ones.
     issued_leases: Vec<(EventPosition, u64)>,
     active_leases: BTreeMap<EventPosition, ActiveLease>,
     /// Events that a worker reported as done. `confirmed_done` holds those whose report was persisted.
-    reported_done: BTreeSet<EventPosition>,
+    events_reported_done: BTreeSet<EventPosition>,
     confirmed_done: BTreeSet<EventPosition>,
-    /// Dead letters by producer. Publishing again with the same producer has no effect.
+    /// The positions of the dead-lettered events, by the id of the producer that published them. A second publish with
+    /// the same producer id is ignored as a duplicate.
     dead_letters: BTreeMap<i64, Vec<EventPosition>>,
 }
 
 impl Simulation {
     fn new(is_ordered_by_key: bool, keys: &[(bool, u8)]) -> Self {
-        let keys_of = |lane: bool| {
+        let collect_lane_keys = |lane: bool| {
             let keys = keys.iter().filter(|(other, _)| *other == lane);
             keys.map(|(_, key)| if *key == 0 { String::new() } else { format!("k{key}") }).collect()
         };
-        let (log, issued_leases, active, reported_done) = Default::default();
+        let (log, issued_leases, active, events_reported_done) = Default::default();
         let (confirmed_done, dead_letters) = Default::default();
-        let (queue, lane_keys) = (queue(is_ordered_by_key), [keys_of(false), keys_of(true)]);
+        let (queue, event_keys_by_lane) =
+            (queue(is_ordered_by_key), [collect_lane_keys(false), collect_lane_keys(true)]);
         Self {
             queue,
             is_ordered_by_key,
             log,
             start: Instant::now(),
             time_ms: 0,
-            lane_keys,
+            event_keys_by_lane,
             issued_leases,
             active_leases: active,
-            reported_done,
+            events_reported_done,
             confirmed_done,
             dead_letters,
         }
@@ -60,11 +62,11 @@ impl Simulation {
     }
 
     fn key(&self, position: EventPosition) -> &str {
-        &self.lane_keys[position.lane.partition.0 as usize][position.offset.0 as usize]
+        &self.event_keys_by_lane[position.lane.partition.0 as usize][position.offset.0 as usize]
     }
 
-    /// Writes the changed rows to the log, or crashes after `crash_after` rows. Returns `false` after a crash, when no
-    /// worker gets a response.
+    /// Writes the changed rows to the log, or simulates a crash after `crash_after` rows. Returns `false` after a
+    /// crash, in which case no worker gets a response.
     fn persist(&mut self, crash_after: Option<usize>) -> bool {
         let rows: BTreeMap<Bytes, Bytes> =
             self.queue.take_rows(&queue_id()).into_iter().map(|row| (row.key, row.value)).collect();
@@ -82,26 +84,26 @@ impl Simulation {
         self.queue = restore_from_rows(&self.queue, &rows, self.now());
     }
 
-    fn feed(&mut self, limit: usize) {
+    fn feed_events(&mut self, limit: usize) {
         for partition in 0..2 {
-            let keys = self.lane_keys[partition as usize].clone();
+            let unread_keys = self.event_keys_by_lane[partition as usize].clone();
             let next_read_offset =
                 self.queue.read_cursor().next(lane(partition).origin, Partition(partition)).0;
-            let keys: Vec<&str> =
-                keys.iter().skip(next_read_offset as usize).take(limit).map(String::as_str).collect();
-            feed_events(&mut self.queue, partition, next_read_offset, &keys);
+            let unread_keys: Vec<&str> =
+                unread_keys.iter().skip(next_read_offset as usize).take(limit).map(String::as_str).collect();
+            feed_events(&mut self.queue, partition, next_read_offset, &unread_keys);
         }
     }
 
     fn lease_events(&mut self, events: usize, crash_after: Option<usize>) {
         let now = self.now();
-        let leased = lease_events(&mut self.queue, events, now);
+        let leased_events = lease_events(&mut self.queue, events, now);
         if !self.persist(crash_after) {
             return;
         }
-        for LeasedEvent { position, lease_id, .. } in leased {
+        for LeasedEvent { position, lease_id, .. } in leased_events {
             assert!(!self.confirmed_done.contains(&position), "{position:?} comes again after it was done");
-            assert!(!self.pending_letters().contains(&position), "{position:?} is dead");
+            assert!(!self.pending_dead_letters().contains(&position), "{position:?} is dead");
             let is_active = |active: &ActiveLease| active.expires_at_ms > self.time_ms;
             assert!(
                 !self.active_leases.get(&position).is_some_and(is_active),
@@ -123,7 +125,7 @@ impl Simulation {
                         .jobs
                         .get(&earlier_position)
                         .is_some_and(|job| job.state == JobState::Failed);
-                    let is_finished = self.reported_done.contains(&earlier_position)
+                    let is_finished = self.events_reported_done.contains(&earlier_position)
                         || is_failed
                         || self.dead_letters.values().flatten().any(|dead| *dead == earlier_position);
                     assert!(
@@ -138,7 +140,7 @@ impl Simulation {
         }
     }
 
-    fn settle(&mut self, index: usize, outcome: Outcome, crash_after: Option<usize>) {
+    fn settle(&mut self, index: usize, outcome: JobOutcome, crash_after: Option<usize>) {
         let Some(&(position, lease_id)) = self.issued_leases.get(index % self.issued_leases.len().max(1))
         else {
             return;
@@ -153,38 +155,41 @@ impl Simulation {
             self.active_leases.get(&position).is_none_or(is_same_lease),
             "{position:?} is another worker's"
         );
-        if outcome == Outcome::Done {
-            self.reported_done.insert(position);
+        if outcome == JobOutcome::Done {
+            self.events_reported_done.insert(position);
         }
         let is_persisted = self.persist(crash_after);
         match outcome {
-            Outcome::Extend(time) if is_persisted => {
-                self.active_leases
-                    .insert(position, ActiveLease { lease_id, expires_at_ms: self.time_ms + millis(time) });
+            JobOutcome::Extend(time) if is_persisted => {
+                self.active_leases.insert(
+                    position,
+                    ActiveLease { lease_id, expires_at_ms: self.time_ms + saturating_millis(time) },
+                );
             }
-            // The extension was lost in a crash, so the lease keeps at least its previous deadline.
-            Outcome::Extend(_) => {}
-            Outcome::Done if is_persisted => {
+            // A crash lost this lease extension. The lease is still valid until at least its previous deadline.
+            JobOutcome::Extend(_) => {}
+            JobOutcome::Done if is_persisted => {
                 self.confirmed_done.insert(position);
                 self.active_leases.remove(&position);
             }
-            // If the outcome was not persisted, either this worker or another one may hold the lease.
+            // The outcome was not persisted, so the lease may belong to this worker or to another. Stop tracking the
+            // lease.
             _ => {
                 self.active_leases.remove(&position);
             }
         }
     }
 
-    fn dead_letter(&mut self, crash_after: Option<usize>) {
+    fn publish_dead_letters(&mut self, crash_after: Option<usize>) {
         let Some((failed_jobs, previous_batch)) = self.queue.pending_dead_letters(3) else { return };
-        let letters: Vec<(EventPosition, u64)> =
+        let job_leases: Vec<(EventPosition, u64)> =
             failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
         let producer = ProducerId(self.dead_letters.len() as i64 * 1_000 + self.time_ms as i64 % 1_000 + 1);
         let batch = previous_batch.clone().unwrap_or(DeadLetterBatch {
             stream: DEAD_LETTER_STREAM,
             producer,
             sequence: Sequence::ZERO,
-            letters,
+            job_leases,
         });
         if previous_batch.is_none() {
             self.queue.set_dead_letter_batch(Some(batch.clone()));
@@ -192,33 +197,38 @@ impl Simulation {
                 return;
             }
         }
-        let positions = || batch.letters.iter().map(|(position, _)| *position).collect();
+        let positions = || batch.job_leases.iter().map(|(position, _)| *position).collect();
         self.dead_letters.entry(batch.producer.0).or_insert_with(positions);
-        let end = self.dead_letters.values().map(Vec::len).sum::<usize>() as u64;
-        self.queue
-            .on_dead_letters_stored(&batch, (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(end)));
+        let dead_letter_end_offset = self.dead_letters.values().map(Vec::len).sum::<usize>() as u64;
+        self.queue.on_dead_letters_stored(
+            &batch,
+            (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(dead_letter_end_offset)),
+        );
         self.persist(crash_after);
     }
 
     /// Returns the dead letters that have not been redriven.
-    fn pending_letters(&self) -> Vec<EventPosition> {
-        let redriven = self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
-        self.dead_letters.values().flatten().copied().skip(redriven.0 as usize).collect()
+    fn pending_dead_letters(&self) -> Vec<EventPosition> {
+        let next_redrive_offset =
+            self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
+        self.dead_letters.values().flatten().copied().skip(next_redrive_offset.0 as usize).collect()
     }
 
     fn redrive(&mut self, limit: u32, crash: bool) {
         let lane = Lane { stream: DEAD_LETTER_STREAM, ..lane(0) };
         let start_offset = self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane.origin, lane.partition);
-        let redriven = |position: EventPosition| {
+        let to_redrive_entry = |position: EventPosition| {
             let key = key_hash(event(0, self.key(position)).key.as_ref());
-            Some(RedriveEntry { position, key, is_lost: false })
+            Some(RedriveEntry { position, key_hash: key, is_lost: false })
         };
-        let letters = (start_offset.0 + 1..)
+        let dead_letters = (start_offset.0 + 1..)
             .map(Offset)
-            .zip(self.pending_letters().into_iter().map(redriven))
+            .zip(self.pending_dead_letters().into_iter().map(to_redrive_entry))
             .collect();
         let call_id = Bytes::from(format!("{} {start_offset}", self.time_ms));
-        assert!(self.queue.redrive(RedriveBatch { lane, start_offset, letters }, limit, &call_id).is_some());
+        assert!(
+            self.queue.redrive(RedriveBatch { lane, start_offset, dead_letters }, limit, &call_id).is_some()
+        );
         // A redrive is written in one frame, so a crash loses all of it or none.
         self.persist(crash.then_some(0));
     }
@@ -228,56 +238,62 @@ impl Simulation {
         let queue = &self.queue;
         queue.jobs.check_invariants();
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
-        let keys = jobs.filter_map(|(position, job)| Some((position, job.key?)));
-        let keys =
-            keys.chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)));
+        let keyed_positions = jobs.filter_map(|(position, job)| Some((position, job.key?)));
+        let keyed_positions = keyed_positions.chain(
+            queue.blocked_events.iter().map(|(position, blocked_bytes)| (*position, blocked_bytes.key)),
+        );
         let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
-            self.is_ordered_by_key && queue.key_order.active_event(*key) != Some(*position)
+            self.is_ordered_by_key && queue.key_order.active_event_by_key(*key) != Some(*position)
         };
-        assert_eq!(counts(queue).behind_keys, keys.filter(is_blocked).count() as u64);
+        assert_eq!(queue_counts(queue).behind_keys, keyed_positions.filter(is_blocked).count() as u64);
         let settled_bytes: usize =
             queue.lanes.values().map(|lane_state| lane_state.progress.memory_bytes()).sum();
-        let buffered_bytes: usize =
-            queue.lanes.values().flat_map(|lane_state| &lane_state.buffer).map(EventContent::bytes).sum();
-        let blocked: usize = queue
+        let buffered_bytes: usize = queue
+            .lanes
+            .values()
+            .flat_map(|lane_state| &lane_state.read_ahead_buffer)
+            .map(EventContent::memory_bytes)
+            .sum();
+        let blocked_bytes: usize = queue
             .blocked_events
             .values()
-            .filter_map(|blocked| blocked.content.as_deref())
-            .map(EventContent::bytes)
+            .filter_map(|blocked_bytes| blocked_bytes.content.as_deref())
+            .map(EventContent::memory_bytes)
             .sum();
         let tracked_bytes = (queue.settled_bytes, queue.buffer_usage.bytes, queue.blocked_bytes);
-        assert_eq!(tracked_bytes, (settled_bytes, buffered_bytes, blocked));
+        assert_eq!(tracked_bytes, (settled_bytes, buffered_bytes, blocked_bytes));
     }
 
     /// Handles all remaining events, and asserts that none is lost.
-    fn finish(&mut self) {
+    fn drain_and_check(&mut self) {
         for _ in 0..1_000 {
             self.time_ms += 1_000_000;
-            self.feed(1_000);
+            self.feed_events(1_000);
             self.lease_events(1_000, None);
             for index in (0..self.issued_leases.len()).rev() {
-                self.settle(index, Outcome::Done, None);
+                self.settle(index, JobOutcome::Done, None);
             }
-            self.dead_letter(None);
-            let ends = (0..2).map(|partition| (partition, self.lane_keys[partition as usize].len() as u64));
+            self.publish_dead_letters(None);
+            let end_offsets =
+                (0..2).map(|partition| (partition, self.event_keys_by_lane[partition as usize].len() as u64));
             let cursor = self.queue.cursor();
             let is_at_end = |(partition, end): (u32, u64)| {
                 cursor.next(lane(partition).origin, Partition(partition)) == Offset(end)
             };
-            if ends.into_iter().all(is_at_end) && self.queue.is_idle() {
+            if end_offsets.into_iter().all(is_at_end) && self.queue.is_idle() {
                 break;
             }
         }
-        let mut dead_positions = self.pending_letters();
+        let mut dead_positions = self.pending_dead_letters();
         let dead_letter_count = dead_positions.len();
         dead_positions.sort_unstable();
         dead_positions.dedup();
         assert_eq!(dead_positions.len(), dead_letter_count, "a dead letter is there twice");
         for partition in 0..2 {
-            for offset in 0..self.lane_keys[partition as usize].len() as u64 {
+            for offset in 0..self.event_keys_by_lane[partition as usize].len() as u64 {
                 let position = position(partition, offset);
                 assert!(
-                    self.reported_done.contains(&position) || dead_positions.contains(&position),
+                    self.events_reported_done.contains(&position) || dead_positions.contains(&position),
                     "{position:?} is lost"
                 );
             }
@@ -302,20 +318,20 @@ proptest! {
         for (step, number, crash) in steps {
             let (index, crash_after) = (usize::from(number), (crash < 4).then_some(crash));
             match step {
-                0 => sim.feed(index % 10),
+                0 => sim.feed_events(index % 10),
                 1 | 2 => sim.lease_events(index % 5 + 1, crash_after),
-                3 => sim.settle(index, Outcome::Done, crash_after),
-                4 => sim.settle(index, retry(None, number % 2 == 0), crash_after),
-                5 => sim.settle(index, Outcome::Extend(Duration::from_secs(20)), crash_after),
-                6 => sim.settle(index, Outcome::Reject("never".into()), crash_after),
+                3 => sim.settle(index, JobOutcome::Done, crash_after),
+                4 => sim.settle(index, retry_outcome(None, number % 2 == 0), crash_after),
+                5 => sim.settle(index, JobOutcome::Extend(Duration::from_secs(20)), crash_after),
+                6 => sim.settle(index, JobOutcome::Reject("never".into()), crash_after),
                 7 => sim.time_ms += u64::from(number) * 60,
-                8 => sim.dead_letter(crash_after),
+                8 => sim.publish_dead_letters(crash_after),
                 9 => sim.redrive(u32::from(number) % 4 + 1, crash_after.is_some()),
                 _ => sim.queue.clear_buffers(),
             }
             sim.check_invariants();
         }
-        sim.finish();
+        sim.drain_and_check();
         assert_eq!(sim.queue.jobs.memory_bytes(), 0);
     }
 }

@@ -10,16 +10,16 @@ use v1::get_queued_event_response::State;
 
 use super::arrival_times::ArrivalTimes;
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
-use super::losses::Loss;
+use super::losses::LossCertainty;
 use super::string_pool::worker_name;
 use super::{Queue, key_hash};
 use crate::group::Now;
-use crate::queue_settings::millis;
+use crate::queue_settings::saturating_millis;
 
 impl Queue {
     /// Returns the position before which all events are settled.
     pub fn cursor(&self) -> Cursor {
-        let mut cursor = self.start.clone();
+        let mut cursor = self.start_cursor.clone();
         for (lane, lane_state) in &self.lanes {
             cursor.set(lane.origin, lane.partition, lane_state.progress.settled_below());
         }
@@ -27,7 +27,7 @@ impl Queue {
     }
 
     /// Returns the number of retained, settled events after the cursor, by partition.
-    pub fn settled_after_cursor(&self) -> BTreeMap<Partition, u64> {
+    pub fn settled_counts_after_cursor(&self) -> BTreeMap<Partition, u64> {
         let mut settled_counts = BTreeMap::new();
         for (lane, lane_state) in &self.lanes {
             *settled_counts.entry(lane.partition).or_default() +=
@@ -37,7 +37,7 @@ impl Queue {
     }
 
     /// Returns the workers that hold leases, by name, with each one's lease count and last activity.
-    pub fn workers(&self) -> BTreeMap<Arc<str>, (u32, Instant)> {
+    pub fn lease_holders(&self) -> BTreeMap<Arc<str>, (u32, Instant)> {
         let mut workers_by_name: BTreeMap<Arc<str>, (u32, Instant)> = BTreeMap::new();
         for (worker, leases, last_seen) in self.jobs.workers() {
             let worker_totals = workers_by_name.entry(worker_name(worker).into()).or_insert((0, last_seen));
@@ -51,10 +51,12 @@ impl Queue {
         self.last_poll.as_ref().map(|(worker, polled_at)| (worker_name(worker), *polled_at))
     }
 
-    /// Returns the time since workers last used the queue. Returns zero if unknown, and while dead letters are pending,
-    /// because a takeover by another region would publish them twice.
+    /// Returns the time since workers last used the queue, or zero if that is unknown.
+    ///
+    /// Also returns zero while events are waiting to be dead-lettered. This stops another region from taking over the
+    /// queue as idle and publishing those dead letters a second time.
     pub fn idle_time(&self, now: Now) -> Duration {
-        let idle_since = self.last_active.filter(|_| !self.has_failed_jobs());
+        let idle_since = self.last_active_at.filter(|_| !self.has_failed_jobs());
         idle_since.map_or(Duration::ZERO, |idle_since| now.instant.saturating_duration_since(idle_since))
     }
 
@@ -69,43 +71,46 @@ impl Queue {
     }
 
     /// Returns the earliest deadline of any lease or delay.
-    pub fn next_timer(&self) -> Option<Instant> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         self.jobs.next_timer()
     }
 
-    /// Returns the queue's counts by state. Dead letters in streams for which `is_deleted` holds count as lost.
+    /// Returns the number of the queue's events in each state. A dead letter counts as lost if `is_deleted` returns
+    /// true for its dead-letter stream.
     pub fn counts(&self, is_deleted: impl Fn(StreamId) -> bool) -> v1::QueueCounts {
         let (job_counts, failed_count) = (self.jobs.counts(), self.jobs.failed_jobs().len() as u64);
-        let lost_letters = self.dead_letters.streams.iter().filter(|(stream, _)| is_deleted(**stream));
-        let lost_letters: u64 = lost_letters.map(|(_, record)| record.retained_count()).sum();
+        let lost_dead_letters = self.dead_letters.streams.iter().filter(|(stream, _)| is_deleted(**stream));
+        let lost_dead_letters: u64 = lost_dead_letters.map(|(_, record)| record.retained_count()).sum();
         v1::QueueCounts {
             leased: job_counts.leased,
-            delayed: job_counts.delayed,
+            delayed: job_counts.delayed_jobs,
             behind_keys: self.key_order.blocked_count() as u64,
-            dead: self.dead_letter_count() - lost_letters + failed_count,
+            dead: self.dead_letter_count() - lost_dead_letters + failed_count,
             redriven: job_counts.redriven,
-            lost: lost_letters,
+            lost: lost_dead_letters,
             dropped: self.dropped_count(),
         }
     }
 
-    /// Returns the active event of `key`, if it blocks the event at `position`.
+    /// Returns the position of another event with the same key that must be settled before the event at `position` can
+    /// be leased. Always `None` unless the queue is ordered by key.
     fn blocking_event(&self, position: EventPosition, key: Option<KeyHash>) -> Option<EventPosition> {
-        let active_event =
-            key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.key_order.active_event(key));
+        let active_event = key
+            .filter(|_| self.settings.ordered_by_key)
+            .and_then(|key| self.key_order.active_event_by_key(key));
         active_event.filter(|active_event| *active_event != position)
     }
 
-    /// Returns an event's status. The queue does not know whether a settled event was dead-lettered, or whether a
-    /// waiting event exists.
+    /// Returns an event's status. For a settled event, the queue does not know whether it was dead-lettered. For an
+    /// event reported as waiting, the queue does not know whether the stream contains it.
     pub fn event_status(&self, position: EventPosition) -> v1::GetQueuedEventResponse {
-        if let Some(loss) = self.loss(position) {
+        if let Some(loss) = self.find_loss(position) {
             let reason = match loss {
-                Loss::Certain => {
+                LossCertainty::Certain => {
                     "retention, a trim or a skipped transaction removed the event before a worker \
                      processed it"
                 }
-                Loss::Possible => {
+                LossCertainty::Possible => {
                     "retention or a trim deleted unprocessed events near this offset; the queue no \
                      longer records whether this event was among them"
                 }
@@ -119,24 +124,25 @@ impl Queue {
         if self.is_settled(position) {
             return v1::GetQueuedEventResponse { state: State::Done.into(), ..Default::default() };
         }
-        let buffered = || {
-            let buffered = &self.lanes.get(&position.lane)?.buffer;
+        let find_buffered = || {
+            let buffer = &self.lanes.get(&position.lane)?.read_ahead_buffer;
             let index =
-                buffered.binary_search_by_key(&position.offset.0, |content| content.event.offset).ok()?;
-            key_hash(buffered[index].event.key.as_ref())
+                buffer.binary_search_by_key(&position.offset.0, |content| content.event.offset).ok()?;
+            key_hash(buffer[index].event.key.as_ref())
         };
-        let key = self.blocked_events.get(&position).map(|blocked| blocked.key).or_else(buffered);
+        let key = self.blocked_events.get(&position).map(|blocked| blocked.key).or_else(find_buffered);
         waiting_status(self.blocking_event(position, key), v1::GetQueuedEventResponse::default())
     }
 
     /// Returns the end of an untried event's delivery delay, or `None` if the event is not delayed.
     pub fn delayed_until(&self, position: EventPosition, stored_at: Hlc, now: Now) -> Option<Timestamp> {
-        let no_arrivals = ArrivalTimes::default();
-        let arrivals = self.lanes.get(&position.lane).map_or(&no_arrivals, |lane_state| &lane_state.arrivals);
+        let empty_arrival_times = ArrivalTimes::default();
+        let arrivals =
+            self.lanes.get(&position.lane).map_or(&empty_arrival_times, |lane_state| &lane_state.arrivals);
         let delay_end =
             arrivals.waiting_since(position.offset, stored_at, now) + self.settings.delivery_delay;
         let remaining_delay = delay_end.saturating_duration_since(now.instant);
-        (!remaining_delay.is_zero()).then(|| Timestamp(now.time.0 + millis(remaining_delay)))
+        (!remaining_delay.is_zero()).then(|| Timestamp(now.wall_time.0 + saturating_millis(remaining_delay)))
     }
 
     fn job_status(&self, position: EventPosition, job: &Job) -> v1::GetQueuedEventResponse {

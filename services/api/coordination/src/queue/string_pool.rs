@@ -3,22 +3,24 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Memory limit of the pool. Further strings are replaced by the empty string, since they are only informational.
+/// Memory limit of the pool. Once the limit is reached, new strings are replaced by the empty string, which is
+/// acceptable because they are only informational.
 const MAX_POOL_BYTES: usize = 16 << 20;
 /// Memory that an entry uses in all indexes, in addition to the string's bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 /// Separates a worker's name from the id of its process.
-const ID_SEPARATOR: char = '\u{1f}';
+const WORKER_ID_SEPARATOR: char = '\u{1f}';
 
-/// Identifies a worker. Processes that share a name differ by `id`, if they send one.
+/// Returns the key that identifies a worker: its name, plus its `id` if not empty. The id distinguishes worker
+/// processes that share a name.
 pub fn worker_key(name: &str, id: &str) -> Arc<str> {
-    if id.is_empty() { name.into() } else { format!("{name}{ID_SEPARATOR}{id}").into() }
+    if id.is_empty() { name.into() } else { format!("{name}{WORKER_ID_SEPARATOR}{id}").into() }
 }
 
-/// The name in a [`worker_key`].
+/// Returns the worker's name from a key built by [`worker_key`], without the ID suffix.
 pub fn worker_name(key: &str) -> &str {
-    key.split_once(ID_SEPARATOR).map_or(key, |(name, _)| name)
+    key.split_once(WORKER_ID_SEPARATOR).map_or(key, |(name, _)| name)
 }
 
 /// The id of an interned string. The default id stands for the empty string.
@@ -49,11 +51,11 @@ impl StringPool {
         if let Some(id) = self.ids.get(text) {
             return *id;
         }
-        let bytes = self.used_bytes + text.len() + ENTRY_OVERHEAD_BYTES;
-        if text.is_empty() || bytes > MAX_POOL_BYTES {
+        let new_used_bytes = self.used_bytes + text.len() + ENTRY_OVERHEAD_BYTES;
+        if text.is_empty() || new_used_bytes > MAX_POOL_BYTES {
             return StringId::default();
         }
-        self.used_bytes = bytes;
+        self.used_bytes = new_used_bytes;
         let text: Arc<str> = text.into();
         let entry = Some(PoolEntry { text: text.clone(), ref_count: 0 });
         let new_id = match self.free_ids.pop() {
@@ -81,7 +83,7 @@ impl StringPool {
     }
 
     /// Increments a string's reference count.
-    pub fn acquire(&mut self, id: StringId) {
+    pub fn add_reference(&mut self, id: StringId) {
         if let Some(entry) = self.entry_mut(id) {
             entry.ref_count += 1;
         }
@@ -118,19 +120,26 @@ mod tests {
     #[test]
     fn interns_string_until_last_release() {
         let mut pool = StringPool::default();
-        let busy_id = pool.intern("busy");
-        pool.acquire(busy_id);
-        pool.acquire(busy_id);
+        let busy_string_id = pool.intern("busy");
+        pool.add_reference(busy_string_id);
+        pool.add_reference(busy_string_id);
         let late_id = pool.intern("late");
-        pool.acquire(late_id);
-        assert_eq!((pool.intern("busy"), pool.get(busy_id), pool.get(late_id)), (busy_id, "busy", "late"));
-        pool.release(busy_id);
-        assert_eq!(pool.get(busy_id), "busy");
-        pool.release(busy_id);
+        pool.add_reference(late_id);
+        assert_eq!(
+            (pool.intern("busy"), pool.get(busy_string_id), pool.get(late_id)),
+            (busy_string_id, "busy", "late")
+        );
+        pool.release(busy_string_id);
+        assert_eq!(pool.get(busy_string_id), "busy");
+        pool.release(busy_string_id);
         assert_eq!(pool.memory_bytes(), "late".len() + ENTRY_OVERHEAD_BYTES);
-        assert_eq!((pool.intern("new"), pool.get(late_id)), (busy_id, "late"), "its number is used again");
+        assert_eq!(
+            (pool.intern("new"), pool.get(late_id)),
+            (busy_string_id, "late"),
+            "its number is used again"
+        );
         let empty_id = pool.intern("");
-        pool.acquire(empty_id);
+        pool.add_reference(empty_id);
         pool.release(empty_id);
         assert_eq!((empty_id, pool.get(empty_id)), (StringId::default(), ""));
     }

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
-use meridian_wire::{ApiError, BOOTSTRAP_KEY, Reason, is_split_brain};
+use meridian_wire::{ApiError, BOOTSTRAP_ID_KEY, Reason, is_split_brain};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -67,8 +67,8 @@ where
     }
 }
 
-/// Rejects a client that earlier connected to a separately bootstrapped cluster with the same id (split brain), and
-/// adds this node's bootstrap id to the response.
+/// Detects split brain: rejects a client that earlier connected to another cluster that has the same cluster ID but was
+/// bootstrapped separately. Also adds this node's bootstrap ID (the cluster ID and bootstrap time) to the response.
 fn with_bootstrap_check(
     gateway: Gateway,
     request: Request<Body>,
@@ -76,7 +76,7 @@ fn with_bootstrap_check(
 ) -> ResponseFuture {
     let bootstrapped_at = gateway.catalog().state().bootstrapped_at().map_or(0, |at| at.0);
     let bootstrap_id = format!("{}/{bootstrapped_at}", gateway.local_node().cluster);
-    if let Some(client_bootstrap_id) = request.headers().get(BOOTSTRAP_KEY)
+    if let Some(client_bootstrap_id) = request.headers().get(BOOTSTRAP_ID_KEY)
         && is_split_brain(client_bootstrap_id.as_bytes(), bootstrap_id.as_bytes())
     {
         let message = format!(
@@ -94,7 +94,7 @@ fn with_bootstrap_check(
     Box::pin(async move {
         let Ok(mut response) = future.await;
         if let Ok(bootstrap_id) = HeaderValue::try_from(bootstrap_id) {
-            response.headers_mut().insert(BOOTSTRAP_KEY, bootstrap_id);
+            response.headers_mut().insert(BOOTSTRAP_ID_KEY, bootstrap_id);
         }
         Ok(response)
     })

@@ -56,7 +56,7 @@ pub enum AuthError {
 
 impl AuthError {
     /// Whether the error could come from an outdated catalog on a node that has just started.
-    pub fn may_be_stale_catalog(&self) -> bool {
+    pub fn may_indicate_stale_catalog(&self) -> bool {
         matches!(self, Self::Key(KeyAuthError::Unknown(_)) | Self::UnknownAccount(_) | Self::InvalidProof(_))
     }
 }
@@ -104,7 +104,7 @@ pub(crate) fn authenticate<B>(
     request: &Request<B>,
 ) -> Result<(PrincipalName, AuthMethod), AuthError> {
     if let Some(key) = bearer_key(request.headers())? {
-        return Ok((catalog.access().principal_of(&key, now)?.clone(), AuthMethod::Key(key.id())));
+        return Ok((catalog.access().authenticate_key(&key, now)?.clone(), AuthMethod::Key(key.id())));
     }
     if let Some(login) = request.extensions().get::<SessionCredential>() {
         return authenticate_session(catalog, now, login);
@@ -123,10 +123,12 @@ pub(crate) fn authenticate<B>(
 pub(crate) fn authenticate_session(
     catalog: &Catalog,
     now: Timestamp,
-    login: &SessionCredential,
+    credential: &SessionCredential,
 ) -> Result<(PrincipalName, AuthMethod), AuthError> {
-    match login {
-        SessionCredential::Key(id) => Ok((key_principal(catalog, now, *id)?.clone(), AuthMethod::Key(*id))),
+    match credential {
+        SessionCredential::Key(id) => {
+            Ok((principal_of_valid_key(catalog, now, *id)?.clone(), AuthMethod::Key(*id)))
+        }
         SessionCredential::Certificate(principal) => {
             revalidate(catalog, now, principal, AuthMethod::Certificate)?;
             Ok((principal.clone(), AuthMethod::Certificate))
@@ -135,7 +137,11 @@ pub(crate) fn authenticate_session(
 }
 
 /// Returns the principal of a previously verified key, if the key is still valid.
-fn key_principal(catalog: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalName, KeyAuthError> {
+fn principal_of_valid_key(
+    catalog: &Catalog,
+    now: Timestamp,
+    id: KeyId,
+) -> Result<&PrincipalName, KeyAuthError> {
     match catalog.access().key(id) {
         Some(key) if key.is_valid_at(now) => Ok(&key.principal),
         Some(_) => Err(KeyAuthError::Expired(id)),
@@ -159,7 +165,7 @@ pub(crate) fn revalidate(
         AuthMethod::Forwarded => Ok(()),
         AuthMethod::Certificate if principal.kind() != PrincipalKind::Service || has_account() => Ok(()),
         AuthMethod::Certificate => Err(AuthError::UnknownAccount(principal.clone())),
-        AuthMethod::Key(id) => Ok(key_principal(catalog, now, id).map(drop)?),
+        AuthMethod::Key(id) => Ok(principal_of_valid_key(catalog, now, id).map(drop)?),
     }
 }
 
@@ -175,7 +181,7 @@ pub fn admit_operator(
     permission: Permission,
 ) -> Result<KeyId, ApiError> {
     let key = bearer_key(headers)?.ok_or(AuthError::MissingCredentials)?;
-    let principal = catalog.access().principal_of(&key, now).map_err(AuthError::from)?;
+    let principal = catalog.access().authenticate_key(&key, now).map_err(AuthError::from)?;
     let decision = catalog.access().authorize(principal, permission, &Resource::Cluster);
     decision.map_err(|denial| {
         let error = ApiError::new(Reason::PermissionDenied, denial.to_string());

@@ -10,10 +10,11 @@ use meridian_metadata::catalog::{AccessChange, Catalog, Change};
 use crate::gateway::Gateway;
 
 /// Precision of an API key's `last_used` time.
-const LAST_USED_RESOLUTION: Duration = Duration::from_secs(3600);
+const KEY_LAST_USED_RESOLUTION: Duration = Duration::from_secs(3600);
 /// Interval at which key uses are written to the catalog, many keys per command.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum pause between flushes, however many keys are used for the first time.
+/// Minimum interval between writes of API key usage to the catalog. The interval applies even when many keys are used
+/// for the first time.
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_KEYS_PER_COMMAND: usize = 1000;
 
@@ -21,26 +22,26 @@ const MAX_KEYS_PER_COMMAND: usize = 1000;
 pub fn record_key_use(gateway: &Gateway, state: &Catalog, id: KeyId) {
     let now = gateway.clock().now();
     let is_recent =
-        |last_used: u64| now.0 < last_used.saturating_add(LAST_USED_RESOLUTION.as_millis() as u64);
-    let last_used = state.access().key(id).and_then(|key| key.last_used);
-    if !last_used.is_some_and(|last_used| is_recent(last_used.0)) {
-        gateway.used_keys().insert(id, now, last_used.is_none());
+        |last_used_at: u64| now.0 < last_used_at.saturating_add(KEY_LAST_USED_RESOLUTION.as_millis() as u64);
+    let last_used_at = state.access().key(id).and_then(|key| key.last_used);
+    if !last_used_at.is_some_and(|last_used_at| is_recent(last_used_at.0)) {
+        gateway.unrecorded_key_uses().insert(id, now, last_used_at.is_none());
     }
 }
 
-/// Writes queued key uses to the catalog for as long as the node runs.
+/// Periodically records in the catalog which API keys have been used. Runs for as long as the node does.
 pub async fn run_key_usage_writer(gateway: Gateway) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(FLUSH_INTERVAL) => {}
-            () = gateway.used_keys().until_first_use() => {}
+            () = gateway.unrecorded_key_uses().wait_for_first_use() => {}
         }
-        let pending_ids = gateway.used_keys().ids();
+        let pending_ids = gateway.unrecorded_key_uses().ids();
         for ids in pending_ids.chunks(MAX_KEYS_PER_COMMAND) {
             let change = Change::ChangeAccess(AccessChange::RecordKeyUse(ids.to_vec()));
             match gateway.propose_change(change).await {
-                Ok(_) => gateway.used_keys().mark_recorded(ids),
-                // The API key ids stay queued for the next flush.
+                Ok(_) => gateway.unrecorded_key_uses().mark_recorded(ids),
+                // After a failure, the ids of the used API keys stay queued, so the next flush retries them.
                 Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
             }
         }

@@ -22,36 +22,37 @@ impl Gateway {
     /// Logs in with an API key. Failures are recorded for the audit stream.
     ///
     /// # Errors
-    /// UNAUTHENTICATED if the key is invalid. NOT_READY.
+    /// UNAUTHENTICATED if the key is invalid. NOT_READY if the node is not yet ready to check keys.
     pub fn log_in(&self, key: &str, remote_addr: SocketAddr) -> Result<Arc<StoredKey>, ApiError> {
-        let state = self.catalog().state();
-        match verify_key(&state, self.clock().now(), key) {
+        let catalog_state = self.catalog().state();
+        match verify_key(&catalog_state, self.clock().now(), key) {
             Ok(key) => {
-                record_key_use(self, &state, key.id);
+                record_key_use(self, &catalog_state, key.id);
                 Ok(key)
             }
             Err(auth_error) => Err(self.reject_login(auth_error, remote_addr)),
         }
     }
 
-    /// Logs in with a SCRAM proof. Returns the key and the server signature for the client.
+    /// Logs in with a SCRAM proof. Returns the API key, and the server signature for the client.
     ///
     /// # Errors
-    /// See [`Gateway::log_in`].
+    /// UNAUTHENTICATED if the proof is invalid, the key has expired or authentication is disabled. NOT_READY, as for
+    /// [`Gateway::log_in`].
     pub fn log_in_with_proof(
         &self,
         proof: &ScramProof,
         remote_addr: SocketAddr,
     ) -> Result<(Arc<StoredKey>, Signature), ApiError> {
-        let state = self.catalog().state();
-        let auth_error = match state.access().verify_scram_proof(proof) {
+        let catalog_state = self.catalog().state();
+        let auth_error = match catalog_state.access().verify_scram_proof(proof) {
             Some((key, signature)) if key.is_valid_at(self.clock().now()) => {
-                record_key_use(self, &state, key.id);
+                record_key_use(self, &catalog_state, key.id);
                 return Ok((key.clone(), signature));
             }
             Some((key, _)) => KeyAuthError::Expired(key.id).into(),
-            // SCRAM fails even with authentication disabled, because the client expects a signature derived from its
-            // API key.
+            // Even with authentication disabled, a SCRAM login without a matching key must fail: the client expects a
+            // server signature derived from its API key.
             None if !self.config().auth_required => AuthError::AuthDisabled,
             None => AuthError::InvalidProof(redact_secrets(proof.principal.as_str())),
         };
@@ -61,7 +62,8 @@ impl Gateway {
     /// Logs in with the principal name from a client certificate.
     ///
     /// # Errors
-    /// UNAUTHENTICATED if the name is not a valid client principal. NOT_READY.
+    /// UNAUTHENTICATED if the name is not a valid client principal. NOT_READY if the node cannot authenticate clients
+    /// yet.
     pub fn log_in_with_certificate(
         &self,
         name: &str,
@@ -90,6 +92,6 @@ impl Gateway {
 fn verify_key(state: &Catalog, now: Timestamp, text: &str) -> Result<Arc<StoredKey>, AuthError> {
     let key: ApiKey = text.trim().parse()?;
     let stored_key = state.access().key(key.id()).ok_or(KeyAuthError::Unknown(key.id()))?;
-    stored_key.check(&key, now)?;
+    stored_key.authenticate(&key, now)?;
     Ok(stored_key.clone())
 }

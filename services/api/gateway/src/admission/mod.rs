@@ -1,7 +1,8 @@
-//! Authenticates and authorizes every call on the client listener before a service handles it.
+//! Authenticates and authorizes every call on the client listener before a service handles the call.
 //!
-//! Admission yields a `Gateway` that is scoped to the caller and its grants, and resolves the tenant and stream that
-//! the request names. It never performs the requested operation, and no later layer inspects credentials.
+//! This step, called admission, yields a `Gateway` that is scoped to the caller and the caller's grants. Admission also
+//! resolves the tenant and stream that the request names, but never performs the requested operation. No later layer
+//! inspects credentials.
 
 pub mod auth_service;
 pub mod credentials;

@@ -39,13 +39,18 @@ impl Gateway {
 
     /// Converts an authentication failure into an API error: NOT_READY if this node may just not know the caller yet.
     pub(super) fn authentication_error(&self, error: AuthError) -> ApiError {
-        if error.may_be_stale_catalog() && !self.is_ready() { self.not_ready_error() } else { error.into() }
+        if error.may_indicate_stale_catalog() && !self.is_ready() {
+            self.not_ready_error()
+        } else {
+            error.into()
+        }
     }
 
     /// Admits a call forwarded by another node, which has already authenticated the caller.
     ///
     /// # Errors
-    /// See [`Gateway::admit_call`].
+    /// UNAUTHENTICATED if the call needs the client's identity and the other node did not forward it. Otherwise, the
+    /// same errors as [`Gateway::admit_call`].
     pub fn admit_forwarded(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
         if !self.config().auth_required {
             return Ok(self.on_behalf_of(Caller::Anonymous(None)));
@@ -53,7 +58,8 @@ impl Gateway {
         let name = headers.get(PRINCIPAL_METADATA_KEY).and_then(|value| value.to_str().ok()?.parse().ok());
         match name {
             Some(name) => self.admit_principal(path, name, AuthMethod::Forwarded, None),
-            // Nodes also call each other on their own behalf, but only methods that need no permission.
+            // A call without a client identity is accepted as the other node's own call, but only if the method needs
+            // no permission.
             None if requirement_for(path) == Some(Requirement::Authenticated) => {
                 Ok(self.on_behalf_of(Caller::Internal))
             }
@@ -68,7 +74,8 @@ impl Gateway {
     /// Returns a gateway scoped to `principal` for calls to `path`.
     ///
     /// # Errors
-    /// See [`Gateway::admit_call`].
+    /// As for [`Gateway::admit_call`]: in particular, PERMISSION_DENIED if the call needs a cluster-wide permission
+    /// that `principal` lacks, or if no client may call `path`.
     pub fn admit_principal(
         &self,
         path: &str,
@@ -77,7 +84,8 @@ impl Gateway {
         connection: Option<Connection>,
     ) -> Result<Self, ApiError> {
         let Some(requirement) = requirement_for(path) else {
-            // Deny methods that are missing from the permission table, although the service would reject them too.
+            // Deny by default: a method that is missing from the permission table must not reach the service, even
+            // though the service would also reject the call.
             return Err(ApiError::new(
                 Reason::PermissionDenied,
                 format!("cannot call {path}: this node does not allow any client to call this method"),
@@ -116,11 +124,11 @@ impl Gateway {
         let state = self.catalog().state();
         let grants = state.access().grants();
         if scope == Scope::Rows
-            && resource.tenant().is_some_and(|tenant| grants.has_any_in(&caller.principal, tenant))
+            && resource.tenant().is_some_and(|tenant| grants.has_role_in_tenant(&caller.principal, tenant))
         {
             return Ok(());
         }
-        grants.decide(&caller.principal, permission, resource).map_err(|denial| {
+        grants.authorize(&caller.principal, permission, resource).map_err(|denial| {
             let error = ApiError::new(Reason::PermissionDenied, denial.to_string())
                 .with("principal", &denial.principal)
                 .with("permission", denial.permission)
@@ -147,7 +155,7 @@ impl Gateway {
     /// Whether the caller has any grant that applies to `tenant`.
     pub fn can_see_tenant(&self, tenant: &TenantName) -> bool {
         let Some(principal) = self.principal() else { return true };
-        self.catalog().state().access().grants().has_any_in(principal, tenant)
+        self.catalog().state().access().grants().has_role_in_tenant(principal, tenant)
     }
 
     /// Returns the caller's principal, or `None` for anonymous and internal calls.
@@ -169,8 +177,8 @@ impl Gateway {
         }
     }
 
-    /// Like [`Gateway::until_access_revoked`], but also resolves when the TLS connection is too old. For streams that
-    /// can resume on a new connection.
+    /// Resolves when the caller loses access (see [`Gateway::until_access_revoked`]) or its TLS connection is too old.
+    /// Use this for streaming calls that can resume on a new connection.
     pub(crate) async fn until_reconnect_needed(&self) -> ApiError {
         let connection_expired = async {
             let connection = self.caller().connection().filter(|connection| connection.is_encrypted());

@@ -33,7 +33,7 @@ impl Gateway {
         })
     }
 
-    /// Authorizes the call on `tenant` and returns the principal that acts in it.
+    /// Authorizes the call on `tenant` and returns the principal as which the caller acts in that tenant.
     ///
     /// # Errors
     /// NOT_READY, BAD_NAME, INVALID_ARGUMENT, PERMISSION_DENIED, TENANT_NOT_FOUND.
@@ -44,7 +44,7 @@ impl Gateway {
     }
 
     fn tenant_name(&self, tenant: &str) -> Result<TenantName, ApiError> {
-        // Require only a readable node here. Calls that need a fully ready node check that themselves.
+        // Require only that the node serves reads. A call that needs a fully ready node makes its own check.
         self.check_readable()?;
         if tenant.is_empty() {
             return self.default_tenant();
@@ -52,9 +52,9 @@ impl Gateway {
         TenantName::new(tenant).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))
     }
 
-    /// Returns the tenant for a request that names none: the caller's home tenant, or else the only one in which it has
-    /// grants. This is `default` for a caller without grants, with a grant on the whole cluster, or without
-    /// authentication.
+    /// Returns the tenant for a request that names none: the caller's home tenant, or else the only tenant in which the
+    /// caller has grants. Returns the tenant `default` if the caller is unauthenticated, has no grants, or has a grant
+    /// on the whole cluster.
     ///
     /// # Errors
     /// INVALID_ARGUMENT if several tenants qualify.
@@ -72,19 +72,20 @@ impl Gateway {
             }
             None => {
                 // The system tenant is never chosen implicitly.
-                let names = state.tenants_after(None).map(|row| &row.name);
-                names.filter(|name| !name.is_system()).take(MAX_LISTED_TENANTS + 1).cloned().collect()
+                let tenant_names = state.tenants_after(None).map(|row| &row.name);
+                tenant_names.filter(|name| !name.is_system()).take(MAX_LISTED_TENANTS + 1).cloned().collect()
             }
         };
         if tenants.len() < 2 {
             return Ok(tenants.pop().unwrap_or_default());
         }
         let ellipsis = if tenants.len() > MAX_LISTED_TENANTS { ", …" } else { "" };
-        let names: Vec<&str> = tenants.iter().take(MAX_LISTED_TENANTS).map(TenantName::as_str).collect();
+        let tenant_names: Vec<&str> =
+            tenants.iter().take(MAX_LISTED_TENANTS).map(TenantName::as_str).collect();
         let message = format!(
             "the request does not specify a tenant, and {principal} has access to several tenants; \
              specify one of {}{ellipsis}",
-            names.join(", ")
+            tenant_names.join(", ")
         );
         Err(ApiError::new(Reason::InvalidArgument, message))
     }
@@ -147,17 +148,19 @@ impl Gateway {
         let (principal, name) = self.authorize_stream(stream)?;
         Box::pin(self.catalog().confirm_state_current())
             .await
-            .map_err(|cause| lookup_unavailable(&name, &cause))?;
+            .map_err(|cause| lookup_unavailable_error(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
 
-    /// Looks up a stream after a round trip to the catalog leader. Used when a client has seen a newer catalog than
-    /// this node has. The catalog's read lease is not enough for that, because another node can expose a change before
+    /// Looks up a stream after a round trip to the catalog leader, for a client that has seen a newer catalog than this
+    /// node has.
+    ///
+    /// The catalog's read lease does not cover that case, because another node can show a change to the client before
     /// the change is acknowledged.
     ///
     /// # Errors
-    /// See [`Gateway::stream_with_id`].
+    /// The same errors as [`Gateway::stream_with_id`].
     pub(crate) async fn lookup_stream_synced(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -166,7 +169,7 @@ impl Gateway {
         let (principal, name) = self.authorize_stream(stream)?;
         Box::pin(self.catalog().fail_fast_barrier())
             .await
-            .map_err(|cause| lookup_unavailable(&name, &cause))?;
+            .map_err(|cause| lookup_unavailable_error(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
@@ -174,7 +177,7 @@ impl Gateway {
     /// Looks up a stream in this node's catalog replica.
     ///
     /// # Errors
-    /// STREAM_NOT_FOUND.
+    /// STREAM_NOT_FOUND if this replica has no such stream in the principal's tenant.
     pub fn local_stream(&self, principal: &Principal, name: &StreamName) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state.stream_by_name(principal.tenant, name).cloned().ok_or_else(|| {
@@ -223,10 +226,11 @@ impl Gateway {
         Ok((tenant, name))
     }
 
-    /// Returns a cursor at the first events that were accepted after `stream` was deleted (its stray events).
+    /// Returns a cursor that points, in each lane, at the first stray event: the first event that was accepted after
+    /// `stream` was deleted.
     pub(crate) async fn cursor_before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
         let state = self.catalog().state();
-        let deletion = state.deletion(stream).ok_or_else(|| no_pending_deletion(stream))?;
+        let deletion = state.deletion(stream).ok_or_else(|| no_pending_deletion_error(stream))?;
         let mut cursor = Cursor::start(stream);
         for extent in
             self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
@@ -245,11 +249,12 @@ impl Gateway {
         state
             .deletion(stream)
             .map(|deletion| deletion.stream.clone())
-            .ok_or_else(|| no_pending_deletion(stream))
+            .ok_or_else(|| no_pending_deletion_error(stream))
     }
 
-    /// Like `deleted_stream`, but also checks the stream name that the caller gave.
-    pub(crate) fn deleted_stream_named(
+    /// Returns the deleted stream with id `stream`, after checking that the caller may see the stream and that
+    /// `stream_ref` gives its name.
+    pub(crate) fn resolve_named_deleted_stream(
         &self,
         stream_ref: Option<&v1::StreamRef>,
         stream: StreamId,
@@ -258,7 +263,7 @@ impl Gateway {
         let row = self.deleted_stream(stream)?;
         // Do not reveal the name to a caller who is not allowed to read the stream.
         if row.tenant != principal.tenant || !self.can_see_stream(&principal.tenant_name, &row.name) {
-            return Err(no_pending_deletion(stream));
+            return Err(no_pending_deletion_error(stream));
         }
         if row.name != name {
             let message = format!(
@@ -270,7 +275,8 @@ impl Gateway {
         Ok(row)
     }
 
-    /// Returns the stream that a subscription reads, or `None` if it no longer exists.
+    /// Returns the stream that a subscription reads, or `None` if the stream no longer exists. If `is_deleted` is set,
+    /// also finds a stream whose deletion is still pending.
     pub fn readable_stream(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
         let state = self.catalog().state();
         let deleted_stream = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
@@ -278,7 +284,7 @@ impl Gateway {
     }
 }
 
-pub fn no_pending_deletion(stream: StreamId) -> ApiError {
+pub fn no_pending_deletion_error(stream: StreamId) -> ApiError {
     let message = format!(
         "the stream with id {stream} has no pending deletion: either the stream was not deleted, or \
          every node has already applied the deletion. To list deletions, run `meridian stream list \
@@ -287,8 +293,9 @@ pub fn no_pending_deletion(stream: StreamId) -> ApiError {
     ApiError::new(Reason::StreamNotFound, message)
 }
 
-/// The retriable error of a node that cannot tell whether a stream or partition exists.
-fn lookup_unavailable(name: &StreamName, cause: &dyn Display) -> ApiError {
+/// Returns the retriable error for a lookup that cannot tell whether a stream or partition exists, because the catalog
+/// is unavailable.
+fn lookup_unavailable_error(name: &StreamName, cause: &dyn Display) -> ApiError {
     let message = format!(
         "cannot look up stream {name}: the catalog is unavailable ({cause}), and this node has no record \
          of the stream or partition. Check the name, or retry when a majority of the regions is reachable"
@@ -296,10 +303,11 @@ fn lookup_unavailable(name: &StreamName, cause: &dyn Display) -> ApiError {
     ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1))
 }
 
-/// The remedy for a stream that does not exist. It does not depend on other streams, which the principal may not be allowed to see.
+/// Returns the advice for a stream-not-found error. The advice does not depend on which other streams exist, because
+/// the principal may not be allowed to see those streams.
 fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String {
-    // If the name is a region's Kafka topic (`REGION.STREAM`), do not suggest creating a stream, which would hide that
-    // topic.
+    // If the name has the form of a region's Kafka topic (`REGION.STREAM`), suggest the underlying stream. Creating a
+    // stream with this name would hide the topic.
     for region in regions {
         let stream = name.as_str().strip_prefix(*region).and_then(|rest| rest.strip_prefix('.'));
         if let Some(stream) = stream.filter(|stream| !stream.is_empty()) {
@@ -322,13 +330,13 @@ fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str])
     }
 }
 
-/// Checks that `id` is 0 or the id of `row`.
+/// Checks that the stream id in a request matches the stream `row`. An `id` of 0 matches any stream.
 fn check_stream_id(row: &StreamRow, id: u64) -> Result<(), ApiError> {
     if id == 0 || id == row.id.0 {
         return Ok(());
     }
     if id < row.id.0 {
-        return Err(recreated_error(row, StreamId(id)));
+        return Err(stream_recreated_error(row, StreamId(id)));
     }
     let message = format!("stream {} does not have the requested id {id}; its id is {}", row.name, row.id);
     Err(ApiError::new(Reason::StreamNotFound, message))
@@ -336,7 +344,7 @@ fn check_stream_id(row: &StreamRow, id: u64) -> Result<(), ApiError> {
 
 /// Returns the error for a deleted stream whose name was reused. Publishers use its details to switch to the new
 /// stream.
-pub(crate) fn recreated_error(row: &StreamRow, requested_id: StreamId) -> ApiError {
+pub(crate) fn stream_recreated_error(row: &StreamRow, requested_id: StreamId) -> ApiError {
     let message = format!(
         "stream {} was deleted and created again: its id is now {}, not {requested_id}",
         row.name, row.id
@@ -352,17 +360,17 @@ mod tests {
 
     #[test]
     fn suggests_stream_name_for_regional_topic() {
-        let remedy = |name: &str| {
+        let hint_for = |name: &str| {
             missing_stream_hint(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"])
         };
-        let topic_hint = remedy("eu.orders");
+        let topic_hint = hint_for("eu.orders");
         assert!(topic_hint.contains("Kafka topic") && topic_hint.contains("region eu"), "{topic_hint}");
         assert!(
             topic_hint.contains("use the stream name orders") && !topic_hint.contains("create"),
             "{topic_hint}"
         );
         for name in ["orders", "eu", "europe.orders"] {
-            assert!(remedy(name).contains("meridian stream create"), "{name}");
+            assert!(hint_for(name).contains("meridian stream create"), "{name}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub struct CallOutcome {
 }
 
 impl CallOutcome {
-    pub fn outcome_of<T>(result: &Result<T, ApiError>) -> Self {
+    pub fn from_result<T>(result: &Result<T, ApiError>) -> Self {
         result.as_ref().map_or_else(Self::from_error, |_| Self::success())
     }
 
@@ -63,9 +63,9 @@ impl CallOutcome {
 
     /// Buffers a response to determine the outcome, and returns both.
     async fn from_response(call: &RpcMethod, response: Response<Body>) -> (Self, Response<Body>) {
-        let error_status =
+        let parse_error_status =
             |headers: &HeaderMap| Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
-        if let Some(status) = error_status(response.headers()) {
+        if let Some(status) = parse_error_status(response.headers()) {
             return (Self::from_status(&status), response);
         }
         let (parts, body) = response.into_parts();
@@ -76,7 +76,7 @@ impl CallOutcome {
         let trailers = body.trailers().cloned();
         let bytes = body.to_bytes();
         let is_unchanged = audit::is_unchanged(call.path, bytes.slice(GRPC_PREFIX_BYTES.min(bytes.len())..));
-        let call_outcome = match trailers.as_ref().and_then(error_status) {
+        let call_outcome = match trailers.as_ref().and_then(parse_error_status) {
             Some(status) => Self::from_status(&status),
             None if is_unchanged.unwrap_or(false) => Self::unchanged(),
             None => Self::success(),
@@ -136,7 +136,7 @@ impl Gateway {
         Box::pin(async move { Ok(with_request_id(response.await?, request_id)) })
     }
 
-    /// Records that a call was not admitted, and builds its error response.
+    /// Records that a call was rejected before it reached its handler, and builds the error response.
     pub(crate) fn reject_call(&self, error: ApiError) -> Response<Body> {
         self.record_rejection(&error);
         let request_id = self.call_context().and_then(|call_context| call_context.request_id());
@@ -245,7 +245,7 @@ impl Gateway {
         Ok(result)
     }
 
-    /// Records a denial by the node to which this node forwarded the call.
+    /// Audits a forwarded call if `response` shows that the other node denied the call.
     pub fn record_remote_denial(&self, response: &Response<Body>) {
         if self.call_context().is_some()
             && let Some(error) =
@@ -269,9 +269,9 @@ mod tests {
 
     use super::*;
 
-    async fn outcome_of(call: &str, response: Response<Body>) -> (String, String) {
-        let call = RpcMethod::from_path(&format!("/meridian.v1.{call}")).unwrap();
-        let (CallOutcome { outcome, message }, _) = CallOutcome::from_response(call, response).await;
+    async fn outcome_of(rpc_method: &str, response: Response<Body>) -> (String, String) {
+        let rpc_method = RpcMethod::from_path(&format!("/meridian.v1.{rpc_method}")).unwrap();
+        let (CallOutcome { outcome, message }, _) = CallOutcome::from_response(rpc_method, response).await;
         (outcome, message.unwrap_or_default())
     }
 
@@ -301,9 +301,9 @@ mod tests {
         for (deleted, outcome) in [(true, "OK"), (false, "UNCHANGED")] {
             let message = encode_grpc_frame(&v1::DeleteTenantResponse { deleted });
             let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), "0".parse().unwrap())]);
-            let call = RpcMethod::from_path("/meridian.v1.AccessService/DeleteTenant").unwrap();
+            let method = RpcMethod::from_path("/meridian.v1.AccessService/DeleteTenant").unwrap();
             let response = Response::new(buffered_body(message.clone(), Some(trailers.clone())));
-            let (call_outcome, response) = CallOutcome::from_response(call, response).await;
+            let (call_outcome, response) = CallOutcome::from_response(method, response).await;
             assert_eq!(call_outcome.outcome, outcome);
             let body = response.into_body().collect().await.unwrap();
             assert_eq!(body.trailers(), Some(&trailers));

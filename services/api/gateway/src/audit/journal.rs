@@ -21,18 +21,19 @@ use crate::gateway::caller::Caller;
 use crate::system_events::publish_system_events;
 
 /// Timeout for storing the audit record that must precede a change. Roughly the duration of a leader election.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for writes that no caller waits for. A write that times out may still succeed, which duplicates the record.
+const AUDIT_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for audit writes that no caller waits for. The timeout is long because a write that times out may still
+/// succeed, and a retry then duplicates the record.
 const BACKGROUND_WRITE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Maximum time that a response is delayed while its outcome is recorded.
-const OUTCOME_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time that the response to a change waits for the change's outcome to be written to the audit stream.
+const OUTCOME_RECORDING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks for audit records that have not been published yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Regions take turns to publish the audit records that are buffered in the catalog. Each region gets this long before
 /// the next one tries.
 const REGION_STAGGER_DELAY: Duration = Duration::from_secs(5);
-/// Maximum number of catalog-buffered records published in one batch.
+/// Maximum number of audit records per batch, when the records that were buffered in the catalog are published.
 const MAX_BATCH_RECORDS: usize = 100;
 
 /// Serialises an audit record with secrets redacted, because callers sometimes send an API key in place of its id.
@@ -58,7 +59,7 @@ fn to_stream_event(json: Bytes) -> Event {
 impl Gateway {
     /// Whether changes and denials are audited. Requires authentication, and that all nodes support the audit stream.
     pub fn is_audit_enabled(&self) -> bool {
-        self.config().auth_required && self.catalog().state().has_level(FeatureLevel::Audit)
+        self.config().auth_required && self.catalog().state().has_feature_level(FeatureLevel::Audit)
     }
 
     /// Creates an audit event for the current call, or for this node's own action if there is no call.
@@ -89,8 +90,8 @@ impl Gateway {
     /// Queues an audit event if `error` is an authentication, authorization or audit failure.
     pub(crate) fn record_denial(&self, error: &ApiError) {
         use Reason::{AuditUnavailable, PermissionDenied, Unauthenticated};
-        let is_recorded = matches!(error.reason, AuditUnavailable | PermissionDenied | Unauthenticated);
-        if self.call_context().is_none() || !is_recorded {
+        let should_audit = matches!(error.reason, AuditUnavailable | PermissionDenied | Unauthenticated);
+        if self.call_context().is_none() || !should_audit {
             return;
         }
         self.queue_denial(self.audit_event(AuditStage::Refused), error);
@@ -105,7 +106,8 @@ impl Gateway {
     }
 
     fn queue_denial(&self, event: AuditEvent, error: &ApiError) {
-        // If the call was never admitted, only the error names the principal.
+        // If the call was rejected before admission, the audit event has no principal, so take the principal from the
+        // error's metadata.
         let principal = event.principal.clone().or_else(|| error.metadata.get("principal").cloned());
         let event = AuditEvent { principal, on: error.metadata.get("resource").cloned(), ..event };
         self.denials().lock().record(CallOutcome::from_error(error).apply_to_event(event));
@@ -116,7 +118,7 @@ impl Gateway {
     /// # Errors
     /// AUDIT_UNAVAILABLE if neither the region nor the catalog can store it.
     pub(crate) async fn write_audit(&self, event: &AuditEvent) -> Result<(), ApiError> {
-        self.write_audit_with_timeout(event, WRITE_TIMEOUT).await
+        self.write_audit_with_timeout(event, AUDIT_WRITE_TIMEOUT).await
     }
 
     async fn write_audit_with_timeout(&self, event: &AuditEvent, timeout: Duration) -> Result<(), ApiError> {
@@ -139,11 +141,12 @@ impl Gateway {
         Err(ApiError::new(Reason::AuditUnavailable, message).retry_after(Duration::from_secs(1)))
     }
 
-    /// Stores the outcome of a change, retrying in the background. Waits for at most `OUTCOME_WAIT_TIMEOUT`.
+    /// Writes the audit record with the outcome of a change. Waits for at most `OUTCOME_RECORDING_TIMEOUT`; after that, the
+    /// retries continue in the background.
     pub(crate) async fn write_outcome(&self, event: AuditEvent) {
         let gateway = self.clone();
         let task = tokio::spawn(async move {
-            let mut timeout = WRITE_TIMEOUT;
+            let mut timeout = AUDIT_WRITE_TIMEOUT;
             while let Err(error) = gateway.write_audit_with_timeout(&event, timeout).await {
                 tracing::warn!(%error, id = event.id, "failed to record the outcome of a change in the audit stream; will retry");
                 if gateway.is_draining() {
@@ -153,7 +156,7 @@ impl Gateway {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
-        let _ = tokio::time::timeout(OUTCOME_WAIT_TIMEOUT, task).await;
+        let _ = tokio::time::timeout(OUTCOME_RECORDING_TIMEOUT, task).await;
     }
 
     /// Publishes audit records to this region's lane. The future is boxed so that it does not enlarge the futures of
@@ -181,19 +184,19 @@ impl Gateway {
         }
     }
 
-    /// Runs the audit background tasks: creates the stream, then writes denials and the records buffered in the
-    /// catalog.
-    pub async fn run_audit(self) {
+    /// Runs the audit background tasks, which create the audit stream, record denied requests, and publish the audit
+    /// records that are buffered in the catalog.
+    pub async fn run_audit_tasks(self) {
         tokio::join!(self.ensure_audit_stream(), self.run_denial_writer(), self.run_backlog_publisher());
     }
 
     async fn ensure_audit_stream(&self) {
         while self.config().auth_required {
-            let open_stream = async {
+            let open_stream_future = async {
                 self.raise_feature_level(FeatureLevel::Audit).await?;
                 self.open_audit_stream().await
             };
-            match open_stream.await {
+            match open_stream_future.await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "failed to open the audit stream; will retry"),
             }
@@ -214,8 +217,8 @@ impl Gateway {
     /// Writes the remaining aggregated records of denied requests. Call this at shutdown, once no more can arrive.
     pub async fn flush_audit(&self) {
         if self.is_audit_enabled() {
-            let remaining_denials = self.denials().lock().take_final(self.clock().now());
-            self.write_denials(remaining_denials, WRITE_TIMEOUT).await;
+            let remaining_denials = self.denials().lock().take_all_at_shutdown(self.clock().now());
+            self.write_denials(remaining_denials, AUDIT_WRITE_TIMEOUT).await;
         }
     }
 
@@ -235,8 +238,9 @@ impl Gateway {
         }
     }
 
-    /// Publishes the records buffered in the catalog. One node per region does this, and regions start one after
-    /// another.
+    /// Publishes the audit records that are buffered in the catalog. In each region, only the leader of the audit
+    /// lane's shard publishes them. Each region first waits for a different delay, so that regions do not publish the
+    /// same records at once.
     async fn run_backlog_publisher(&self) {
         let mut pending_since = None;
         loop {
@@ -248,8 +252,8 @@ impl Gateway {
             }
             let local_region = self.host().local_origin().region;
             let region_index = state.regions().take_while(|region| region.id != local_region).count();
-            let delay = REGION_STAGGER_DELAY * u32::try_from(region_index).unwrap_or(u32::MAX);
-            if pending_since.get_or_insert_with(Instant::now).elapsed() >= delay
+            let stagger_delay = REGION_STAGGER_DELAY * u32::try_from(region_index).unwrap_or(u32::MAX);
+            if pending_since.get_or_insert_with(Instant::now).elapsed() >= stagger_delay
                 && let Err(error) = self.publish_audit_backlog().await
             {
                 tracing::debug!(%error, "failed to publish the audit events stored in the catalog; will retry");

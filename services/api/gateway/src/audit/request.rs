@@ -13,7 +13,7 @@ use meridian_wire::audit::{RequestSummary, summarise_request};
 use meridian_wire::{ApiError, Reason, decode, v1};
 use serde_json::{Value, json};
 
-const MAX_TARGET_CHARS: usize = 600;
+const MAX_AUDIT_TARGET_CHARS: usize = 600;
 /// The size limit of a record's details, as JSON.
 const MAX_DETAILS_BYTES: usize = 8 * 1024;
 /// Maximum number of names in a list in an audit record. Further names are only counted.
@@ -29,8 +29,8 @@ pub(super) struct AuditContext<'a> {
     pub new_key: NewKeyId,
 }
 
-/// The ID for an API key that the call creates. It is chosen before the call runs, so that the audit record can contain
-/// it.
+/// The ID for an API key that a call creates. The ID is chosen before the call runs, so that the audit record can
+/// include the ID.
 #[derive(Clone, Copy, Debug)]
 pub struct NewKeyId(pub KeyId);
 
@@ -39,19 +39,22 @@ pub struct NewKeyId(pub KeyId);
 /// # Errors
 /// INVALID_ARGUMENT if the request cannot be decoded.
 pub(super) fn summarise(
-    call: &RpcMethod,
+    rpc_method: &RpcMethod,
     message: Bytes,
     context: AuditContext<'_>,
 ) -> Result<RequestSummary, ApiError> {
-    let not_audited = || {
+    let not_audited_error = || {
         ApiError::new(
             Reason::Internal,
-            format!("internal error: method {} is not configured for audit logging", call.display_name()),
+            format!(
+                "internal error: method {} is not configured for audit logging",
+                rpc_method.display_name()
+            ),
         )
     };
-    let mut summary = summarise_request(call.path, message.clone())?.ok_or_else(not_audited)?;
-    add_computed_values(&mut summary, call, message, context)?;
-    summary.target = truncate(&summary.target, MAX_TARGET_CHARS);
+    let mut summary = summarise_request(rpc_method.path, message.clone())?.ok_or_else(not_audited_error)?;
+    add_computed_values(&mut summary, rpc_method, message, context)?;
+    summary.target = truncate(&summary.target, MAX_AUDIT_TARGET_CHARS);
     let details_bytes = summary.details.to_string().len();
     if details_bytes > MAX_DETAILS_BYTES {
         summary.details = json!({ "left_out_bytes": details_bytes });
@@ -89,9 +92,9 @@ fn add_computed_values(
             let request: v1::CreateGroupRequest = decode(message)?;
             let scope = if request.scope() == v1::GroupScope::Global { "global" } else { "region" };
             details["scope"] = scope.into();
-            details["start"] = start_json(request.start);
+            details["start"] = start_position_to_json(request.start);
         }
-        "ResetGroup" => details["to"] = start_json(decode::<v1::ResetGroupRequest>(message)?.to),
+        "ResetGroup" => details["to"] = start_position_to_json(decode::<v1::ResetGroupRequest>(message)?.to),
         "PutQueue" => {
             let request: v1::PutQueueRequest = decode(message)?;
             details["start"] = match request.start_cursor {
@@ -101,12 +104,12 @@ fn add_computed_values(
         }
         "MoveShard" => {
             let v1::MoveShardRequest { origin, number, .. } = decode(message)?;
-            let catalog_row = meridian_wire::parse_origin(origin.as_ref())
+            let organisation_row = meridian_wire::parse_origin(origin.as_ref())
                 .ok()
                 .and_then(|origin| catalog.region(origin.region));
             *target = format!(
                 "shard {}/{number}",
-                catalog_row.map_or("?", |catalog_row| catalog_row.name.as_str())
+                organisation_row.map_or("?", |organisation_row| organisation_row.name.as_str())
             );
         }
         "SetReplication" => *target = format!("region {region}"),
@@ -114,13 +117,13 @@ fn add_computed_values(
             if let Ok(tenant) = decode::<v1::DeleteTenantRequest>(message)?.name.parse::<TenantName>() {
                 let grants = catalog.access().grants().iter_after(None);
                 add_names(details, "grants", grants.filter(|grant| grant.resource.tenant() == Some(&tenant)));
-                let catalog_row = catalog
+                let organisation_row = catalog
                     .tenant_by_name(&tenant)
-                    .and_then(|catalog_row| catalog.billing().organisation_of(catalog_row.id));
+                    .and_then(|organisation_row| catalog.billing().organisation_of(organisation_row.id));
                 add_names(
                     details,
                     "organisations",
-                    catalog_row.map(|catalog_row| &catalog_row.organisation.name),
+                    organisation_row.map(|organisation_row| &organisation_row.organisation.name),
                 );
             }
         }
@@ -164,7 +167,7 @@ fn add_computed_values(
                 .billing()
                 .organisation(&name)
                 .into_iter()
-                .flat_map(|catalog_row| catalog_row.budgets());
+                .flat_map(|organisation_row| organisation_row.budgets());
             add_names(details, "budgets", budgets.map(|budget| &budget.name));
         }
         "PutQuota" => {
@@ -201,11 +204,11 @@ fn add_computed_values(
 /// The text form of an encoded cursor, or an empty string if the cursor is invalid.
 fn cursor_json(bytes: &[u8]) -> Value {
     let text = Cursor::from_bytes(bytes).map(|cursor| cursor.to_string()).unwrap_or_default();
-    truncate(&text, MAX_TARGET_CHARS).into()
+    truncate(&text, MAX_AUDIT_TARGET_CHARS).into()
 }
 
 /// A group's start position, or null if the request has none.
-fn start_json(start: Option<v1::GroupStart>) -> Value {
+fn start_position_to_json(start: Option<v1::GroupStart>) -> Value {
     use v1::group_start::From;
     match start.and_then(|start| start.from) {
         None => Value::Null,
@@ -216,7 +219,8 @@ fn start_json(start: Option<v1::GroupStart>) -> Value {
     }
 }
 
-/// Sets the audit target to the tenant's quota if `tenant` is not empty. By default the target names a principal.
+/// Sets the audit target to the tenant's quota. If `tenant` is empty, the quota is a principal's, which `target`
+/// already names.
 fn set_tenant_quota_target(target: &mut String, tenant: &str) {
     if !tenant.is_empty() {
         *target = format!("quota of tenant {tenant}");
@@ -245,11 +249,11 @@ fn add_tenant_changes(details: &mut Value, organisation: &v1::Organisation, bill
     }
     let old_labels = billing.organisation(&organisation.name).map(|row| labels_by_tenant(&row.organisation));
     let (old_labels, new_labels) = (old_labels.unwrap_or_default(), labels_by_tenant(organisation));
-    let relabelled = new_labels
+    let relabelled_tenants = new_labels
         .keys()
         .filter(|name| old_labels.get(**name).is_some_and(|labels| *labels != new_labels[**name]));
     add_names(details, "tenants_added", new_labels.keys().filter(|name| !old_labels.contains_key(**name)));
-    add_names(details, "tenants_relabelled", relabelled);
+    add_names(details, "tenants_relabelled", relabelled_tenants);
     add_names(details, "tenants_removed", old_labels.keys().filter(|name| !new_labels.contains_key(**name)));
     details["tenants"] = new_labels.len().into();
 }
@@ -294,9 +298,9 @@ mod tests {
     }
 
     fn summarise_with_catalog(catalog: &Catalog, path: &str, message: &impl Message) -> RequestSummary {
-        let call = RpcMethod::from_path(&format!("/meridian.v1.{path}")).expect(path);
+        let rpc_method = RpcMethod::from_path(&format!("/meridian.v1.{path}")).expect(path);
         let context = AuditContext { catalog, region: "eu", new_key: NewKeyId(KeyId(7)) };
-        summarise(call, message.encode_to_vec().into(), context).unwrap()
+        summarise(rpc_method, message.encode_to_vec().into(), context).unwrap()
     }
 
     fn summarise_call(path: &str, message: &impl Message) -> RequestSummary {
@@ -328,28 +332,30 @@ mod tests {
     fn audit_record_has_request_target_and_details() {
         let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
         let labels = [("team".to_owned(), "a".to_owned())].into();
-        let settings_request = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
-        let create = v1::CreateStreamRequest { stream, settings: Some(settings_request), timeout_ms: 5 };
-        let request = summarise_call("StreamService/CreateStream", &create);
+        let stream_settings = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
+        let create_request =
+            v1::CreateStreamRequest { stream, settings: Some(stream_settings), timeout_ms: 5 };
+        let request = summarise_call("StreamService/CreateStream", &create_request);
         assert_eq!(request.target, "shop/orders");
         assert_eq!(request.details, json!({ "partitions": 4, "labels": { "team": "a" } }));
 
         let origin = Some(v1::Origin { region: 1, incarnation: 2 });
-        let move_shard = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
-        assert_eq!(summarise_call("ClusterService/MoveShard", &move_shard).target, "shard us/3");
-        let replicas = v1::SetReplicationRequest { replicas: 3 };
+        let move_shard_request = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
+        assert_eq!(summarise_call("ClusterService/MoveShard", &move_shard_request).target, "shard us/3");
+        let set_replication_request = v1::SetReplicationRequest { replicas: 3 };
         assert_eq!(
-            summarise_call("ClusterService/SetReplication", &replicas).target,
+            summarise_call("ClusterService/SetReplication", &set_replication_request).target,
             "region eu",
             "where it is done"
         );
 
         let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
-        let to = Some(v1::GroupStart { from: Some(v1::group_start::From::TimeMs(5)) });
-        let reset = v1::ResetGroupRequest { stream, group: "billing".into(), to, dry_run: false };
-        let reset = summarise_call("GroupService/ResetGroup", &reset);
-        assert_eq!(reset.target, "shop/orders@billing");
-        assert_eq!(reset.details, json!({ "to": { "time_ms": 5 }, "dry_run": false }));
+        let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::TimeMs(5)) });
+        let reset_request =
+            v1::ResetGroupRequest { stream, group: "billing".into(), to: reset_target, dry_run: false };
+        let reset_request = summarise_call("GroupService/ResetGroup", &reset_request);
+        assert_eq!(reset_request.target, "shop/orders@billing");
+        assert_eq!(reset_request.details, json!({ "to": { "time_ms": 5 }, "dry_run": false }));
 
         let grant =
             v1::Grant { principal: "service:x".into(), role: "viewer".into(), resource: "shop/*".into() };
@@ -407,26 +413,26 @@ mod tests {
         );
         assert_eq!(summarise_revocation("ab"), ("API key ab".to_owned(), Value::Null));
 
-        let delete = v1::DeleteServiceAccountRequest { name: name() };
+        let delete_request = v1::DeleteServiceAccountRequest { name: name() };
         assert_eq!(
-            summarise_with_catalog(&catalog, "AccessService/DeleteServiceAccount", &delete).details,
+            summarise_with_catalog(&catalog, "AccessService/DeleteServiceAccount", &delete_request).details,
             json!({ "api_keys": ["00000000000000ab"], "grants": ["publisher shop/orders"] })
         );
-        let delete = v1::DeleteTenantRequest { name: "shop".to_owned() };
+        let delete_request = v1::DeleteTenantRequest { name: "shop".to_owned() };
         assert_eq!(
-            summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details,
+            summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete_request).details,
             json!({ "grants": ["service:billing publisher shop/orders"] })
         );
-        let delete = v1::DeleteTenantRequest { name: "default".to_owned() };
+        let delete_request = v1::DeleteTenantRequest { name: "default".to_owned() };
         assert_eq!(
-            summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details,
+            summarise_with_catalog(&catalog, "AccessService/DeleteTenant", &delete_request).details,
             Value::Null
         );
     }
 
     #[test]
     fn records_billing_diff_and_rate_card_hash() {
-        let organisation = |tenants: &[(&str, &str)]| {
+        let new_organisation = |tenants: &[(&str, &str)]| {
             let tenant = |(name, team): &(&str, &str)| v1::OrganisationTenant {
                 name: (*name).to_owned(),
                 labels: [("team".to_owned(), (*team).to_owned())].into(),
@@ -436,10 +442,10 @@ mod tests {
             v1::Organisation { name: "acme".into(), tenants, ..v1::Organisation::default() }
         };
         let tenants = ["a", "b", "c"].map(|name| AccessChange::CreateTenant(name.parse().unwrap()));
-        let old_organisation = organisation(&[("a", "x"), ("b", "x"), ("c", "x")]);
+        let old_organisation = new_organisation(&[("a", "x"), ("b", "x"), ("c", "x")]);
         let put_organisation = Change::billing(BillingChange::PutOrganisation(old_organisation), None);
         let catalog = build_catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put_organisation]));
-        let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
+        let organisation = Some(new_organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
         let put_organisation = v1::PutOrganisationRequest { organisation, expected_version: None };
         let put_organisation =
             summarise_with_catalog(&catalog, "BillingService/PutOrganisation", &put_organisation);
@@ -465,12 +471,12 @@ mod tests {
 
     #[test]
     fn records_former_name_of_deleted_stream() {
-        let orders = CreateStream {
+        let create_orders = CreateStream {
             tenant: TenantId::DEFAULT,
             name: StreamName::new("orders").unwrap(),
             settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
         };
-        let catalog = build_catalog([Change::CreateStream(orders), Change::DeleteStream(StreamId(1))]);
+        let catalog = build_catalog([Change::CreateStream(create_orders), Change::DeleteStream(StreamId(1))]);
         let settle_deletion_call =
             v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 1, strays: vec![] };
         let settle_deletion_call =
@@ -482,39 +488,44 @@ mod tests {
     #[test]
     fn truncates_oversized_requests() {
         let long_text = "é".repeat(20_000);
-        let account = v1::CreateServiceAccountRequest {
+        let create_account_request = v1::CreateServiceAccountRequest {
             name: long_text.clone(),
             description: long_text,
             has_description: true,
         };
-        let request = summarise_call("AccessService/CreateServiceAccount", &account);
-        assert_eq!(request.target.chars().count(), MAX_TARGET_CHARS + 1);
+        let request = summarise_call("AccessService/CreateServiceAccount", &create_account_request);
+        assert_eq!(request.target.chars().count(), MAX_AUDIT_TARGET_CHARS + 1);
         assert!(request.details["left_out_bytes"].as_u64().unwrap() > 40_000);
     }
 
     /// Every new method that creates or deletes an object must be handled in `is_unchanged`.
     #[test]
     fn create_and_delete_calls_report_noops() {
-        /// Methods for which an empty response is not a no-op. A key is always new, deleting a missing stream or group
-        /// is an error, `CreateGroup` reports `existed`, and no-ops of `PutQueue` are not detected.
-        const EXEMPT_METHODS: [&str; 5] =
+        /// Methods whose empty response does not mean that nothing changed. `CreateApiKey` always creates a key,
+        /// `DeleteStream` and `DeleteGroup` fail if the target is missing, `CreateGroup` reports a no-op through
+        /// `existed`, and no-ops of `PutQueue` are not detected.
+        const NO_OP_EXEMPT_METHODS: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {
-            let creates_or_deletes = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
+            let has_mutating_verb = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
                 .iter()
                 .any(|verb| call.method().starts_with(verb));
-            // An empty response decodes with all of its flags false.
+            // An empty response decodes with every flag false, which means "nothing changed" only for methods that
+            // create or delete.
             let reports_noop = is_unchanged(call.path, Bytes::new()).unwrap();
             assert_eq!(
                 reports_noop,
-                creates_or_deletes && !EXEMPT_METHODS.contains(&call.method()),
+                has_mutating_verb && !NO_OP_EXEMPT_METHODS.contains(&call.method()),
                 "{}",
                 call.display_name()
             );
         }
-        let create = RpcMethod::from_path("/meridian.v1.GroupService/CreateGroup").unwrap();
-        let existed = v1::CreateGroupResponse { group: None, existed: true };
-        assert_eq!(is_unchanged(create.path, existed.encode_to_vec().into()).ok(), Some(true));
+        let create_group_method = RpcMethod::from_path("/meridian.v1.GroupService/CreateGroup").unwrap();
+        let already_exists_response = v1::CreateGroupResponse { group: None, existed: true };
+        assert_eq!(
+            is_unchanged(create_group_method.path, already_exists_response.encode_to_vec().into()).ok(),
+            Some(true)
+        );
     }
 
     #[test]
@@ -528,10 +539,10 @@ mod tests {
 
     #[test]
     fn computed_audit_values_override_proto_options() {
-        let seal = v1::SealInvoicesRequest { final_month: "2026-03".into(), ..Default::default() };
-        let seal = summarise_call("BillingService/SealInvoices", &seal);
-        assert_eq!(seal.target, "all organisations");
-        assert_eq!(seal.details, json!({ "month": "2026-03", "early": false, "final": true }));
+        let seal_summary = v1::SealInvoicesRequest { final_month: "2026-03".into(), ..Default::default() };
+        let seal_summary = summarise_call("BillingService/SealInvoices", &seal_summary);
+        assert_eq!(seal_summary.target, "all organisations");
+        assert_eq!(seal_summary.details, json!({ "month": "2026-03", "early": false, "final": true }));
 
         let quota = Some(v1::Quota { principal: "user:ada".into(), ..Default::default() });
         let put_organisation = summarise_call("BillingService/PutQuota", &v1::PutQuotaRequest { quota });

@@ -11,9 +11,9 @@ use std::time::Duration;
 use meridian_types::StreamId;
 
 /// Maximum number of streams that get their own metric series.
-pub(crate) const MAX_STREAM_SERIES: usize = 100;
+pub(crate) const MAX_STREAMS_WITH_METRICS: usize = 100;
 /// Half-life of the decaying byte count by which streams are ranked.
-const LOAD_HALF_LIFE: Duration = Duration::from_secs(600);
+const STREAM_LOAD_HALF_LIFE: Duration = Duration::from_secs(600);
 /// A stream takes over another stream's metric series only when it is this many times as busy, so that similar streams
 /// do not flap.
 const REPLACEMENT_LOAD_RATIO: f64 = 2.0;
@@ -53,14 +53,15 @@ pub(crate) struct BusiestStreams {
 }
 
 impl BusiestStreams {
-    /// Adds the traffic of the last `elapsed` period. Returns the streams that lost their metric series.
+    /// Adds the `throughput` measured during the last `elapsed`. Returns the streams that are no longer exported as a
+    /// metric series of their own.
     pub fn add_traffic(
         &mut self,
         throughput: &[(StreamId, Throughput)],
         elapsed: Duration,
         stream_exists: impl Fn(StreamId) -> bool,
     ) -> Vec<StreamId> {
-        let mut demoted_streams = self.decay(elapsed, &stream_exists);
+        let mut demoted_streams = self.decay_stream_loads(elapsed, &stream_exists);
         for (id, throughput) in throughput.iter().filter(|(id, _)| stream_exists(*id)) {
             let load = throughput.published_bytes + throughput.delivered_bytes;
             self.streams.entry(*id).or_default().decayed_bytes += load as f64;
@@ -88,10 +89,14 @@ impl BusiestStreams {
         self.unexported_total
     }
 
-    /// Decays every stream's load, and forgets deleted streams and idle unexported ones. Returns the streams that lost
-    /// their metric series.
-    fn decay(&mut self, elapsed: Duration, stream_exists: &impl Fn(StreamId) -> bool) -> Vec<StreamId> {
-        let decay_factor = 0.5_f64.powf(elapsed.as_secs_f64() / LOAD_HALF_LIFE.as_secs_f64());
+    /// Decays every stream's load. Forgets deleted streams, and idle streams that have no metric series of their own.
+    /// Returns the streams that lost their series.
+    fn decay_stream_loads(
+        &mut self,
+        elapsed: Duration,
+        stream_exists: &impl Fn(StreamId) -> bool,
+    ) -> Vec<StreamId> {
+        let decay_factor = 0.5_f64.powf(elapsed.as_secs_f64() / STREAM_LOAD_HALF_LIFE.as_secs_f64());
         let mut demoted_streams = Vec::new();
         self.streams.retain(|id, stream| {
             stream.decayed_bytes *= decay_factor;
@@ -113,13 +118,13 @@ impl BusiestStreams {
             let target_list = if stream.is_exported { &mut exported } else { &mut candidates };
             target_list.push((*id, stream.decayed_bytes));
         }
-        if candidates.len() > MAX_STREAM_SERIES {
-            candidates.select_nth_unstable_by(MAX_STREAM_SERIES, compare_by_load);
-            candidates.truncate(MAX_STREAM_SERIES);
+        if candidates.len() > MAX_STREAMS_WITH_METRICS {
+            candidates.select_nth_unstable_by(MAX_STREAMS_WITH_METRICS, compare_by_load);
+            candidates.truncate(MAX_STREAMS_WITH_METRICS);
         }
         candidates.sort_unstable_by(compare_by_load);
         exported.sort_unstable_by(compare_by_load);
-        let free_slots = MAX_STREAM_SERIES.saturating_sub(exported.len());
+        let free_slots = MAX_STREAMS_WITH_METRICS.saturating_sub(exported.len());
         for (rank, (id, load)) in candidates.into_iter().enumerate() {
             if rank >= free_slots {
                 let Some((least_busy, _)) =
@@ -158,47 +163,62 @@ mod tests {
     }
 
     #[test]
-    fn exports_busiest_without_double_counting() {
-        let mut busiest = BusiestStreams::default();
+    fn exports_busiest_streams_without_double_counting() {
+        let mut busiest_streams = BusiestStreams::default();
         let samples: Vec<_> = (1..=300).map(|id| sample(id, 1_000 * id)).collect();
-        assert_eq!(busiest.add_traffic(&samples, SCRAPE_INTERVAL, |_| true), []);
-        assert_eq!(busiest.exported_totals().count(), MAX_STREAM_SERIES);
-        assert!(busiest.exported_totals().all(|(id, _)| id.0 > 200));
-        let exported_total = busiest.exported_totals().map(|(_, sum)| sum.published_bytes).sum::<u64>();
+        assert_eq!(busiest_streams.add_traffic(&samples, SCRAPE_INTERVAL, |_| true), []);
+        assert_eq!(busiest_streams.exported_totals().count(), MAX_STREAMS_WITH_METRICS);
+        assert!(busiest_streams.exported_totals().all(|(id, _)| id.0 > 200));
+        let exported_total =
+            busiest_streams.exported_totals().map(|(_, sum)| sum.published_bytes).sum::<u64>();
         let all_bytes: u64 = samples.iter().map(|(_, throughput)| throughput.published_bytes).sum();
-        assert_eq!(exported_total + busiest.unexported_total().published_bytes, all_bytes);
-        assert_eq!(busiest.unexported_total().published_events, 200);
+        assert_eq!(exported_total + busiest_streams.unexported_total().published_bytes, all_bytes);
+        assert_eq!(busiest_streams.unexported_total().published_events, 200);
     }
 
     #[test]
-    fn replaces_series_at_double_load_and_stays_monotonic() {
-        let mut busiest = BusiestStreams::default();
+    fn busier_stream_replaces_series_only_at_double_load_and_counters_never_decrease() {
+        let mut busiest_streams = BusiestStreams::default();
         let samples: Vec<_> = (1..=100).map(|id| sample(id, 10_000 + id)).collect();
-        busiest.add_traffic(&samples, SCRAPE_INTERVAL, |_| true);
-        assert_eq!(busiest.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), []);
+        busiest_streams.add_traffic(&samples, SCRAPE_INTERVAL, |_| true);
+        assert_eq!(busiest_streams.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), []);
         assert_eq!(
-            (exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes),
+            (exported_bytes(&busiest_streams, 101), busiest_streams.unexported_total().published_bytes),
             (None, 15_000)
         );
-        assert_eq!(busiest.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), [StreamId(1)]);
         assert_eq!(
-            (exported_bytes(&busiest, 101), busiest.unexported_total().published_bytes),
+            busiest_streams.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true),
+            [StreamId(1)]
+        );
+        assert_eq!(
+            (exported_bytes(&busiest_streams, 101), busiest_streams.unexported_total().published_bytes),
             (Some(15_000), 15_000)
         );
-        // A stream that regains its series continues from its previous total.
-        busiest.add_traffic(&[sample(1, 100_000)], SCRAPE_INTERVAL, |_| true);
-        assert_eq!(exported_bytes(&busiest, 1), Some(10_001 + 100_000));
-        assert_eq!(busiest.unexported_total().published_bytes, 15_000);
+        // When a stream is busy enough to get its own metric series again, the series continues from the stream's
+        // previous total.
+        busiest_streams.add_traffic(&[sample(1, 100_000)], SCRAPE_INTERVAL, |_| true);
+        assert_eq!(exported_bytes(&busiest_streams, 1), Some(10_001 + 100_000));
+        assert_eq!(busiest_streams.unexported_total().published_bytes, 15_000);
     }
 
     #[test]
     fn drops_deleted_stream_and_keeps_idle_one() {
-        let mut busiest = BusiestStreams::default();
-        busiest.add_traffic(&[sample(1, 500), sample(2, 500)], SCRAPE_INTERVAL, |_| true);
-        let long_idle = 10_000 * LOAD_HALF_LIFE;
-        assert_eq!(busiest.add_traffic(&[sample(2, 7)], long_idle, |id| id != StreamId(2)), [StreamId(2)]);
-        assert_eq!((exported_bytes(&busiest, 1), exported_bytes(&busiest, 2)), (Some(500), None));
-        assert_eq!(busiest.unexported_total().published_bytes, 7, "what was on its way when it was deleted");
-        assert_eq!(busiest.streams.len(), 1);
+        let mut busiest_streams = BusiestStreams::default();
+        busiest_streams.add_traffic(&[sample(1, 500), sample(2, 500)], SCRAPE_INTERVAL, |_| true);
+        let long_idle_time = 10_000 * STREAM_LOAD_HALF_LIFE;
+        assert_eq!(
+            busiest_streams.add_traffic(&[sample(2, 7)], long_idle_time, |id| id != StreamId(2)),
+            [StreamId(2)]
+        );
+        assert_eq!(
+            (exported_bytes(&busiest_streams, 1), exported_bytes(&busiest_streams, 2)),
+            (Some(500), None)
+        );
+        assert_eq!(
+            busiest_streams.unexported_total().published_bytes,
+            7,
+            "what was on its way when it was deleted"
+        );
+        assert_eq!(busiest_streams.streams.len(), 1);
     }
 }

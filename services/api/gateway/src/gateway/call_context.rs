@@ -22,7 +22,7 @@ pub struct CallContext {
 }
 
 impl CallContext {
-    /// Creates the context for a call. `id` must be random.
+    /// Creates the context for a call. `audit_id` must be random.
     pub fn new(path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>, audit_id: u128) -> Self {
         let client_request_id =
             headers.get(REQUEST_ID_KEY).filter(|value| is_valid_request_id(value.as_bytes())).cloned();

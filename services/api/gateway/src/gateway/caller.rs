@@ -27,7 +27,8 @@ pub struct AuthenticatedCaller {
     /// The client's connection, or `None` if another node forwarded the call.
     pub connection: Option<Connection>,
     pub requirement: Requirement,
-    /// The resource last authorized. It is rechecked so that the call ends when access is revoked.
+    /// The resource that this call was last authorized to access. Access is rechecked while the call runs, so that the
+    /// call ends if access is revoked.
     pub last_resource: Mutex<Option<Resource>>,
 }
 

@@ -1,7 +1,7 @@
 //! Limits how many deliveries are runnable at once when a stream has many readers.
 //!
-//! Otherwise all readers would fill the runtime's queues, and each step of a publish would wait behind them. A slow
-//! reader never blocks another.
+//! Without the limit, the readers' tasks would fill the runtime's queues, and each step of a publish would wait behind
+//! those tasks. Despite the limit, a slow reader never blocks another reader.
 
 use std::pin::pin;
 use std::task::Poll;
@@ -13,7 +13,8 @@ use tokio::sync::Semaphore;
 pub(crate) struct DeliveryScheduler(Semaphore);
 
 impl Default for DeliveryScheduler {
-    /// Allows one delivery per two cores, because connections need as much CPU to send the data.
+    /// Allows one concurrent delivery per two CPU cores. The other half of the cores is left for the connections, which
+    /// need about as much CPU to send the data.
     fn default() -> Self {
         Self(Semaphore::new(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))))
     }

@@ -10,7 +10,8 @@ use meridian_types::Timestamp;
 
 /// Maximum number of audit events written in a burst.
 const MAX_AUDIT_BURST_EVENTS: u64 = 100;
-/// The rate limiter allows one more audit event per interval, which amounts to at most 10 MB a day.
+/// The interval after which the rate limiter allows one more audit event for a denial. This rate limits those events to
+/// 10 MB a day.
 const TOKEN_REFILL_INTERVAL_MS: u64 = 6_000;
 /// After an audit event is written, further denials with the same `DenialKey` are only counted for this long.
 const AGGREGATION_WINDOW_MS: u64 = 60_000;
@@ -21,7 +22,7 @@ const MAX_DENIAL_KEYS: usize = 500;
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct DenialKey {
     principal: Option<String>,
-    host: Option<String>,
+    client_host: Option<String>,
     call: Option<String>,
     resource: Option<String>,
     outcome: Option<String>,
@@ -29,31 +30,35 @@ struct DenialKey {
 
 impl DenialKey {
     fn from_event(event: &AuditEvent) -> Self {
-        let host =
-            event.from.as_ref().and_then(|from| from.rsplit_once(':')).map(|(host, _)| host.to_owned());
+        let client_host = event
+            .from
+            .as_ref()
+            .and_then(|from| from.rsplit_once(':'))
+            .map(|(client_host, _)| client_host.to_owned());
         let AuditEvent { principal, call, on: resource, outcome, .. } = event.clone();
-        Self { principal, host, call, resource, outcome }
+        Self { principal, client_host, call, resource, outcome }
     }
 }
 
-/// The latest denial with a given key, and the number of occurrences.
+/// Aggregates repetitions of the same access denial: holds the latest audit event and a count.
 #[derive(Debug)]
 struct DenialEntry {
     event: AuditEvent,
     /// Number of denials since the last audit event was written for this entry.
-    unwritten_count: u64,
+    unaudited_denial_count: u64,
     /// When the last audit event for this entry was written.
     written_at: Option<Timestamp>,
 }
 
 impl DenialEntry {
     fn is_due(&self, now: Timestamp) -> bool {
-        self.unwritten_count > 0 && self.is_aggregation_over(now)
+        self.unaudited_denial_count > 0 && self.is_aggregation_over(now)
     }
 
     /// Whether a full aggregation window has passed since this entry's last audit event.
     fn is_aggregation_over(&self, now: Timestamp) -> bool {
-        // A write time in the future means that the clock was set back, which also ends the aggregation period.
+        // The aggregation period also ends if the last write appears to be in the future, which means that the clock
+        // was set back.
         self.written_at.is_none_or(|last_write_time| {
             now < last_write_time || now.0 >= last_write_time.0.saturating_add(AGGREGATION_WINDOW_MS)
         })
@@ -64,9 +69,9 @@ impl DenialEntry {
 #[derive(Debug, Default)]
 pub(crate) struct DenialAggregator {
     entries: BTreeMap<DenialKey, DenialEntry>,
-    /// Tokens of the burst allowance that are used up, as of `refilled_at`.
+    /// Tokens used from the token bucket that limits bursts of audit records, as of `refilled_at`.
     spent_tokens: u64,
-    refilled_at: Timestamp,
+    tokens_refilled_at: Timestamp,
 }
 
 impl DenialAggregator {
@@ -75,50 +80,53 @@ impl DenialAggregator {
         let mut key = DenialKey::from_event(&event);
         if self.entries.len() >= MAX_DENIAL_KEYS && !self.entries.contains_key(&key) {
             key = DenialKey::default();
-            let AuditEvent { id, stage, time_ms, node, region, count: unwritten_count, .. } = event;
+            let AuditEvent { id, stage, time_ms, node, region, count: unaudited_denial_count, .. } = event;
             event = AuditEvent {
                 id,
                 stage,
                 time_ms,
                 node,
                 region,
-                count: unwritten_count,
+                count: unaudited_denial_count,
                 ..AuditEvent::default()
             };
         }
-        let (unwritten_count, written_at) =
-            self.entries.get(&key).map_or((0, None), |entry| (entry.unwritten_count, entry.written_at));
-        let unwritten_count = unwritten_count + event.count;
-        self.entries.insert(key, DenialEntry { event, unwritten_count, written_at });
+        let (unaudited_denial_count, written_at) = self
+            .entries
+            .get(&key)
+            .map_or((0, None), |entry| (entry.unaudited_denial_count, entry.written_at));
+        let unaudited_denial_count = unaudited_denial_count + event.count;
+        self.entries.insert(key, DenialEntry { event, unaudited_denial_count, written_at });
     }
 
     /// Takes the audit events that are due to be written. The caller must record them again if the write fails.
     pub fn take_due(&mut self, now: Timestamp) -> Vec<AuditEvent> {
-        self.refilled_at = self.refilled_at.min(now);
-        let refilled_tokens = (now.0 - self.refilled_at.0) / TOKEN_REFILL_INTERVAL_MS;
+        self.tokens_refilled_at = self.tokens_refilled_at.min(now);
+        let refilled_tokens = (now.0 - self.tokens_refilled_at.0) / TOKEN_REFILL_INTERVAL_MS;
         self.spent_tokens = self.spent_tokens.saturating_sub(refilled_tokens);
-        self.refilled_at = if self.spent_tokens == 0 {
+        self.tokens_refilled_at = if self.spent_tokens == 0 {
             now
         } else {
-            Timestamp(self.refilled_at.0 + refilled_tokens * TOKEN_REFILL_INTERVAL_MS)
+            Timestamp(self.tokens_refilled_at.0 + refilled_tokens * TOKEN_REFILL_INTERVAL_MS)
         };
         let mut due_entries: Vec<&mut DenialEntry> =
             self.entries.values_mut().filter(|entry| entry.is_due(now)).collect();
-        // Entries that were never written come first, then those that have waited longest.
+        // Sort by the time of the last audit write, oldest first. Entries that were never written sort before all
+        // others.
         due_entries.sort_by_key(|entry| entry.written_at);
         let available_tokens = usize::try_from(MAX_AUDIT_BURST_EVENTS - self.spent_tokens).unwrap_or(0);
         let events = due_entries.into_iter().take(available_tokens).map(|entry| {
             entry.written_at = Some(now);
-            AuditEvent { count: std::mem::take(&mut entry.unwritten_count), ..entry.event.clone() }
+            AuditEvent { count: std::mem::take(&mut entry.unaudited_denial_count), ..entry.event.clone() }
         });
         let events: Vec<AuditEvent> = events.collect();
         self.spent_tokens += events.len() as u64;
-        self.entries.retain(|_, entry| entry.unwritten_count > 0 || !entry.is_aggregation_over(now));
+        self.entries.retain(|_, entry| entry.unaudited_denial_count > 0 || !entry.is_aggregation_over(now));
         events
     }
 
     /// Like [`Self::take_due`], but ignores the aggregation window. Used at shutdown.
-    pub fn take_final(&mut self, now: Timestamp) -> Vec<AuditEvent> {
+    pub fn take_all_at_shutdown(&mut self, now: Timestamp) -> Vec<AuditEvent> {
         self.take_due(Timestamp(now.0.saturating_add(AGGREGATION_WINDOW_MS)))
     }
 }
@@ -132,7 +140,7 @@ mod tests {
         AuditEvent { principal, from, ..AuditEvent::default() }
     }
 
-    fn counts(events: &[AuditEvent]) -> Vec<u64> {
+    fn denial_counts(events: &[AuditEvent]) -> Vec<u64> {
         events.iter().map(|event| event.count).collect()
     }
 
@@ -151,19 +159,19 @@ mod tests {
         now.0 += AGGREGATION_WINDOW_MS;
         assert_eq!(denials.take_due(now), [AuditEvent { count: 1000, ..denial(1, 999) }]);
         denials.record(denial(1, 1));
-        assert_eq!((denials.take_due(now), denials.take_final(now)), (vec![], vec![denial(1, 1)]));
+        assert_eq!((denials.take_due(now), denials.take_all_at_shutdown(now)), (vec![], vec![denial(1, 1)]));
         now.0 += 2 * AGGREGATION_WINDOW_MS;
         assert_eq!(denials.take_due(now), []);
         assert!(denials.entries.is_empty(), "nothing is left of it");
     }
 
     #[test]
-    fn bounds_writes_without_losing_counts() {
+    fn bounds_audit_writes_without_losing_denial_counts() {
         let mut denials = DenialAggregator::default();
         let start = Timestamp(1_000_000_000);
         let (mut recorded_denials, mut written_events, mut reported_denials) = (0, 0, 0);
-        let hours = 2;
-        for second in 0..hours * 3600 {
+        let simulated_hours = 2;
+        for second in 0..simulated_hours * 3600 {
             // Every denial has a different key.
             for principal_id in 0..50 {
                 denials.record(denial(second * 50 + principal_id, 1));
@@ -172,12 +180,13 @@ mod tests {
             assert!(denials.entries.len() <= MAX_DENIAL_KEYS + 1);
             let events = denials.take_due(Timestamp(start.0 + second as u64 * 1000));
             written_events += events.len() as u64;
-            reported_denials += counts(&events).iter().sum::<u64>();
+            reported_denials += denial_counts(&events).iter().sum::<u64>();
         }
-        let max_events = MAX_AUDIT_BURST_EVENTS + hours as u64 * 3_600_000 / TOKEN_REFILL_INTERVAL_MS;
+        let max_events =
+            MAX_AUDIT_BURST_EVENTS + simulated_hours as u64 * 3_600_000 / TOKEN_REFILL_INTERVAL_MS;
         assert!((max_events / 2..=max_events).contains(&written_events), "{written_events} of {max_events}");
         // The remaining denials are still pending.
-        let pending_denials: u64 = denials.entries.values().map(|entry| entry.unwritten_count).sum();
+        let pending_denials: u64 = denials.entries.values().map(|entry| entry.unaudited_denial_count).sum();
         assert_eq!(reported_denials + pending_denials, recorded_denials);
     }
 
@@ -189,7 +198,7 @@ mod tests {
         let events = denials.take_due(now);
         denials.record(denial(1, 2));
         events.into_iter().for_each(|event| denials.record(event));
-        assert_eq!(counts(&denials.take_due(Timestamp(now.0 + AGGREGATION_WINDOW_MS))), [2]);
+        assert_eq!(denial_counts(&denials.take_due(Timestamp(now.0 + AGGREGATION_WINDOW_MS))), [2]);
     }
 
     #[test]

@@ -39,7 +39,7 @@ use self::shared_readers::SharedReaders;
 use self::stream_counts::StreamCounts;
 use self::subscriber_slots::SubscriberSlots;
 use self::usage_counters::UsageCounters;
-use self::used_keys::UsedKeys;
+use self::used_keys::UsedApiKeys;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::metering::MeteringLayer;
 
@@ -56,24 +56,24 @@ pub struct Environment {
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
     /// Memory for accepted requests, held until the shard has processed them.
-    pub request_bytes: u64,
+    pub request_budget_bytes: u64,
     /// Maximum number of concurrent requests, including streaming calls.
     pub max_requests: usize,
     /// Memory for batches being sent to subscribers, held until HTTP/2 has taken them.
-    pub delivery_bytes: u64,
+    pub delivery_budget_bytes: u64,
     /// Maximum number of concurrent subscriptions.
     pub max_subscribers: usize,
-    /// Bytes read ahead for one subscription.
+    /// The maximum number of bytes to read ahead for one subscription.
     pub subscriber_buffer_bytes: usize,
     /// Total bytes of memory for the event keys tracked by all latest-by-key reads.
-    pub latest_by_key_bytes: u64,
+    pub latest_by_key_budget_bytes: u64,
     /// A subscriber that has credit but reads nothing for this long is disconnected.
     pub slow_reader_timeout: Duration,
     /// Whether callers must authenticate.
     pub auth_required: bool,
     /// Whether clients can authenticate with a certificate.
-    pub client_certificates: bool,
-    /// `None` if no environment is configured.
+    pub accepts_client_certificates: bool,
+    /// The name and colour that distinguish this cluster from others, if configured.
     pub environment: Option<Environment>,
 }
 
@@ -88,7 +88,7 @@ struct Inner {
     delivery_scheduler: DeliveryScheduler,
     partition_increases: PartitionIncreases,
     stream_counts: StreamCounts,
-    used_keys: UsedKeys,
+    used_keys: UsedApiKeys,
     denials: Mutex<DenialAggregator>,
     quota_table: QuotaTable,
     usage_counters: UsageCounters,
@@ -106,11 +106,15 @@ pub struct Gateway {
 
 impl Gateway {
     pub fn new(reads: Reads, config: GatewayConfig) -> Self {
-        let budgets = Budgets::new(config.request_bytes, config.delivery_bytes, config.latest_by_key_bytes);
+        let budgets = Budgets::new(
+            config.request_budget_bytes,
+            config.delivery_budget_bytes,
+            config.latest_by_key_budget_bytes,
+        );
         let inner = Inner {
             metering: MeteringLayer::new(
                 config.max_requests,
-                budgets.requests.clone(),
+                budgets.request_messages.clone(),
                 reads.metrics().clone(),
             ),
             budgets,
@@ -122,7 +126,7 @@ impl Gateway {
             config,
             partition_increases: PartitionIncreases::default(),
             stream_counts: StreamCounts::default(),
-            used_keys: UsedKeys::default(),
+            used_keys: UsedApiKeys::default(),
             denials: Mutex::default(),
             quota_table: QuotaTable::default(),
             usage_counters: UsageCounters::default(),
@@ -135,7 +139,7 @@ impl Gateway {
     }
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.
-    pub fn as_node(&self) -> Self {
+    pub fn for_internal_caller(&self) -> Self {
         Self { caller: Caller::Internal, call_context: None, ..self.clone() }
     }
 
@@ -149,7 +153,8 @@ impl Gateway {
         }
     }
 
-    /// Returns a handle with the given audit context. With `None`, rejections are not audited as denials.
+    /// Returns a copy of this gateway that audits with the context `call`. If `call` is `None`, rejected requests are
+    /// not audited as denials.
     pub fn with_call_context(&self, call: Option<CallContext>) -> Self {
         Self { call_context: call.map(Arc::new), ..self.clone() }
     }
@@ -180,7 +185,7 @@ impl Gateway {
     }
 
     /// API key uses that are not recorded in the catalog yet.
-    pub fn used_keys(&self) -> &UsedKeys {
+    pub fn unrecorded_key_uses(&self) -> &UsedApiKeys {
         &self.shared.used_keys
     }
 
@@ -191,7 +196,7 @@ impl Gateway {
 
     /// The memory budget for request messages.
     pub fn request_budget(&self) -> &ByteBudget {
-        &self.shared.budgets.requests
+        &self.shared.budgets.request_messages
     }
 
     pub fn budgets(&self) -> &Budgets {
@@ -241,7 +246,7 @@ impl Gateway {
     }
 
     /// Converts the result of a unary call into a gRPC response, and records errors.
-    pub fn respond<T>(&self, result: Result<T, ApiError>) -> Result<Response<T>, Status> {
+    pub fn to_grpc_response<T>(&self, result: Result<T, ApiError>) -> Result<Response<T>, Status> {
         result.map(Response::new).map_err(|error| {
             self.record_rejection(&error);
             error.into()

@@ -13,16 +13,19 @@ use meridian_types::StreamId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Maximum time for which a live node with a lagging catalog can delay publishers.
+/// After a partition increase, the maximum time for which publishes wait for a live node whose catalog does not yet
+/// have the increase.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Period in which a `Publish` that began before a partition increase may still be retried. Only the client's timeout
-/// limits retries, so this assumes that a client gives up within a day.
+/// How long after a partition increase a `Publish` that began before the increase may still be retried. Retries are
+/// limited only by the client's timeout, which is assumed to be at most a day.
 const PUBLISH_RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of cached streams, not counting those whose increase is still propagating.
+/// Maximum number of streams whose partition increase is cached. Increases that have not yet reached all live nodes of
+/// the region do not count towards this limit.
 const MAX_CACHED_STREAMS: usize = 16 * 1024;
 
-/// The partition increases of streams that have since received a keyed publish.
+/// Tracks whether the region's other nodes know of each stream's latest increase in partition count. A stream is
+/// tracked only once it receives a keyed publish after the increase.
 #[derive(Default)]
 pub(crate) struct PartitionIncreases(Mutex<HashMap<StreamId, PartitionIncrease>>);
 
@@ -36,7 +39,7 @@ struct PartitionIncrease {
 
 impl PartitionIncreases {
     /// Waits until all live nodes of the region know how many partitions a stream has.
-    pub async fn until_propagated(&self, row: &StreamRow, catalog: &CatalogHandle, region: &Region) {
+    pub async fn wait_until_propagated(&self, row: &StreamRow, catalog: &CatalogHandle, region: &Region) {
         let peers_have_applied = |revision| region.peers_have_applied(revision);
         while !self.check_propagated(row, catalog.state().revision(), Instant::now(), peers_have_applied) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -72,8 +75,8 @@ impl PartitionIncreases {
         increase.is_propagated
     }
 
-    /// Whether a publish from before the increase may still be retried. The window starts when this node first sees the
-    /// increase, so it restarts with the node.
+    /// Whether a publish that was sent before the stream's partition count increased may still be retried. The retry
+    /// window starts when this node first sees the increase, and starts again if the node restarts.
     pub(crate) fn is_in_retry_window(&self, row: &StreamRow, now: Instant) -> bool {
         let increases = self.0.lock();
         increases.get(&row.id).is_none_or(|increase| now < increase.first_seen_at + PUBLISH_RETRY_WINDOW)
@@ -87,7 +90,7 @@ mod tests {
 
     use super::*;
 
-    fn row(id: u64, partitions: u32, grown_from: &[u32]) -> StreamRow {
+    fn stream_row(id: u64, partitions: u32, grown_from: &[u32]) -> StreamRow {
         StreamRow {
             id: StreamId(id),
             tenant: TenantId::DEFAULT,
@@ -107,29 +110,30 @@ mod tests {
                 applied_revision >= required_revision
             })
         };
-        assert!(is_propagated(&row(1, 4, &[]), 9, now, 0), "it never grew");
-        let increased = row(1, 8, &[4]);
-        assert!(!is_propagated(&increased, 10, now, 9));
-        // Later catalog changes do not matter.
-        assert!(!is_propagated(&increased, 12, now, 9));
-        assert!(is_propagated(&increased, 12, now, 10));
-        assert!(is_propagated(&increased, 13, now, 0), "it stays so");
-        let increased_again = row(1, 9, &[4, 8]);
-        assert!(!is_propagated(&increased_again, 14, now, 13));
-        assert!(!is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT / 2, 13));
+        assert!(is_propagated(&stream_row(1, 4, &[]), 9, now, 0), "it never grew");
+        let increased_stream_row = stream_row(1, 8, &[4]);
+        assert!(!is_propagated(&increased_stream_row, 10, now, 9));
+        // Nodes need to apply only the catalog change that increased the partition count, not later changes.
+        assert!(!is_propagated(&increased_stream_row, 12, now, 9));
+        assert!(is_propagated(&increased_stream_row, 12, now, 10));
+        assert!(is_propagated(&increased_stream_row, 13, now, 0), "it stays so");
+        let twice_increased_row = stream_row(1, 9, &[4, 8]);
+        assert!(!is_propagated(&twice_increased_row, 14, now, 13));
+        assert!(!is_propagated(&twice_increased_row, 14, now + PROPAGATION_TIMEOUT / 2, 13));
         assert!(
-            is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT, 13),
+            is_propagated(&twice_increased_row, 14, now + PROPAGATION_TIMEOUT, 13),
             "one node alone holds nobody up"
         );
-        // A stream row with an older partition count does not start a new wait.
-        assert!(is_propagated(&increased, 14, now, 13));
+        // A stale stream row, with an earlier partition count, does not restart the wait for the increase to
+        // propagate.
+        assert!(is_propagated(&increased_stream_row, 14, now, 13));
     }
 
     #[test]
     fn retry_window_restarts_with_each_increase() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
         let observe_increase = |row: &StreamRow, now| increases.check_propagated(row, 1, now, |_| true);
-        let (increased_once, increased_twice) = (row(1, 8, &[4]), row(1, 9, &[4, 8]));
+        let (increased_once, increased_twice) = (stream_row(1, 8, &[4]), stream_row(1, 9, &[4, 8]));
         assert!(increases.is_in_retry_window(&increased_once, now), "not met yet");
         observe_increase(&increased_once, now);
         let retry_window_end = now + PUBLISH_RETRY_WINDOW;
@@ -145,9 +149,9 @@ mod tests {
     #[test]
     fn evicts_propagated_increases_when_cache_is_full() {
         let (increases, now) = (PartitionIncreases::default(), Instant::now());
-        assert!(!increases.check_propagated(&row(0, 8, &[4]), 1, now, |_| false));
+        assert!(!increases.check_propagated(&stream_row(0, 8, &[4]), 1, now, |_| false));
         for id in 1..10 * MAX_CACHED_STREAMS as u64 {
-            assert!(increases.check_propagated(&row(id, 8, &[4]), 1, now, |_| true));
+            assert!(increases.check_propagated(&stream_row(id, 8, &[4]), 1, now, |_| true));
         }
         let entries = increases.0.lock();
         assert!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use meridian_access::PrincipalName;
-use meridian_quota::REPORT_TTL;
+use meridian_quota::DEBT_REPORT_TTL;
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
 use parking_lot::Mutex;
@@ -22,20 +22,20 @@ use meridian_transport::byte_budget::ByteBudget;
 
 /// Total memory for the first batches of throttled publish streams. These batches must be read before throttling,
 /// because they name the tenant.
-pub const THROTTLED_BATCH_BYTES: u64 = 16 << 20;
+pub const THROTTLED_BATCH_BUDGET_BYTES: u64 = 16 << 20;
 
 /// The quota demand that one node reported, keyed by quota holder (a tenant or a principal).
 pub(crate) type DemandsBySubject = HashMap<String, Vec<v1::QuotaDemand>>;
 
 /// The accounts of all tenants and principals that have a quota.
 #[derive(Default)]
-pub struct Accounts {
+pub struct QuotaAccounts {
     pub tenants: BTreeMap<TenantId, Arc<Account>>,
     pub principals: BTreeMap<PrincipalName, Arc<Account>>,
 }
 
-impl Accounts {
-    /// Iterates over the limits of all accounts.
+impl QuotaAccounts {
+    /// Iterates over the allowances of every tenant account and principal account.
     pub fn allowances(&self) -> impl Iterator<Item = &Arc<Allowance>> {
         self.tenants.values().chain(self.principals.values()).flat_map(|account| account.allowances())
     }
@@ -47,21 +47,21 @@ impl Accounts {
 
 /// The quota accounts on this node, and the demand reported by its peers.
 pub struct QuotaTable {
-    accounts: ArcSwap<Accounts>,
+    accounts: ArcSwap<QuotaAccounts>,
     /// The instant from which the rate limiters measure time.
     started_at: Instant,
     peer_demands: Mutex<BTreeMap<NodeId, (Instant, Arc<DemandsBySubject>)>>,
-    throttled_budget: Arc<ByteBudget>,
+    throttled_publish_budget: Arc<ByteBudget>,
 }
 
 impl Default for QuotaTable {
     fn default() -> Self {
-        let throttled_budget = ByteBudget::new(THROTTLED_BATCH_BYTES);
+        let throttled_batch_budget = ByteBudget::new(THROTTLED_BATCH_BUDGET_BYTES);
         Self {
             accounts: ArcSwap::default(),
             started_at: Instant::now(),
             peer_demands: Mutex::default(),
-            throttled_budget,
+            throttled_publish_budget: throttled_batch_budget,
         }
     }
 }
@@ -81,12 +81,12 @@ impl QuotaTable {
     }
 
     /// Returns a snapshot of all accounts.
-    pub fn accounts(&self) -> Arc<Accounts> {
+    pub fn accounts(&self) -> Arc<QuotaAccounts> {
         self.accounts.load_full()
     }
 
-    /// Atomically replaces all accounts.
-    pub fn replace(&self, accounts: Arc<Accounts>) {
+    /// Atomically replaces all quota accounts.
+    pub fn replace_accounts(&self, accounts: Arc<QuotaAccounts>) {
         self.accounts.store(accounts);
     }
 
@@ -95,12 +95,13 @@ impl QuotaTable {
         self.started_at.elapsed()
     }
 
-    /// The memory budget for the first batches of throttled publish streams.
-    pub fn throttled_budget(&self) -> &ByteBudget {
-        &self.throttled_budget
+    /// Returns the memory budget for batches that wait for quota. It covers the first batch of each throttled publish
+    /// stream.
+    pub fn throttled_publish_budget(&self) -> &ByteBudget {
+        &self.throttled_publish_budget
     }
 
-    /// Stores the demand reported by another node of the region.
+    /// Stores the quota demands that another node of the region has reported, replacing that node's previous report.
     pub fn record_peer_demands(&self, node: NodeId, reported_demands: Vec<v1::QuotaDemand>) {
         let mut demands = DemandsBySubject::new();
         for mut demand in reported_demands {
@@ -112,7 +113,7 @@ impl QuotaTable {
     /// Returns the recent demand reports of other nodes, in node id order.
     pub fn peer_demands(&self) -> Vec<(NodeId, Arc<DemandsBySubject>)> {
         let mut peer_demands = self.peer_demands.lock();
-        peer_demands.retain(|_, (received_at, _)| received_at.elapsed() < REPORT_TTL);
+        peer_demands.retain(|_, (received_at, _)| received_at.elapsed() < DEBT_REPORT_TTL);
         peer_demands.iter().map(|(node, (_, demands))| (*node, demands.clone())).collect()
     }
 }

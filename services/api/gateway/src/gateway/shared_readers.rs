@@ -12,13 +12,14 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Total memory for cached responses, across all streams.
 pub const RESPONSE_CACHE_BYTES: u64 = 16 << 20;
-/// Maximum size of one batch's responses that is cached. Larger ones are not cached, because encoding them costs little
-/// more than copying.
+/// Size limit for caching the encoded responses of one batch. Larger responses are not cached, because encoding them
+/// again costs little more than copying them.
 const MAX_CACHE_ENTRY_BYTES: usize = 16 * 1024;
 
 /// Minimum number of readers for which a stream's responses are cached. With fewer, caching costs more than it saves.
 const MIN_READERS_TO_SHARE: usize = 8;
-/// Cache size per lane. At 5,000 events of 1 KiB per second over 4 partitions, it fills in 90 ms.
+/// Size of each lane's cache. This holds about 90 ms of events for a stream with 4 partitions that receives 5,000
+/// events of 1 KiB per second.
 const LANE_CACHE_BYTES: usize = 128 * 1024;
 const MAX_LANE_CACHE_BATCHES: usize = 1024;
 const LANE_CACHE_TOTAL_BYTES: u64 =
@@ -33,7 +34,7 @@ pub(crate) enum ResponseForm {
     Events,
 }
 
-/// The shared reader state of all streams.
+/// Tracks the readers of each stream on this node, and caches encoded responses for those readers to share.
 #[derive(Debug)]
 pub(crate) struct SharedReaders {
     streams: Mutex<BTreeMap<StreamId, Weak<StreamReaders>>>,
@@ -61,7 +62,8 @@ impl SharedReaders {
     }
 }
 
-/// The response caches shared by the readers of one stream. The reference count is the number of readers.
+/// The response caches shared by the readers of one stream. Each reader holds an `Arc` of this struct, so the reference
+/// count gives the number of readers.
 #[derive(Debug)]
 pub(crate) struct StreamReaders {
     caches: RwLock<BTreeMap<(Lane, ResponseForm), LaneCache>>,
@@ -71,7 +73,7 @@ pub(crate) struct StreamReaders {
 /// A ring buffer of a lane's most recent encoded responses.
 #[derive(Debug)]
 struct LaneCache {
-    responses: VecDeque<u8>,
+    response_bytes: VecDeque<u8>,
     /// The batches in `responses`, in offset order.
     batches: VecDeque<CachedBatch>,
     _permit: BytePermit,
@@ -82,7 +84,7 @@ struct CachedBatch {
     first_offset: Offset,
     next_offset: Offset,
     /// Flow-control credit that the batch's responses consume.
-    credit: u64,
+    credit_cost: u64,
     /// Byte position of the batch's responses, counted from the first byte ever cached for the lane.
     byte_position: u64,
     response_bytes: usize,
@@ -94,7 +96,7 @@ pub(crate) struct CopiedResponses {
     /// Number of batches whose responses were copied.
     pub batch_count: usize,
     /// Flow-control credit that the copied responses consume.
-    pub credit: u64,
+    pub credit_cost: u64,
 }
 
 impl StreamReaders {
@@ -119,10 +121,11 @@ impl StreamReaders {
         self.caches
             .read()
             .get(&key)
-            .map_or_else(CopiedResponses::default, |cached| cached.copy(batches, max_bytes, out))
+            .map_or_else(CopiedResponses::default, |cached| cached.copy_responses(batches, max_bytes, out))
     }
 
-    /// Caches a batch's responses and their credit. Does nothing if they are too large or the budget is exhausted.
+    /// Caches a batch's encoded responses, with the flow-control credit needed to send them. Does nothing if the
+    /// responses are too large or the memory budget is exhausted.
     pub fn cache_responses(
         &self,
         key: (Lane, ResponseForm),
@@ -133,26 +136,26 @@ impl StreamReaders {
         if responses.len() > MAX_CACHE_ENTRY_BYTES {
             return;
         }
-        let mut cache = self.caches.write();
-        let cache = match cache.entry(key) {
-            Entry::Occupied(cache) => cache.into_mut(),
+        let mut caches = self.caches.write();
+        let caches = match caches.entry(key) {
+            Entry::Occupied(caches) => caches.into_mut(),
             Entry::Vacant(entry) => {
                 let Some(permit) = self.budget.try_acquire(LANE_CACHE_TOTAL_BYTES) else { return };
                 entry.insert(LaneCache::new(permit))
             }
         };
-        cache.add(batch, responses, credit);
+        caches.add(batch, responses, credit);
     }
 }
 
 impl LaneCache {
     /// Allocates the full capacity up front. The cache never grows.
     fn new(permit: BytePermit) -> Self {
-        let responses = VecDeque::with_capacity(LANE_CACHE_BYTES);
-        Self { responses, batches: VecDeque::with_capacity(MAX_LANE_CACHE_BATCHES), _permit: permit }
+        let response_bytes = VecDeque::with_capacity(LANE_CACHE_BYTES);
+        Self { response_bytes, batches: VecDeque::with_capacity(MAX_LANE_CACHE_BATCHES), _permit: permit }
     }
 
-    fn add(&mut self, (first_offset, next_offset): (Offset, Offset), responses: &[u8], credit: u64) {
+    fn add(&mut self, (first_offset, next_offset): (Offset, Offset), responses: &[u8], credit_cost: u64) {
         let newest_batch = self.batches.back();
         // Skip the batch if another reader already cached it or a later one.
         if newest_batch.is_some_and(|newest_batch| first_offset < newest_batch.next_offset) {
@@ -161,22 +164,22 @@ impl LaneCache {
         let byte_position = newest_batch
             .map_or(0, |newest_batch| newest_batch.byte_position + newest_batch.response_bytes as u64);
         while self.batches.len() == MAX_LANE_CACHE_BATCHES
-            || self.responses.len() + responses.len() > LANE_CACHE_BYTES
+            || self.response_bytes.len() + responses.len() > LANE_CACHE_BYTES
         {
             let Some(oldest_batch) = self.batches.pop_front() else { break };
-            drop(self.responses.drain(..oldest_batch.response_bytes));
+            drop(self.response_bytes.drain(..oldest_batch.response_bytes));
         }
-        self.responses.extend(responses);
+        self.response_bytes.extend(responses);
         self.batches.push_back(CachedBatch {
             first_offset,
             next_offset,
-            credit,
+            credit_cost,
             byte_position,
             response_bytes: responses.len(),
         });
     }
 
-    fn copy(
+    fn copy_responses(
         &self,
         batches: impl Iterator<Item = (Offset, Offset)>,
         max_bytes: usize,
@@ -194,11 +197,11 @@ impl LaneCache {
             }
             bytes += cached.response_bytes;
             copied.batch_count += 1;
-            copied.credit += cached.credit;
+            copied.credit_cost += cached.credit_cost;
         }
         if let (Some(oldest_batch), Some(cached)) = (self.batches.front(), self.batches.get(index)) {
-            let start = (cached.byte_position - oldest_batch.byte_position) as usize;
-            append_range(&self.responses, start..start + bytes, out);
+            let start_byte = (cached.byte_position - oldest_batch.byte_position) as usize;
+            append_range(&self.response_bytes, start_byte..start_byte + bytes, out);
         }
         copied
     }
@@ -236,9 +239,9 @@ mod tests {
     ) -> Option<Vec<u8>> {
         let mut responses = Vec::new();
         let batch = (Offset(batch.0), Offset(batch.1));
-        let copied = stream_readers.copy_cached(key, [batch].into_iter(), usize::MAX, &mut responses);
-        assert_eq!(copied.batch_count == 0, responses.is_empty());
-        (copied.batch_count == 1).then_some(responses)
+        let copy_summary = stream_readers.copy_cached(key, [batch].into_iter(), usize::MAX, &mut responses);
+        assert_eq!(copy_summary.batch_count == 0, responses.is_empty());
+        (copy_summary.batch_count == 1).then_some(responses)
     }
 
     #[test]
@@ -274,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn caches_per_lane_and_form() {
+    fn caches_per_lane_and_response_form() {
         let stream_readers = SharedReaders::default().register_reader(STREAM);
         let cache_keys = [
             (lane(0), ResponseForm::Batches),
@@ -318,7 +321,8 @@ mod tests {
             let cache = stream_readers.caches.read();
             let cache = &cache[&cache_key];
             assert_eq!(cache.batches.len(), max_batches);
-            let capacity = cache.responses.capacity() + cache.batches.capacity() * size_of::<CachedBatch>();
+            let capacity =
+                cache.response_bytes.capacity() + cache.batches.capacity() * size_of::<CachedBatch>();
             assert_eq!(capacity as u64, LANE_CACHE_TOTAL_BYTES);
         }
         stream_readers.cache_responses(
@@ -367,22 +371,22 @@ mod tests {
                 let max_bytes = rng.random_range(1..100_000);
                 let mut output = vec![7];
                 let requested_offsets = history[start_index..].iter().map(|(batch, _)| *batch);
-                let copied = stream_readers.copy_cached(key, requested_offsets, max_bytes, &mut output);
-                let expected = history[start_index..start_index + copied.batch_count]
+                let copy_result = stream_readers.copy_cached(key, requested_offsets, max_bytes, &mut output);
+                let expected = history[start_index..start_index + copy_result.batch_count]
                     .iter()
                     .map(|(_, responses)| &responses[..]);
                 let expected: Vec<u8> = expected.collect::<Vec<_>>().concat();
                 assert_eq!((output[0], &output[1..]), (7, &expected[..]), "seed {seed}, round {round}");
-                assert_eq!(copied.credit, expected.len() as u64);
-                let copied_all = start_index + copied.batch_count == history.len();
+                assert_eq!(copy_result.credit_cost, expected.len() as u64);
+                let has_copied_all = start_index + copy_result.batch_count == history.len();
                 let is_full =
-                    || expected.len() + history[start_index + copied.batch_count].1.len() > max_bytes;
+                    || expected.len() + history[start_index + copy_result.batch_count].1.len() > max_bytes;
                 let is_cached = |batch_index: usize| {
-                    let bytes_from_index: usize =
+                    let bytes_since_batch: usize =
                         history[batch_index..].iter().map(|(_, responses)| responses.len()).sum();
-                    bytes_from_index <= LANE_CACHE_BYTES
+                    bytes_since_batch <= LANE_CACHE_BYTES
                 };
-                assert!(copied_all || is_full() || !is_cached(start_index), "seed {seed}, round {round}");
+                assert!(has_copied_all || is_full() || !is_cached(start_index), "seed {seed}, round {round}");
             }
         }
     }

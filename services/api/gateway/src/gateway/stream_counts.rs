@@ -13,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use tokio::time::Instant;
 
 use super::busiest_streams::{BusiestStreams, Throughput};
-use meridian_transport::metrics::{Metrics, SetCounter as _, StreamLabel};
+use meridian_transport::metrics::{Metrics, SettableCounter as _, StreamLabel};
 
 const STREAMS_PER_CHUNK: usize = 256;
 /// Enough counter chunks for about a million consecutive stream ids. Any further streams share one set of counters.
@@ -44,8 +44,9 @@ impl StreamCounters {
         self.delivered_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn take(&self) -> Throughput {
-        // Most streams are idle, so load first to avoid writing to their memory.
+    fn take_throughput(&self) -> Throughput {
+        // Most streams are idle, so check for zero before resetting a counter. This avoids writing to the memory of
+        // idle streams.
         let take_count = |count: &AtomicU64| match count.load(Ordering::Relaxed) {
             0 => 0,
             _ => count.swap(0, Ordering::Relaxed),
@@ -69,11 +70,11 @@ struct CounterChunk {
 pub struct StreamCounts {
     chunks: Box<[OnceLock<CounterChunk>]>,
     overflow_counters: StreamCounters,
-    export_state: Mutex<ExportState>,
+    export_state: Mutex<MetricsExportState>,
 }
 
 /// State carried from one metrics export to the next.
-struct ExportState {
+struct MetricsExportState {
     exported_at: Instant,
     busiest: BusiestStreams,
     labels: HashMap<StreamId, StreamLabel>,
@@ -81,7 +82,7 @@ struct ExportState {
 
 impl Default for StreamCounts {
     fn default() -> Self {
-        let export_state = ExportState {
+        let export_state = MetricsExportState {
             exported_at: Instant::now(),
             busiest: BusiestStreams::default(),
             labels: HashMap::new(),
@@ -111,7 +112,7 @@ impl StreamCounts {
     /// Adds the traffic since the last export to the metrics.
     pub fn export(&self, catalog: &Catalog, metrics: &Metrics) {
         let mut export_state = self.export_state.lock();
-        let ExportState { exported_at, busiest, labels } = &mut *export_state;
+        let MetricsExportState { exported_at, busiest, labels } = &mut *export_state;
         let now = Instant::now();
         let elapsed = now - std::mem::replace(exported_at, now);
         for demoted_stream in
@@ -139,7 +140,7 @@ impl StreamCounts {
         });
         // Report the overflow counters under an id that no stream has.
         let counts = counts.chain([(StreamId(u64::MAX), &self.overflow_counters)]);
-        let throughput = counts.map(|(id, counts)| (id, counts.take()));
+        let throughput = counts.map(|(id, counts)| (id, counts.take_throughput()));
         throughput.filter(|(_, throughput)| *throughput != Throughput::default()).collect()
     }
 }
@@ -169,9 +170,11 @@ fn stream_label(catalog: &Catalog, id: StreamId) -> StreamLabel {
 /// Returns `tenant/stream`, or just the stream name in the default tenant. Returns an empty string for a deleted
 /// stream.
 pub fn qualified_stream_name(catalog: &Catalog, id: StreamId) -> String {
-    let row = catalog.stream(id);
-    let tenant = row.filter(|row| row.tenant != TenantId::DEFAULT).and_then(|row| catalog.tenant(row.tenant));
-    let name = row.map(|row| row.name.to_string()).unwrap_or_default();
+    let stream_row = catalog.stream(id);
+    let tenant = stream_row
+        .filter(|stream_row| stream_row.tenant != TenantId::DEFAULT)
+        .and_then(|stream_row| catalog.tenant(stream_row.tenant));
+    let name = stream_row.map(|stream_row| stream_row.name.to_string()).unwrap_or_default();
     tenant.map_or_else(|| name.clone(), |tenant| format!("{}/{name}", tenant.name))
 }
 
@@ -188,27 +191,24 @@ mod tests {
         let capacity = (MAX_COUNTER_CHUNKS * STREAMS_PER_CHUNK) as u64;
         counts.for_stream(StreamId(capacity)).record_published(1, 1);
         counts.for_stream(StreamId(capacity + 1)).record_published(1, 1);
-        let throughput = |published_events, published_bytes, delivered_events, delivered_bytes| Throughput {
-            published_events,
-            published_bytes,
-            delivered_events,
-            delivered_bytes,
+        let new_throughput = |published_events, published_bytes, delivered_events, delivered_bytes| {
+            Throughput { published_events, published_bytes, delivered_events, delivered_bytes }
         };
         let taken_throughput = counts.take_throughput();
         assert_eq!(
             taken_throughput,
             [
-                (StreamId(1), throughput(3, 300, 6, 600)),
-                (StreamId(257), throughput(1, 100, 0, 0)),
-                (StreamId(u64::MAX), throughput(2, 2, 0, 0)),
+                (StreamId(1), new_throughput(3, 300, 6, 600)),
+                (StreamId(257), new_throughput(1, 100, 0, 0)),
+                (StreamId(u64::MAX), new_throughput(2, 2, 0, 0)),
             ]
         );
         assert_eq!(counts.take_throughput(), []);
-        let high_ids = StreamCounts::default();
-        high_ids.for_stream(StreamId(695_087_001)).record_published(1, 1);
+        let high_id_counts = StreamCounts::default();
+        high_id_counts.for_stream(StreamId(695_087_001)).record_published(1, 1);
         assert_eq!(
-            high_ids.take_throughput(),
-            [(StreamId(695_087_001), throughput(1, 1, 0, 0))],
+            high_id_counts.take_throughput(),
+            [(StreamId(695_087_001), new_throughput(1, 1, 0, 0))],
             "a cluster may begin there"
         );
         assert_eq!(counts.chunks.iter().filter(|chunk| chunk.get().is_some()).count(), 2);

@@ -10,7 +10,7 @@ use meridian_transport::metrics::Metrics;
 
 /// A pool with one slot per allowed subscription.
 pub(crate) struct SubscriberSlots {
-    limit: usize,
+    max_subscribers: usize,
     semaphore: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
@@ -22,8 +22,12 @@ pub(crate) struct SubscriberSlot {
 }
 
 impl SubscriberSlots {
-    pub fn new(limit: usize, metrics: Arc<Metrics>) -> Self {
-        Self { limit, semaphore: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))), metrics }
+    pub fn new(max_subscribers: usize, metrics: Arc<Metrics>) -> Self {
+        Self {
+            max_subscribers,
+            semaphore: Arc::new(Semaphore::new(max_subscribers.min(Semaphore::MAX_PERMITS))),
+            metrics,
+        }
     }
 
     /// Acquires a slot without waiting.
@@ -32,12 +36,12 @@ impl SubscriberSlots {
     /// OVERLOADED if all slots are in use.
     pub fn try_acquire(&self) -> Result<SubscriberSlot, ApiError> {
         let permit = self.semaphore.clone().try_acquire_owned().map_err(|_| {
-            let limit = self.limit;
+            let max_subscribers = self.max_subscribers;
             ApiError::new(
                 Reason::Overloaded,
-                format!("this node has reached its limit of {limit} subscribers"),
+                format!("this node has reached its limit of {max_subscribers} subscribers"),
             )
-            .with("limit", limit)
+            .with("limit", max_subscribers)
             .retry_after(Duration::from_secs(5))
         })?;
         self.metrics.subscribers.inc();

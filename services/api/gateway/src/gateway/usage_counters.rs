@@ -1,6 +1,7 @@
 //! Counts the usage on this node since the last report, by tenant, stream and principal.
 //!
-//! Each thread updates its own stripe, whose lock is otherwise taken only by the collector.
+//! To avoid lock contention, each thread updates its own set of counters, called a stripe. A stripe's lock is otherwise
+//! taken only when the counts are collected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub struct UsageRow {
     pub principal: Option<PrincipalName>,
     /// Bytes of acknowledged batches, excluding duplicates.
     pub ingress_bytes: u64,
-    /// Bytes of batches with an unknown outcome, or already stored by an earlier attempt.
+    /// Published bytes in batches whose outcome is unknown, or that an earlier attempt had already stored.
     pub doubtful_bytes: u64,
     pub egress_bytes: u64,
     pub requests: u64,
@@ -57,13 +58,13 @@ impl UsageAmounts {
 pub(crate) type UsageKey = (TenantId, StreamId);
 
 #[derive(Default)]
-struct StripeRows {
+struct StripeUsage {
     without_principal: BTreeMap<UsageKey, UsageAmounts>,
     by_principal: BTreeMap<PrincipalName, BTreeMap<UsageKey, UsageAmounts>>,
     principal_row_count: usize,
 }
 
-impl StripeRows {
+impl StripeUsage {
     fn add(&mut self, key: UsageKey, principal: Option<&PrincipalName>, amounts: UsageAmounts) {
         if let Some(principal) = principal {
             if let Some(row) = self.by_principal.get_mut(principal).and_then(|rows| rows.get_mut(&key)) {
@@ -82,18 +83,18 @@ impl StripeRows {
 /// One thread's counters, aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
-struct Stripe(Mutex<StripeRows>);
+struct CounterStripe(Mutex<StripeUsage>);
 
 /// The node's usage counters, striped by thread.
 pub struct UsageCounters {
-    stripes: Arc<[Stripe]>,
+    stripes: Arc<[CounterStripe]>,
     is_enabled: AtomicBool,
 }
 
 impl Default for UsageCounters {
     fn default() -> Self {
         Self {
-            stripes: (0..STRIPE_COUNT).map(|_| Stripe::default()).collect(),
+            stripes: (0..STRIPE_COUNT).map(|_| CounterStripe::default()).collect(),
             is_enabled: AtomicBool::new(false),
         }
     }
@@ -117,10 +118,10 @@ impl UsageCounters {
         self.stripes[thread_stripe_index()].0.lock().add(key, principal, amounts);
     }
 
-    /// Starts tracking a batch of `bytes` that is submitted to its shard. The node's own publishes do not count as
-    /// requests.
+    /// Starts tracking the usage of a batch of `bytes` bytes that is being submitted to its shard. The node's internal
+    /// publishes are not metered as requests.
     pub fn track_batch(&self, key: UsageKey, bytes: u64, caller: &Caller) -> PendingBatchUsage {
-        let (authenticated_caller, is_request) = match caller {
+        let (authenticated_caller, counts_as_request) = match caller {
             Caller::Internal => (None, false),
             Caller::Anonymous(_) => (None, true),
             Caller::Authenticated(identity) => (Some(identity.clone()), true),
@@ -130,16 +131,16 @@ impl UsageCounters {
             stripes: self.stripes.clone(),
             key,
             caller: authenticated_caller,
-            is_request,
+            counts_as_request,
             amounts,
         }
     }
 
-    /// Takes all usage counted since the last call, merged across stripes.
+    /// Returns all usage counted since the last call, summed by tenant, stream and principal, and resets the counters.
     pub fn take(&self) -> Vec<UsageRow> {
         let mut totals: BTreeMap<(UsageKey, Option<PrincipalName>), UsageAmounts> = BTreeMap::new();
         for stripe in self.stripes.iter() {
-            let StripeRows { without_principal, by_principal, .. } = std::mem::take(&mut *stripe.0.lock());
+            let StripeUsage { without_principal, by_principal, .. } = std::mem::take(&mut *stripe.0.lock());
             let by_principal = by_principal.into_iter().map(|(principal, rows)| (Some(principal), rows));
             for (principal, rows) in by_principal.chain([(None, without_principal)]) {
                 for (key, amounts) in rows {
@@ -164,26 +165,27 @@ fn thread_stripe_index() -> usize {
     STRIPE_INDEX.with(|index| *index)
 }
 
-/// The usage of a batch submitted to its shard, recorded on drop. Without a response from the shard, its bytes count as
-/// `doubtful_bytes`.
+/// The usage of a batch that was submitted to its shard. The usage is recorded when this value is dropped. If the shard
+/// has not responded by then, the batch's bytes count as `doubtful_bytes`.
 pub struct PendingBatchUsage {
-    stripes: Arc<[Stripe]>,
+    stripes: Arc<[CounterStripe]>,
     key: UsageKey,
     caller: Option<Arc<AuthenticatedCaller>>,
-    is_request: bool,
+    counts_as_request: bool,
     amounts: UsageAmounts,
 }
 
 impl PendingBatchUsage {
-    /// Classifies the batch by the shard's response and counts it.
-    pub fn complete(mut self, result: &Result<Ack, PublishRejection>) {
+    /// Records the batch's usage according to the shard's response: as ingress if the batch was newly stored, as
+    /// doubtful if it is a duplicate or its outcome is unknown, and not at all if it was rejected.
+    pub fn record_outcome(mut self, result: &Result<Ack, PublishRejection>) {
         match result {
             Ok(ack) if !ack.is_duplicate => {
-                let (ingress_bytes, requests) = (self.amounts.doubtful_bytes, self.is_request.into());
+                let (ingress_bytes, requests) = (self.amounts.doubtful_bytes, self.counts_as_request.into());
                 self.amounts = UsageAmounts { ingress_bytes, requests, ..UsageAmounts::default() };
             }
-            // The bytes stay in `doubtful_bytes` for a duplicate, and for a batch that the next leader may still
-            // commit.
+            // Keep counting the bytes as `doubtful_bytes` if the batch was a duplicate, or if the next leader may
+            // still commit the batch.
             Ok(_) | Err(PublishRejection::NotLeader | PublishRejection::Damaged) => {}
             Err(_) => self.amounts = UsageAmounts::default(),
         }
@@ -205,18 +207,18 @@ mod tests {
 
     const USAGE_KEY: UsageKey = (TenantId::DEFAULT, StreamId(7));
 
-    fn egress(egress_bytes: u64) -> UsageAmounts {
+    fn egress_usage(egress_bytes: u64) -> UsageAmounts {
         UsageAmounts { egress_bytes, ..UsageAmounts::default() }
     }
 
     #[test]
-    fn merges_threads_by_principal_and_resets_on_take() {
+    fn sums_usage_across_threads_per_principal_and_resets_when_taken() {
         let (counters, ada) = (UsageCounters::default(), PrincipalName::new("user:ada").unwrap());
         std::thread::scope(|threads| {
             for _ in 0..4 {
                 threads.spawn(|| {
-                    counters.add(USAGE_KEY, Some(&ada), egress(10));
-                    counters.add(USAGE_KEY, None, egress(1));
+                    counters.add(USAGE_KEY, Some(&ada), egress_usage(10));
+                    counters.add(USAGE_KEY, None, egress_usage(1));
                 });
             }
         });
@@ -229,7 +231,7 @@ mod tests {
     fn overflow_rows_drop_principal_but_keep_bytes() {
         let (counters, ada) = (UsageCounters::default(), PrincipalName::new("user:ada").unwrap());
         for stream in 0..MAX_PRINCIPAL_ROWS as u64 + 5 {
-            counters.add((TenantId::DEFAULT, StreamId(stream)), Some(&ada), egress(1));
+            counters.add((TenantId::DEFAULT, StreamId(stream)), Some(&ada), egress_usage(1));
         }
         let rows = counters.take();
         assert_eq!(rows.iter().filter(|row| row.principal.is_none()).count(), 5);
@@ -242,10 +244,10 @@ mod tests {
         drop(counters.track_batch(USAGE_KEY, 1, &Caller::Anonymous(None)));
         counters
             .track_batch(USAGE_KEY, 10, &Caller::Anonymous(None))
-            .complete(&Err(PublishRejection::NotLeader));
+            .record_outcome(&Err(PublishRejection::NotLeader));
         counters
             .track_batch(USAGE_KEY, 100, &Caller::Anonymous(None))
-            .complete(&Err(PublishRejection::ProducerExpired));
+            .record_outcome(&Err(PublishRejection::ProducerExpired));
         let row = &counters.take()[0];
         assert_eq!((row.ingress_bytes, row.doubtful_bytes, row.requests), (0, 11, 0));
     }

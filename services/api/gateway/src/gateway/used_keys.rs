@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 
 /// The last-use time of each API key, buffered until it is written to the catalog.
 #[derive(Debug, Default)]
-pub struct UsedKeys {
+pub struct UsedApiKeys {
     last_used: Mutex<BTreeMap<KeyId, Timestamp>>,
     first_use_notify: Notify,
 }
 
-impl UsedKeys {
+impl UsedApiKeys {
     /// Records a use of an API key. `is_first_use` means that the catalog has no earlier use of the key.
     pub fn insert(&self, id: KeyId, now: Timestamp, is_first_use: bool) {
         if self.last_used.lock().insert(id, now).is_none() && is_first_use {
@@ -23,7 +23,7 @@ impl UsedKeys {
     }
 
     /// Resolves when an API key is used for the first time.
-    pub async fn until_first_use(&self) {
+    pub async fn wait_for_first_use(&self) {
         self.first_use_notify.notified().await;
     }
 
@@ -37,11 +37,11 @@ impl UsedKeys {
         self.last_used.lock().keys().copied().collect()
     }
 
-    /// Removes the API keys whose use the catalog has recorded.
+    /// Stops tracking the given API keys, because the catalog has now recorded their last use.
     pub fn mark_recorded(&self, ids: &[KeyId]) {
-        let mut last_used = self.last_used.lock();
+        let mut last_used_by_key = self.last_used.lock();
         for id in ids {
-            last_used.remove(id);
+            last_used_by_key.remove(id);
         }
     }
 }
@@ -54,9 +54,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn notifies_first_use_once_while_pending() {
-        let keys = UsedKeys::default();
+        let keys = UsedApiKeys::default();
         let is_notified =
-            async || tokio::time::timeout(Duration::from_secs(1), keys.until_first_use()).await.is_ok();
+            async || tokio::time::timeout(Duration::from_secs(1), keys.wait_for_first_use()).await.is_ok();
         keys.insert(KeyId(1), Timestamp(5), false);
         assert!(!is_notified().await, "its last use is known, and old");
         keys.insert(KeyId(2), Timestamp(6), true);

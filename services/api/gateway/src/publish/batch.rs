@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Producer, Sequence, TransactionMarker, accept,
-    accept_in_transaction,
+    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Producer, Sequence, TransactionMarker,
+    accept_in_transaction, accept_non_transactional,
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
@@ -25,19 +25,19 @@ use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
 const DEFAULT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// How long a batch waits for an election before its client gets NOT_LEADER.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
+const SUGGESTED_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a batch waits for its shard to elect a leader before the publish fails with NOT_LEADER.
+const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the error for a shard queue that stayed full until the client's deadline.
 pub(crate) fn queue_full_error() -> ApiError {
     let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
-    ApiError::new(Reason::DeadlineExceeded, message).retry_after(RETRY_AFTER)
+    ApiError::new(Reason::DeadlineExceeded, message).retry_after(SUGGESTED_RETRY_DELAY)
 }
 
 /// Returns the error for a batch whose outcome is unknown at the client's deadline.
-pub(crate) fn deadline_exceeded() -> ApiError {
+pub(crate) fn deadline_exceeded_error() -> ApiError {
     ApiError::new(
         Reason::DeadlineExceeded,
         "the publish timed out before the batch was confirmed as durable; the batch may still be stored. \
@@ -88,8 +88,8 @@ pub struct AckPolicy {
 
 /// A valid batch that is not queued yet.
 pub struct CheckedBatch {
-    pub publish: Publish,
-    pub info: BatchInfo,
+    pub publish_request: Publish,
+    pub batch_info: BatchInfo,
     pub shard: ShardId,
     pub started_at: Instant,
     pub deadline: Instant,
@@ -101,15 +101,21 @@ pub struct CheckedBatch {
 }
 
 impl CheckedBatch {
-    pub fn bytes(&self) -> u32 {
-        u32::try_from(self.publish.batch.len()).unwrap_or(u32::MAX)
+    pub fn size_bytes(&self) -> u32 {
+        u32::try_from(self.publish_request.batch.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the record of this batch that is retained until its shard replies.
+    /// Returns the information about this batch that the gateway keeps until the shard replies.
     pub fn to_sent_batch(&self, gateway: &Gateway) -> SentBatch {
-        let Self { publish, info, started_at, min_regions, .. } = self;
-        SentBatch::new(publish.stream, info, &publish.batch, *started_at, gateway.traces())
-            .with_regions(*min_regions)
+        let Self { publish_request, batch_info, started_at, min_regions, .. } = self;
+        SentBatch::new(
+            publish_request.stream,
+            batch_info,
+            &publish_request.batch,
+            *started_at,
+            gateway.traces(),
+        )
+        .with_min_regions(*min_regions)
     }
 }
 
@@ -129,7 +135,7 @@ impl Drop for QueuedBatch {
             let (memory, usage) = (std::mem::take(&mut self.memory), self.usage.take());
             runtime.spawn(async move {
                 if let (Ok(reply), Some(usage)) = (reply.await, usage) {
-                    usage.complete(&reply);
+                    usage.record_outcome(&reply);
                 }
                 drop(memory);
             });
@@ -162,7 +168,7 @@ impl Gateway {
         source: BatchSource,
     ) -> Result<CheckedBatch, ApiError> {
         self.admit_publish(stream, &batch)?;
-        self.check_admitted(stream, partition, batch, ack_policy, memory, source)
+        self.validate_admitted_batch(stream, partition, batch, ack_policy, memory, source)
     }
 
     /// Checks that the stream accepts publishes, and charges the batch to the caller's quotas. Call once per batch.
@@ -177,14 +183,14 @@ impl Gateway {
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
         let quotas = self.caller_quotas(stream.tenant);
-        quotas.check_ledger_limits()?;
+        quotas.check_stored_and_mirrored()?;
         quotas.consume(LimitKind::Ingress, batch.len() as u64);
         quotas.consume(LimitKind::Requests, 1);
         Ok(())
     }
 
-    /// Validates a batch that has passed [`Self::admit_publish`], without charging it again.
-    pub(crate) fn check_admitted(
+    /// Validates a batch that has passed [`Self::admit_publish`], without charging the batch to a quota again.
+    pub(crate) fn validate_admitted_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -195,7 +201,7 @@ impl Gateway {
     ) -> Result<CheckedBatch, ApiError> {
         let limits = batch_limits(self, stream, source);
         let (validated_batch, partitioning) = match source {
-            BatchSource::Client(partitioning) => (accept(batch, &limits), partitioning),
+            BatchSource::Client(partitioning) => (accept_non_transactional(batch, &limits), partitioning),
             BatchSource::Kafka => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
@@ -214,8 +220,8 @@ impl Gateway {
     /// Builds the batch for the marker that ends a transaction.
     ///
     /// # Errors
-    /// NO_SUCH_PARTITION.
-    pub fn check_marker(
+    /// NO_SUCH_PARTITION if the stream does not have `partition`.
+    pub fn check_transaction_marker(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -234,7 +240,7 @@ impl Gateway {
         self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
     }
 
-    /// Validates a batch that the node itself publishes, which it may do before it serves clients.
+    /// Validates a batch that the node itself publishes. Works even before the node is ready to serve clients.
     ///
     /// # Errors
     /// The reason why the batch is rejected.
@@ -245,7 +251,8 @@ impl Gateway {
         batch: Bytes,
         ack_policy: AckPolicy,
     ) -> Result<CheckedBatch, ApiError> {
-        let validated_batch = accept(batch, &batch_limits(self, stream, BatchSource::Client(None)));
+        let validated_batch =
+            accept_non_transactional(batch, &batch_limits(self, stream, BatchSource::Client(None)));
         self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
     }
 
@@ -269,24 +276,24 @@ impl Gateway {
             )
             .with("partitions", stream.settings.partitions));
         }
-        let (batch, info) = validated_batch.map_err(batch_error)?;
-        let publish = Publish {
+        let (batch, batch_info) = validated_batch.map_err(batch_error)?;
+        let publish_request = Publish {
             // A placeholder, because the shard's task assigns the request id.
             request: RequestId(0),
             tenant: stream.tenant,
             stream: stream.id,
             partition,
             batch,
-            event_count: info.events,
-            producer: info.producer,
+            event_count: batch_info.events,
+            producer: batch_info.producer,
             partitioning,
         };
-        let shard = self.host().local_shard_id(publish.stream, publish.partition);
+        let shard = self.host().local_shard_id(publish_request.stream, publish_request.partition);
         let AckPolicy { min_regions, deadline } = ack_policy;
         let started_at = Instant::now();
         Ok(CheckedBatch {
-            publish,
-            info,
+            publish_request,
+            batch_info,
             shard,
             started_at,
             deadline,
@@ -296,12 +303,13 @@ impl Gateway {
         })
     }
 
-    /// Queues a batch at its shard's leader. It waits out a short election, so that most clients never notice one.
+    /// Queues a batch at its shard's leader. If there is no leader, retries for up to `ELECTION_WAIT_TIMEOUT`, so that most
+    /// clients never notice a short election.
     ///
     /// # Errors
-    /// The batch was not queued, so nothing was stored.
+    /// After any error, the batch is neither queued nor stored.
     pub async fn enqueue(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
-        let election_deadline = batch.started_at + ELECTION_TIMEOUT;
+        let election_deadline = batch.started_at + ELECTION_WAIT_TIMEOUT;
         loop {
             match self.try_enqueue(batch).await {
                 Ok(queued) => return Ok(queued),
@@ -319,19 +327,22 @@ impl Gateway {
         }
     }
 
-    /// Queues a batch at its shard's leader, on any node, without waiting for an election. Calls by one caller stay in
-    /// order.
+    /// Queues a batch at its shard's leader, which may be on another node. Batches from one caller stay in order.
     ///
     /// # Errors
-    /// See [`EnqueueError`].
+    /// [`EnqueueError::NoLeader`] if no leader is available, because this call does not wait for an election. Otherwise
+    /// the reason that the batch was rejected, such as a full disk or a full queue.
     pub(crate) async fn try_enqueue(&self, batch: CheckedBatch) -> Result<QueuedBatch, EnqueueError> {
         self.check_disk_space(batch.shard).map_err(EnqueueError::Rejected)?;
-        let queued = tokio::time::timeout_at(batch.deadline, self.send_to_leader(&batch));
-        let queued = queued.await.map_err(|_| EnqueueError::Rejected(queue_full_error()))?;
-        match queued {
+        let enqueue_attempt = tokio::time::timeout_at(batch.deadline, self.send_to_leader(&batch));
+        let enqueue_attempt =
+            enqueue_attempt.await.map_err(|_| EnqueueError::Rejected(queue_full_error()))?;
+        match enqueue_attempt {
             Ok(reply) => {
-                let (sent_batch, usage) =
-                    (batch.to_sent_batch(self), meter_publish(self, &batch.publish, batch.from_client));
+                let (sent_batch, usage) = (
+                    batch.to_sent_batch(self),
+                    meter_publish(self, &batch.publish_request, batch.from_client),
+                );
                 let CheckedBatch { deadline, memory, .. } = batch;
                 Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent_batch, usage })
             }
@@ -355,10 +366,10 @@ impl Gateway {
         Err(ApiError::new(Reason::DiskFull, message).retry_after(Duration::from_secs(1)))
     }
 
-    /// The leader of a shard, if it is on this node.
+    /// Returns the shard's handle if this node leads the shard.
     ///
     /// # Errors
-    /// DISK_FULL.
+    /// DISK_FULL if there is not enough disk space to write to the shard.
     pub(crate) fn local_leader(&self, shard: ShardId) -> Result<Option<ShardHandle>, ApiError> {
         self.check_disk_space(shard)?;
         match self.region().route(shard) {
@@ -372,8 +383,10 @@ impl Gateway {
         batch: &CheckedBatch,
     ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
         match self.region().route(batch.shard) {
-            Route::Local(leader) => leader.begin_publish(batch.publish.clone()).await,
-            Route::Remote(node) => self.region().forward(node, batch.shard, batch.publish.clone()).await,
+            Route::Local(leader) => leader.begin_publish(batch.publish_request.clone()).await,
+            Route::Remote(node) => {
+                self.region().forward(node, batch.shard, batch.publish_request.clone()).await
+            }
             Route::NoLeader => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         }
     }
@@ -402,7 +415,7 @@ impl Gateway {
         if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first)
         {
             self.wait_for_regions(frame, min_regions, queued.deadline).await;
-            self.fill_regions(first_position, frame, min_regions);
+            self.set_durable_regions(first_position, frame, min_regions);
         }
         Ok(published)
     }
@@ -415,14 +428,15 @@ impl Gateway {
         &self,
         queued: &mut QueuedBatch,
     ) -> Result<Result<Ack, PublishRejection>, ApiError> {
-        let stopped_error = || publish_error(PublishError::Stopped);
-        let reply = queued.ack_rx.as_mut().ok_or_else(stopped_error)?;
-        let reply = tokio::time::timeout_at(queued.deadline, reply).await.map_err(|_| deadline_exceeded())?;
+        let make_stopped_error = || publish_error(PublishError::Stopped);
+        let ack_rx = queued.ack_rx.as_mut().ok_or_else(make_stopped_error)?;
+        let ack_rx =
+            tokio::time::timeout_at(queued.deadline, ack_rx).await.map_err(|_| deadline_exceeded_error())?;
         queued.ack_rx = None;
-        if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
-            usage.complete(reply);
+        if let (Ok(ack_rx), Some(usage)) = (&ack_rx, queued.usage.take()) {
+            usage.record_outcome(ack_rx);
         }
-        reply.map_err(|_| stopped_error())
+        ack_rx.map_err(|_| make_stopped_error())
     }
 
     /// Builds the response from a shard's reply, and updates the publish metrics.
@@ -450,7 +464,7 @@ impl Gateway {
                 lane: Some(ack.lane.into()),
                 offset: ack.base_offset.0,
                 hlc: ack.hlc.0,
-                regions: self.durable_regions(self.frame_position(&ack)),
+                regions: self.regions_storing_frame(self.frame_position(&ack)),
                 missing_regions: 0,
             }),
             events: sent.event_count,
@@ -494,9 +508,11 @@ pub fn batch_error(error: BatchError) -> ApiError {
 pub(crate) fn publish_error(error: PublishError) -> ApiError {
     let message = error.to_string();
     match error {
-        PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER),
+        PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(SUGGESTED_RETRY_DELAY),
         PublishError::Rejected(rejection) => match rejection {
-            PublishRejection::NotLeader => ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER),
+            PublishRejection::NotLeader => {
+                ApiError::new(Reason::NotLeader, message).retry_after(SUGGESTED_RETRY_DELAY)
+            }
             PublishRejection::ProducerFenced { current, .. } => {
                 ApiError::new(Reason::ProducerFenced, message).with("epoch", current)
             }

@@ -1,10 +1,10 @@
 //! Implements PublishBatches: a stream of batches from one client, each acknowledged when it is committed.
 //!
-//! Order is preserved within a shard. A batch whose shard has no leader is parked in its own task, with later batches
-//! of that shard behind it, while those of other shards proceed.
+//! Order is preserved within a shard. A batch whose shard has no leader waits in its own task. Later batches of that
+//! shard queue behind it, while batches of other shards proceed.
 //!
-//! A client that is over its quota is not read from. If that would last long, the stream ends, because rejecting one
-//! batch and accepting the next would break their order.
+//! While a client is over its quota, the node stops reading its batches. If the pause would be long, the node ends the
+//! stream, because rejecting one batch and accepting the next would break their order.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -45,7 +45,8 @@ pub(crate) async fn serve_batch_stream(
 ) {
     let mut deadlines = Deadlines::default();
     read_requests(&gateway, requests, responses, &mut deadlines).await;
-    // Drop the gateway before waiting for the deadlines, so that only pending responses keep it alive.
+    // Drop this task's handle to the gateway before waiting for the deadlines, so that only pending responses keep the
+    // gateway alive.
     drop(gateway);
     deadlines.drain().await;
 }
@@ -56,13 +57,13 @@ async fn read_requests(
     responses: ResponseStream<v1::PublishBatchesResponse>,
     deadlines: &mut Deadlines<PendingResponse>,
 ) {
-    let in_flight = Arc::new(());
+    let in_flight_counter = Arc::new(());
     let mut queues = ShardQueues::default();
     let (mut cached_stream, mut throttled_tenant) = (None, None);
     let parked_budget = Arc::new(Semaphore::new(MAX_PARKED_BYTES as usize));
-    let draining = gateway.until_draining();
+    let drain_started = gateway.wait_until_draining();
     let reconnect_needed = gateway.until_reconnect_needed();
-    tokio::pin!(draining, reconnect_needed);
+    tokio::pin!(drain_started, reconnect_needed);
     let final_error = 'taking: loop {
         // Reserve space for the response before reading the batch. If a client stops reading responses, the node then
         // stops reading its batches and spends no memory on them.
@@ -70,22 +71,22 @@ async fn read_requests(
             // Poll the deadlines first, so that a client that sends continuously cannot starve them.
             biased;
             () = deadlines.expire_next() => continue,
-            () = &mut draining => break gateway.not_ready_error(),
+            () = &mut drain_started => break gateway.not_ready_error(),
             error = &mut reconnect_needed => {
                 gateway.record_rejection(&error);
                 break error;
             }
-            slot = reserve_response_slot(gateway, &responses, &in_flight) => match slot {
+            slot = reserve_response_slot(gateway, &responses, &in_flight_counter) => match slot {
                 ResponseSlot::Reserved(permit) => permit,
                 ResponseSlot::Closed => return,
-                ResponseSlot::SlowReader => return responses.end_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics()),
+                ResponseSlot::SlowReader => return responses.end_as_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics()),
             },
         };
         let message = loop {
             tokio::select! {
                 biased;
                 () = deadlines.expire_next() => {}
-                () = &mut draining => break 'taking gateway.not_ready_error(),
+                () = &mut drain_started => break 'taking gateway.not_ready_error(),
                 error = &mut reconnect_needed => {
                     gateway.record_rejection(&error);
                     break 'taking error;
@@ -96,24 +97,24 @@ async fn read_requests(
         let (request, message_permit) = match message {
             Ok(Some(message)) => message,
             Ok(None) => return,
-            // The stream ends with this status after the responses to the queued batches.
+            // Send the responses to the queued batches first, then end the stream with this status.
             Err(status) => return responses.end_with_status(status),
         };
-        let mut pending =
-            PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight.clone());
+        let mut pending_response =
+            PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight_counter.clone());
         let checked_batch = check_request(
             gateway,
             request,
             message_permit,
             &mut cached_stream,
             throttled_tenant,
-            &mut pending.partitions,
+            &mut pending_response.partitions,
         );
         let checked_batch = deadlines.run_during(checked_batch).await;
         throttled_tenant = cached_stream
             .as_ref()
             .and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
-        let queued = match checked_batch {
+        let enqueue_result = match checked_batch {
             Err(error) if error.reason == Reason::QuotaExceeded => {
                 gateway.record_rejection(&error);
                 break error;
@@ -122,27 +123,28 @@ async fn read_requests(
             Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
             Ok(batch) => match gateway.local_leader(batch.shard) {
                 Ok(Some(leader)) => {
-                    enqueue_local(&leader, batch, pending, deadlines).await;
+                    enqueue_local(&leader, batch, pending_response, deadlines).await;
                     continue;
                 }
                 Ok(None) => deadlines.run_during(gateway.try_enqueue(batch)).await,
                 Err(error) => Err(EnqueueError::Rejected(error)),
             },
         };
-        match queued {
-            Ok(enqueued) => drop(tokio::spawn(finish_and_respond(pending, Ok(enqueued)))),
-            Err(EnqueueError::Rejected(error)) => pending.send(Err(error)),
+        match enqueue_result {
+            Ok(enqueued) => drop(tokio::spawn(finish_and_respond(pending_response, Ok(enqueued)))),
+            Err(EnqueueError::Rejected(error)) => pending_response.send(Err(error)),
             Err(EnqueueError::NoLeader(batch)) => {
-                // If the budget is exhausted, reading pauses until a parked batch is queued or rejected.
+                // Limit the bytes of parked batches, which are waiting to be queued at their shards. At the limit,
+                // reading pauses until a parked batch is queued or rejected.
                 let parked_permit =
-                    parked_budget.clone().acquire_many_owned(batch.bytes().min(MAX_PARKED_BYTES));
+                    parked_budget.clone().acquire_many_owned(batch.size_bytes().min(MAX_PARKED_BYTES));
                 let parked_permit = deadlines.run_during(parked_permit).await;
                 let ticket = queues.push(batch.shard);
                 tokio::spawn(async move {
-                    let ticket = ticket.wait().await;
-                    let enqueued = pending.gateway.enqueue(*batch).await;
+                    let ticket = ticket.wait_for_turn().await;
+                    let enqueued = pending_response.gateway.enqueue(*batch).await;
                     drop((ticket, parked_permit));
-                    finish_and_respond(pending, enqueued).await;
+                    finish_and_respond(pending_response, enqueued).await;
                 });
             }
         }
@@ -150,8 +152,8 @@ async fn read_requests(
     responses.end_with_error(final_error);
 }
 
-/// Makes the next batch wait for a tenant's quotas before it is read. Returns the tenant, or `None` if no publish quota
-/// applies.
+/// Delays reading the next batch from `requests` until the tenant's publish quotas allow it. Returns the tenant, or
+/// `None` if no publish quota applies.
 fn throttle_next_batch(
     gateway: &Gateway,
     requests: &RequestStream<v1::PublishBatchesRequest>,
@@ -166,8 +168,8 @@ fn throttle_next_batch(
     Some(tenant)
 }
 
-/// Throttles a batch that was read before its tenant was known. While it waits, its bytes are returned to the node's
-/// request budget.
+/// Throttles a batch that was read before its tenant was known. While the batch waits, its memory is charged to the
+/// budget for throttled batches instead of the node's request budget.
 async fn throttle_received_batch(
     gateway: &Gateway,
     tenant: TenantId,
@@ -178,8 +180,9 @@ async fn throttle_received_batch(
     if quotas.wait_time(PUBLISH_LIMITS).is_zero() {
         return Ok(message);
     }
-    let Some(throttle_permit) = gateway.quota_table().throttled_budget().try_acquire(message.bytes()) else {
-        return quotas.check(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
+    let Some(throttle_permit) = gateway.quota_table().throttled_publish_budget().try_acquire(message.bytes())
+    else {
+        return quotas.check_rate_limits(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
     };
     drop(message);
     Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT))
@@ -187,7 +190,7 @@ async fn throttle_received_batch(
         .map(|()| throttle_permit)
 }
 
-/// Queues a batch at a leader on this node, whose task then sends the response.
+/// Queues a batch at a shard leader on this node. The leader's task sends the response.
 async fn enqueue_local(
     leader: &ShardHandle,
     batch: CheckedBatch,
@@ -195,13 +198,16 @@ async fn enqueue_local(
     deadlines: &mut Deadlines<PendingResponse>,
 ) {
     let sent_batch = batch.to_sent_batch(&pending.gateway);
-    let CheckedBatch { publish, deadline, memory, .. } = batch;
+    let CheckedBatch { publish_request, deadline, memory, .. } = batch;
     let slot = tokio::time::timeout_at(deadline, leader.reserve());
     match deadlines.run_during(slot).await {
         Ok(Ok(slot)) => {
-            let usage = meter_publish(&pending.gateway, &publish, true);
+            let pending_usage = meter_publish(&pending.gateway, &publish_request, true);
             let response = deadlines.insert(pending, deadline);
-            slot.publish(publish, Box::new(BatchReply::new(response, sent_batch, usage, memory)));
+            slot.publish(
+                publish_request,
+                Box::new(BatchReply::new(response, sent_batch, pending_usage, memory)),
+            );
         }
         Ok(Err(error)) => pending.send(Err(publish_error(error))),
         Err(_) => pending.send(Err(queue_full_error())),
@@ -211,7 +217,8 @@ async fn enqueue_local(
 /// The last stream that was looked up, and the catalog state that its row came from.
 struct CachedStream {
     stream_ref: v1::StreamRef,
-    /// Weak, so that an idle client does not keep an old catalog in memory.
+    /// The catalog state that `row` came from. The reference is weak so that an idle client does not keep an old
+    /// catalog in memory.
     catalog: Weak<Catalog>,
     row: Arc<StreamRow>,
 }
@@ -247,7 +254,8 @@ async fn check_request(
         None => {
             let (_, mut row) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
             if !has_partition(&row) {
-                // The client may have learnt of new partitions before this node.
+                // Look up the stream again in an up-to-date catalog, because the client may have learnt of new
+                // partitions before this node did.
                 (_, row) = gateway.lookup_stream_synced(request.stream.as_ref(), request.stream_id).await?;
             }
             *cached_stream = request.stream.map(|stream_ref| CachedStream {
@@ -267,14 +275,14 @@ async fn check_request(
         ..KeyPartitioning::new(request.partitions)
     });
     if partitioning.is_some() {
-        gateway.partition_increases().until_propagated(&row, gateway.catalog(), gateway.region()).await;
+        gateway.partition_increases().wait_until_propagated(&row, gateway.catalog(), gateway.region()).await;
     }
     let min_regions = gateway.required_regions(request.durability.as_ref(), &row)?;
     let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
     let partition = Partition(request.partition);
     let batch = copy_if_small(request.batch, message.bytes());
-    let memory = BatchMemory::new(message, BytePermit::default());
-    gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Client(partitioning))
+    let batch_memory = BatchMemory::new(message, BytePermit::default());
+    gateway.check_publish(&row, partition, batch, ack_policy, batch_memory, BatchSource::Client(partitioning))
 }
 
 /// Copies a batch that is a small part of its request message. Batches stay cached for readers long after the message's
@@ -292,7 +300,7 @@ async fn finish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBat
     pending.send(result);
 }
 
-/// The queues of batches that wait for their shards' leaders, by shard.
+/// For each shard, the queue of batches that are waiting for the shard's leader.
 #[derive(Default)]
 struct ShardQueues(HashMap<ShardId, oneshot::Receiver<()>>);
 
@@ -303,7 +311,7 @@ struct QueueTicket {
 }
 
 impl ShardQueues {
-    /// Returns whether any batch is waiting for a shard.
+    /// Returns whether any batch is waiting in the queue of `shard`, and removes that queue if it is empty.
     fn has_waiters(&mut self, shard: ShardId) -> bool {
         let last_ticket_state = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
         let has_waiters = matches!(last_ticket_state, Some(Err(oneshot::error::TryRecvError::Empty)));
@@ -313,7 +321,7 @@ impl ShardQueues {
         has_waiters
     }
 
-    /// Returns a ticket at the end of a shard's queue.
+    /// Joins the end of a shard's queue, and returns a ticket with which to wait for the front.
     fn push(&mut self, shard: ShardId) -> QueueTicket {
         let (successor, released) = oneshot::channel();
         QueueTicket { predecessor: self.0.insert(shard, released), _successor: successor }
@@ -322,7 +330,7 @@ impl ShardQueues {
 
 impl QueueTicket {
     /// Waits until this ticket is at the front of its queue.
-    async fn wait(mut self) -> Self {
+    async fn wait_for_turn(mut self) -> Self {
         if let Some(predecessor) = self.predecessor.take() {
             // The preceding ticket signals by dropping its sender, so the receive error is expected.
             let _ = predecessor.await;
@@ -337,20 +345,21 @@ enum ResponseSlot {
     SlowReader,
 }
 
-/// Reserves a slot in the response stream. Returns `SlowReader` if all slots hold responses that the client does not
-/// read.
+/// Reserves a slot in the response stream. Returns `SlowReader` if every slot holds a response and the client reads
+/// none of them within `slow_reader_timeout`.
 async fn reserve_response_slot(
     gateway: &Gateway,
     responses: &ResponseStream<v1::PublishBatchesResponse>,
-    in_flight: &Arc<()>,
+    in_flight_token: &Arc<()>,
 ) -> ResponseSlot {
     loop {
         let slot = responses.sender.clone().reserve_owned();
         match tokio::time::timeout(gateway.config().slow_reader_timeout, slot).await {
             Ok(Ok(permit)) => return ResponseSlot::Reserved(permit),
             Ok(Err(_)) => return ResponseSlot::Closed,
-            // Keep waiting: uncommitted batches also occupy response slots, so the client may not be the slow party.
-            Err(_) if Arc::strong_count(in_flight) > 1 => {}
+            // Keep waiting while batches are in flight. Uncommitted batches also occupy response slots, so a lack of
+            // slots does not prove that the client reads slowly.
+            Err(_) if Arc::strong_count(in_flight_token) > 1 => {}
             Err(_) => return ResponseSlot::SlowReader,
         }
     }
@@ -380,7 +389,7 @@ mod tests {
     async fn tickets_are_fifo_and_independent_per_shard() {
         let mut queues = ShardQueues::default();
         assert!(!queues.has_waiters(shard(1)));
-        let first_ticket = queues.push(shard(1)).wait().await;
+        let first_ticket = queues.push(shard(1)).wait_for_turn().await;
         let second_ticket = queues.push(shard(1));
         let third_ticket = queues.push(shard(1));
         assert!(queues.has_waiters(shard(1)) && !queues.has_waiters(shard(2)));
@@ -388,12 +397,12 @@ mod tests {
         let spawn_waiter = |ticket: QueueTicket, number: u32| {
             let finished_tx = finished_tx.clone();
             tokio::spawn(async move {
-                let ticket = ticket.wait().await;
+                let ticket = ticket.wait_for_turn().await;
                 finished_tx.send(number).expect("somebody looks");
                 drop(ticket);
             })
         };
-        // The order of the tickets counts, not the order in which they start waiting.
+        // Tickets get their turn in the order in which they were issued, not in the order in which they start waiting.
         let third_ticket = spawn_waiter(third_ticket, 3);
         tokio::task::yield_now().await;
         let second_ticket = spawn_waiter(second_ticket, 2);

@@ -23,9 +23,9 @@ pub struct FramePosition {
     pub seq: Seq,
 }
 
-struct RegionWaiter(oneshot::Sender<()>);
+struct OneshotDurabilityWaiter(oneshot::Sender<()>);
 
-impl DurabilityWaiter for RegionWaiter {
+impl DurabilityWaiter for OneshotDurabilityWaiter {
     fn is_waiting(&self) -> bool {
         !self.0.is_closed()
     }
@@ -41,22 +41,22 @@ fn api_error(reason: Reason, message: impl Into<String>) -> ApiError {
 }
 
 impl Gateway {
-    /// Returns how many regions must store a publish to this stream, including this one.
+    /// Returns how many regions, including the local region, must store a publish to this stream.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT, or DURABILITY_UNAVAILABLE if the cluster has too few regions. An unsupported durability is
-    /// never ignored.
+    /// INVALID_ARGUMENT if `durability` is malformed. DURABILITY_UNAVAILABLE if the cluster has too few regions. An
+    /// unsupported durability is never ignored.
     pub fn required_regions(
         &self,
         durability: Option<&v1::Durability>,
         row: &StreamRow,
     ) -> Result<u32, ApiError> {
-        let requested_count = durability.map_or(Ok(1), requested_regions)?;
-        self.check_regions(requested_count)?;
-        Ok(requested_count.max(row.settings.min_regions))
+        let requested_region_count = durability.map_or(Ok(1), requested_region_count)?;
+        self.check_region_count(requested_region_count)?;
+        Ok(requested_region_count.max(row.settings.min_regions))
     }
 
-    fn check_regions(&self, requested_count: u32) -> Result<(), ApiError> {
+    fn check_region_count(&self, requested_count: u32) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let regions: BTreeSet<_> = state.nodes().map(|node| node.region).collect();
         // A node that has just started may know of no regions.
@@ -78,8 +78,9 @@ impl Gateway {
         FramePosition { shard: ShardId { origin: ack.lane.origin, ..local_shard }, seq: ack.seq }
     }
 
-    /// Returns the names of this region and of those that have reported a frame as durable.
-    pub fn durable_regions(&self, frame: FramePosition) -> Vec<String> {
+    /// Returns the names of the regions that durably store `frame`: this region, followed by each region that has
+    /// reported the frame as durable.
+    pub fn regions_storing_frame(&self, frame: FramePosition) -> Vec<String> {
         let mut regions = self.durable_marks().regions_with_frame(frame.shard, frame.seq);
         regions.insert(0, self.local_node().region.to_string());
         regions
@@ -93,15 +94,21 @@ impl Gateway {
                 frame.shard,
                 frame.seq,
                 min_regions as usize - 1,
-                Box::new(RegionWaiter(sender)),
+                Box::new(OneshotDurabilityWaiter(sender)),
             );
             let _ = tokio::time::timeout_at(deadline, durable_rx).await;
         }
     }
 
-    /// Sets in `position` the regions that store its event, and how many of `min_regions` are missing.
-    pub(crate) fn fill_regions(&self, position: &mut v1::Position, frame: FramePosition, min_regions: u32) {
-        position.regions = self.durable_regions(frame);
+    /// Fills in `position` with the regions that have durably stored `frame`, and the number of further regions needed
+    /// to reach `min_regions`.
+    pub(crate) fn set_durable_regions(
+        &self,
+        position: &mut v1::Position,
+        frame: FramePosition,
+        min_regions: u32,
+    ) {
+        position.regions = self.regions_storing_frame(frame);
         let stored_region_count = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
         position.missing_regions = min_regions.saturating_sub(stored_region_count);
     }
@@ -112,7 +119,7 @@ impl Gateway {
         request: v1::AwaitDurableRequest,
     ) -> Result<v1::AwaitDurableResponse, ApiError> {
         self.check_ready()?;
-        let wait_until = deadline_from_timeout(request.deadline_ms);
+        let deadline = deadline_from_timeout(request.deadline_ms);
         let (_, row) = self.stream(request.stream.as_ref()).await?;
         let invalid_argument = |message: String| api_error(Reason::InvalidArgument, message);
         let position = request
@@ -140,16 +147,16 @@ impl Gateway {
         if request.regions == 0 {
             return Err(invalid_argument("invalid value 0 for regions: expected the number of regions that must store the event, at least 1".to_owned()));
         }
-        self.check_regions(request.regions)?;
+        self.check_region_count(request.regions)?;
         let (frame, hlc) = self.find_frame(lane, offset).await?.ok_or_else(|| {
             invalid_argument(format!(
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"
             ))
         })?;
-        self.wait_for_regions(frame, request.regions, wait_until).await;
+        self.wait_for_regions(frame, request.regions, deadline).await;
         let mut position =
             v1::Position { lane: Some(lane.into()), offset: offset.0, hlc: hlc.0, ..v1::Position::default() };
-        self.fill_regions(&mut position, frame, request.regions);
+        self.set_durable_regions(&mut position, frame, request.regions);
         Ok(v1::AwaitDurableResponse { position: Some(position) })
     }
 
@@ -179,9 +186,9 @@ impl Gateway {
 }
 
 /// Returns the number of regions that a publish requests.
-fn requested_regions(durability: &v1::Durability) -> Result<u32, ApiError> {
+fn requested_region_count(durability: &v1::Durability) -> Result<u32, ApiError> {
     use v1::durability::Level;
-    // An unknown level must not be taken for the default.
+    // Use `try_from`, so that an unknown durability level is rejected instead of being treated as the default level.
     match Level::try_from(durability.level) {
         Ok(Level::Unspecified | Level::Region) if durability.regions == 0 => Ok(1),
         Ok(Level::Regions) if durability.regions > 0 => Ok(durability.regions),
@@ -209,16 +216,21 @@ mod tests {
 
     #[test]
     fn parses_durability_and_rejects_invalid_combinations() {
-        let requested_count =
-            |level, regions| requested_regions(&v1::Durability { level, regions }).map_err(|e| e.reason);
+        let parse_region_count =
+            |level, regions| requested_region_count(&v1::Durability { level, regions }).map_err(|e| e.reason);
         assert_eq!(
-            [requested_count(0, 0), requested_count(1, 0), requested_count(2, 1), requested_count(2, 3)],
+            [
+                parse_region_count(0, 0),
+                parse_region_count(1, 0),
+                parse_region_count(2, 1),
+                parse_region_count(2, 3)
+            ],
             [Ok(1), Ok(1), Ok(1), Ok(3)]
         );
         assert_eq!(
-            [requested_count(2, 0), requested_count(0, 2), requested_count(1, 2)],
+            [parse_region_count(2, 0), parse_region_count(0, 2), parse_region_count(1, 2)],
             [Err(Reason::InvalidArgument); 3]
         );
-        assert_eq!(requested_count(9, 2), Err(Reason::DurabilityUnavailable));
+        assert_eq!(parse_region_count(9, 2), Err(Reason::DurabilityUnavailable));
     }
 }

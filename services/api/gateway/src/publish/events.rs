@@ -31,7 +31,7 @@ pub(crate) const MAX_UNBUDGETED_DECODE_BYTES: u64 = 256 * 1024;
 
 /// Reserves memory for a request's decoded events, in addition to the memory of its encoded message.
 async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
-    let (events, headers) = (counts.events as u64, counts.headers as u64);
+    let (events, headers) = (counts.events as u64, counts.header_count as u64);
     let extra_batches = events.saturating_sub(RESERVED_PUBLISH_BATCHES).min(PARTITIONS.into());
     let decoded_bytes = events * DECODED_EVENT_OVERHEAD_BYTES
         + headers * DECODED_HEADER_OVERHEAD_BYTES
@@ -52,17 +52,18 @@ pub(crate) async fn publish_events(
 ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
     let RequestMessage { bytes, permit: mut message_permit } = message;
     let counts = count_publish_request(&bytes)?;
-    // A request cannot have more batches than events, so release the memory that was reserved for further batches.
+    // Memory was reserved for `RESERVED_PUBLISH_BATCHES` batches. A request cannot have more batches than events, so
+    // release any excess.
     let max_batches = RESERVED_PUBLISH_BATCHES.min(counts.events as u64);
     message_permit = message_permit.split(bytes.len() as u64 + max_batches * BATCH_OVERHEAD_BYTES);
     let mut decode_permit = reserve_decode_memory(gateway, counts).await?;
     let request: v1::PublishRequest = decode(bytes)?;
     let (_, mut stream) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
     let quotas = gateway.caller_quotas(stream.tenant);
-    quotas.check_ledger_limits()?;
+    quotas.check_stored_and_mirrored()?;
     gateway.check_quotas(&quotas, PUBLISH_LIMITS, UNARY_QUOTA_GRACE)?;
     let min_regions = gateway.required_regions(request.durability.as_ref(), &stream)?;
-    // Requests with too many events were rejected before decoding.
+    // Check only for an empty request, because a request with too many events was rejected before decoding.
     if request.events.is_empty() {
         return Err(ApiError::new(
             Reason::InvalidArgument,
@@ -73,39 +74,42 @@ pub(crate) async fn publish_events(
     if max_partition.is_some_and(|partition| partition >= stream.settings.partitions) {
         (_, stream) = gateway.lookup_stream_confirmed(request.stream.as_ref(), request.stream_id).await?;
     }
-    gateway.partition_increases().until_propagated(&stream, gateway.catalog(), gateway.region()).await;
+    gateway.partition_increases().wait_until_propagated(&stream, gateway.catalog(), gateway.region()).await;
     let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
     let (now, limits) = (gateway.clock().now(), batch_limits(gateway, &stream, BatchSource::Client(None)));
     if let Some(producer) = request.producer.as_ref().map(parse_producer).transpose()? {
-        // Keyless events are partitioned by producer id, so that retries find their originals.
+        // Keyless events are partitioned by producer id, so that a retry goes to the same partition as the original
+        // and is detected as a duplicate.
         let candidates = CandidatePartitions::new(&stream, &request.events, producer.id.0 as u32);
         let events = request.events.into_iter().map(|event| event_from_wire(event, now)).collect();
         let batch = encode_batch(events, Some(producer), limits)?;
-        let memory = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
+        let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
         drop(message_permit);
-        let published = publish_idempotent(gateway, &stream, candidates, batch, ack_policy, memory).await;
-        let published = published.map(Ok)?;
-        let results = (0..counts.events as u64).map(|index| event_result(&published, index)).collect();
+        let publish_result =
+            publish_idempotent(gateway, &stream, candidates, batch, ack_policy, batch_memory_permit).await;
+        let publish_result = publish_result.map(Ok)?;
+        let results =
+            (0..counts.events as u64).map(|index| to_event_result(&publish_result, index)).collect();
         return Ok((
             v1::PublishResponse { results },
             decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES),
         ));
     }
-    let by_partition = group_by_partition(&stream, request.events, keyless_partition(), now);
+    let events_by_partition = group_by_partition(&stream, request.events, keyless_partition(), now);
     let mut pending_batches = Vec::new();
     let mut results: Vec<Option<v1::EventResult>> = Vec::new();
-    for (partition, events) in by_partition {
+    for (partition, events) in events_by_partition {
         let (indices, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
         results.resize(results.len() + indices.len(), None);
         let queued = match encode_batch(events, None, limits) {
             Ok(batch) => {
-                let memory = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
+                let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
                 match gateway.check_publish(
                     &stream,
                     partition,
                     batch,
                     ack_policy,
-                    memory,
+                    batch_memory_permit,
                     BatchSource::Client(None),
                 ) {
                     Ok(checked) => gateway.enqueue(checked).await,
@@ -121,22 +125,22 @@ pub(crate) async fn publish_events(
     // A request that fails as a whole gets an error status; one that fails in part has a result for each event.
     let is_single_batch = pending_batches.len() == 1;
     for (indices, queued) in pending_batches {
-        let published = match queued {
+        let publish_result = match queued {
             Ok(queued) => gateway.finish_publish(queued).await,
             Err(error) => Err(error),
         };
-        if let (true, Err(error)) = (is_single_batch, &published) {
+        if let (true, Err(error)) = (is_single_batch, &publish_result) {
             return Err(error.clone());
         }
         for (i, index) in indices.into_iter().enumerate() {
-            results[index] = Some(event_result(&published, i as u64));
+            results[index] = Some(to_event_result(&publish_result, i as u64));
         }
     }
     let response = v1::PublishResponse { results: results.into_iter().flatten().collect() };
     Ok((response, decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES)))
 }
 
-/// Groups events by partition, each with its index in the request.
+/// Groups events by partition. Each event is paired with its index in the request.
 fn group_by_partition(
     stream: &StreamRow,
     events: Vec<v1::Event>,
@@ -157,8 +161,8 @@ fn event_from_wire(event: v1::Event, now: Timestamp) -> Event {
     Event { key: event.key, value: event.value, headers, timestamp }
 }
 
-/// Takes the memory for a batch from the message's reservation, and any shortfall from the reservation for decoded
-/// events.
+/// Reserves the memory for a batch out of `message_permit`. If that permit is too small, the rest comes from
+/// `decode_permit`.
 fn take_batch_memory(
     batch: &[u8],
     message_permit: &mut BytePermit,
@@ -166,8 +170,8 @@ fn take_batch_memory(
 ) -> BatchMemory {
     let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
     let message = message_permit.split(needed_bytes);
-    let missing_bytes = needed_bytes - message.bytes();
-    BatchMemory::new(message, decode_permit.split(missing_bytes))
+    let shortfall_bytes = needed_bytes - message.bytes();
+    BatchMemory::new(message, decode_permit.split(shortfall_bytes))
 }
 
 fn encode_batch(
@@ -175,8 +179,8 @@ fn encode_batch(
     producer: Option<Producer>,
     limits: Limits,
 ) -> Result<bytes::Bytes, ApiError> {
-    let capacity = events.iter().map(|event| event.bytes() + EVENT_OVERHEAD_BYTES).sum();
-    let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity);
+    let capacity_bytes = events.iter().map(|event| event.payload_bytes() + EVENT_OVERHEAD_BYTES).sum();
+    let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity_bytes);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
     }
@@ -203,7 +207,7 @@ fn parse_producer(producer: &v1::Producer) -> Result<Producer, ApiError> {
     Ok(Producer { id: ProducerId(producer.id), epoch: ProducerEpoch(epoch), sequence })
 }
 
-fn event_result(published: &Result<v1::PublishedBatch, ApiError>, index: u64) -> v1::EventResult {
+fn to_event_result(published: &Result<v1::PublishedBatch, ApiError>, index: u64) -> v1::EventResult {
     use v1::event_result::Result as Outcome;
     let result = match published {
         Ok(published) => {

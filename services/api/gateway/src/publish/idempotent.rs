@@ -1,7 +1,8 @@
-//! Idempotent Publish: a producer's batch is stored once however often it is sent, even if partitions were added in
-//! between.
+//! Idempotent Publish: a producer's batch is stored once however often it is sent, even if partitions were added
+//! between the attempts.
 //!
-//! For as long as a retry may arrive, the original is looked up in the partitions to which the keys mapped before.
+//! After a partition increase, and for as long as a retry may arrive, the gateway looks for an earlier copy of the
+//! batch in the partitions to which its keys used to map.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,21 +35,22 @@ struct CandidatePartition {
     partition_count: u32,
 }
 
-/// The partition of an idempotent publish, and those that it would have had before partitions were added.
+/// The partitions that an idempotent publish maps to: one under the stream's current partition count, and others under
+/// its earlier counts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CandidatePartitions {
-    /// The partition under the current partition count. `None` if the events map to several partitions, which is
-    /// rejected.
-    current: Option<CandidatePartition>,
+    /// The partition that the events map to under the current partition count. `None` if the events map to several
+    /// partitions, in which case the batch is rejected.
+    current_candidate: Option<CandidatePartition>,
     /// The partitions that the events mapped to under earlier partition counts, newest first and without duplicates.
-    previous: Vec<CandidatePartition>,
+    previous_partitions: Vec<CandidatePartition>,
     /// Whether the request specifies the partition.
-    is_explicit: bool,
+    has_explicit_partition: bool,
 }
 
 impl CandidatePartitions {
     pub fn new(row: &StreamRow, events: &[v1::Event], keyless_partition: u32) -> Self {
-        let candidate = |partition_count: u32| {
+        let candidate_for_count = |partition_count: u32| {
             let mut partitions =
                 events.iter().map(|event| partition_of(event, keyless_partition, partition_count));
             let partition = partitions.next()?;
@@ -56,71 +58,85 @@ impl CandidatePartitions {
                 .all(|other| other == partition)
                 .then_some(CandidatePartition { partition, partition_count })
         };
-        let current = candidate(row.settings.partitions);
-        let mut previous: Vec<CandidatePartition> = Vec::new();
-        for former_candidate in
-            row.past_partition_counts.iter().rev().filter_map(|partition_count| candidate(*partition_count))
+        let current_candidate = candidate_for_count(row.settings.partitions);
+        let mut previous_candidates: Vec<CandidatePartition> = Vec::new();
+        for former_candidate in row
+            .past_partition_counts
+            .iter()
+            .rev()
+            .filter_map(|partition_count| candidate_for_count(*partition_count))
         {
-            if current.iter().chain(&previous).all(|listed| listed.partition != former_candidate.partition) {
-                previous.push(former_candidate);
+            if current_candidate
+                .iter()
+                .chain(&previous_candidates)
+                .all(|listed| listed.partition != former_candidate.partition)
+            {
+                previous_candidates.push(former_candidate);
             }
         }
-        Self { current, previous, is_explicit: events.iter().all(|event| event.partition.is_some()) }
+        Self {
+            current_candidate,
+            previous_partitions: previous_candidates,
+            has_explicit_partition: events.iter().all(|event| event.partition.is_some()),
+        }
     }
 }
 
-/// Publishes the batch, unless one of the candidate partitions has it already.
+/// Publishes the batch, unless an earlier attempt has already stored it in one of the `candidates` partitions.
 ///
 /// # Errors
-/// The batch was not stored, or its outcome is unknown at the deadline.
+/// Fails if the batch was not stored, or if its outcome is still unknown at the deadline.
 pub(crate) async fn publish_idempotent(
     gateway: &Gateway,
-    row: &StreamRow,
+    stream_row: &StreamRow,
     candidates: CandidatePartitions,
     batch: Bytes,
     ack_policy: AckPolicy,
     mut memory: BatchMemory,
 ) -> Result<v1::PublishedBatch, ApiError> {
-    gateway.admit_publish(row, &batch)?;
-    let current_partitions = row.settings.partitions;
-    if let Some(CandidatePartition { partition, partition_count }) = candidates.current
-        && !candidates.previous.is_empty()
-        && !gateway.partition_increases().is_in_retry_window(row, Instant::now())
+    gateway.admit_publish(stream_row, &batch)?;
+    let current_partitions = stream_row.settings.partitions;
+    if let Some(CandidatePartition { partition, partition_count }) = candidates.current_candidate
+        && !candidates.previous_partitions.is_empty()
+        && !gateway.partition_increases().is_in_retry_window(stream_row, Instant::now())
     {
-        let partitioning = (!candidates.is_explicit).then_some(KeyPartitioning {
+        let partitioning = (!candidates.has_explicit_partition).then_some(KeyPartitioning {
             assumed_partitions: partition_count,
             current_partitions,
-            continues_sequence: false,
+            may_continue_sequence: false,
         });
-        let probe = gateway.check_admitted(
-            row,
+        let probe = gateway.validate_admitted_batch(
+            stream_row,
             partition,
             batch.clone(),
             ack_policy,
             memory,
             BatchSource::Client(partitioning),
         )?;
-        let mut queued = gateway.enqueue(probe).await?;
-        match gateway.wait_for_ack(&mut queued).await? {
+        let mut queued_probe = gateway.enqueue(probe).await?;
+        match gateway.wait_for_ack(&mut queued_probe).await? {
             // The batch may continue a sequence that its producer started in the key's former partition.
-            Err(PublishRejection::ProducerExpired) => memory = queued.into_memory(),
+            Err(PublishRejection::ProducerExpired) => memory = queued_probe.into_memory(),
             result => {
-                return gateway.finish_acknowledged(&queued, result).await.map_err(map_partitions_changed);
+                return gateway
+                    .finish_acknowledged(&queued_probe, result)
+                    .await
+                    .map_err(make_partitions_changed_retryable);
             }
         }
     }
-    let mut continues_sequence = false;
-    for CandidatePartition { partition, partition_count } in candidates.previous {
-        if !gateway.region().supports_batch_lookup(gateway.host().local_shard_id(row.id, partition)) {
+    let mut may_continue_sequence = false;
+    for CandidatePartition { partition, partition_count } in candidates.previous_partitions {
+        if !gateway.region().supports_batch_lookup(gateway.host().local_shard_id(stream_row.id, partition)) {
             continue;
         }
         let partitioning = Some(KeyPartitioning {
             assumed_partitions: partition_count,
             current_partitions,
-            continues_sequence: false,
+            may_continue_sequence: false,
         });
-        let probe = gateway.check_admitted(
-            row,
+        let probe = gateway.validate_admitted_batch(
+            stream_row,
             partition,
             batch.clone(),
             ack_policy,
@@ -130,70 +146,78 @@ pub(crate) async fn publish_idempotent(
         match find_duplicate(gateway, probe).await? {
             DuplicateLookup::Found(published) => return Ok(published),
             DuplicateLookup::NotFound { is_next_sequence, memory: returned_memory } => {
-                continues_sequence |= is_next_sequence;
+                may_continue_sequence |= is_next_sequence;
                 memory = returned_memory;
             }
         }
     }
-    let CandidatePartition { partition, partition_count } = candidates.current.ok_or_else(|| {
+    let CandidatePartition { partition, partition_count } = candidates.current_candidate.ok_or_else(|| {
             let message = "a publish request with a producer session must go to one partition: specify `partition`, or \
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-    let partitioning = (!candidates.is_explicit).then_some(KeyPartitioning {
+    let partitioning = (!candidates.has_explicit_partition).then_some(KeyPartitioning {
         assumed_partitions: partition_count,
         current_partitions,
-        continues_sequence,
+        may_continue_sequence,
     });
-    let checked = gateway.check_admitted(
-        row,
+    let checked_batch = gateway.validate_admitted_batch(
+        stream_row,
         partition,
         batch,
         ack_policy,
         memory,
         BatchSource::Client(partitioning),
     )?;
-    gateway.finish_publish(gateway.enqueue(checked).await?).await.map_err(map_partitions_changed)
+    gateway
+        .finish_publish(gateway.enqueue(checked_batch).await?)
+        .await
+        .map_err(make_partitions_changed_retryable)
 }
 
-/// Looks for an earlier copy of a batch in a partition that its keys used to map to. Never stores the batch there.
+/// Checks whether a batch was already stored in the partition that its keys mapped to before the partition count
+/// changed. The check never stores the batch.
 async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<DuplicateLookup, ApiError> {
-    let batch = probe.publish.batch.clone();
-    let mut queued = gateway.enqueue(probe).await?;
-    match gateway.wait_for_ack(&mut queued).await? {
+    let batch = probe.publish_request.batch.clone();
+    let mut queued_probe = gateway.enqueue(probe).await?;
+    match gateway.wait_for_ack(&mut queued_probe).await? {
         Err(PublishRejection::PartitionsChanged { is_next_in_sequence, .. }) => {
             Ok(DuplicateLookup::NotFound {
                 is_next_sequence: is_next_in_sequence,
-                memory: queued.into_memory(),
+                memory: queued_probe.into_memory(),
             })
         }
         Ok(ack) if ack.is_duplicate && !matches_stored_batch(gateway, &ack, batch).await? => {
-            Ok(DuplicateLookup::NotFound { is_next_sequence: false, memory: queued.into_memory() })
+            Ok(DuplicateLookup::NotFound { is_next_sequence: false, memory: queued_probe.into_memory() })
         }
-        result => gateway.finish_acknowledged(&queued, result).await.map(DuplicateLookup::Found),
+        result => gateway.finish_acknowledged(&queued_probe, result).await.map(DuplicateLookup::Found),
     }
 }
 
-/// Returns whether the events at the acknowledged offset are those of `batch`. A client that numbers each partition's
-/// events from 0 may use the same sequence for different events.
+/// Returns whether the events stored at the acknowledged offset are those of `batch`. They can differ, because a client
+/// that numbers each partition's events from 0 may reuse a sequence number for different events.
 async fn matches_stored_batch(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, offset) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
-    let read_locally =
-        |_| read_with_permit(&gateway.budgets().delivery, 1, || gateway.reads().read_local(lane, offset, 1));
-    let read_remotely = async |node, _| {
-        let read = || gateway.reads().peers().read_lane(node, lane, offset, 1);
-        Ok((read_with_permit(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
+    let read_locally = |_| {
+        read_with_permit(&gateway.budgets().delivery_memory, 1, || {
+            gateway.reads().read_local(lane, offset, 1)
+        })
     };
-    let read = gateway.reads().gather_all([shard], read_locally, read_remotely).await?;
-    let mut stored = read.iter().flat_map(|(batches, ..)| batches);
-    Ok(stored
-        .find(|stored| stored.base_offset == offset)
-        .is_none_or(|stored| have_same_events(stored.batch.clone(), batch)))
+    let read_remotely = async |node, _| {
+        let read_from_peer = || gateway.reads().peers().read_lane(node, lane, offset, 1);
+        Ok((read_with_permit(&gateway.budgets().delivery_memory, 1, read_from_peer).await?, BTreeSet::new()))
+    };
+    let gathered = gateway.reads().gather_all([shard], read_locally, read_remotely).await?;
+    let mut stored_batches = gathered.iter().flat_map(|(batches, ..)| batches);
+    Ok(stored_batches
+        .find(|stored_batches| stored_batches.base_offset == offset)
+        .is_none_or(|stored_batches| have_same_events(stored_batches.batch.clone(), batch)))
 }
 
-/// Makes PARTITIONS_CHANGED retryable. It means that the partition's leader knows of more partitions than this node.
-fn map_partitions_changed(error: ApiError) -> ApiError {
+/// Converts PARTITIONS_CHANGED to the retryable NOT_READY. PARTITIONS_CHANGED means that the partition's leader knows
+/// of more partitions than this node does.
+fn make_partitions_changed_retryable(error: ApiError) -> ApiError {
     if error.reason != Reason::PartitionsChanged {
         return error;
     }
@@ -205,7 +229,8 @@ fn map_partitions_changed(error: ApiError) -> ApiError {
 /// Returns whether two batches have the same events. Timestamps are ignored, because they may be the time of the
 /// attempt.
 fn have_same_events(left: Bytes, right: Bytes) -> bool {
-    let events = |batch| decode(batch, &Limits::STORED).map(|records| records.map(|record| record.event));
+    let events =
+        |batch| decode(batch, &Limits::FOR_STORED_BATCHES).map(|records| records.map(|record| record.event));
     let (Ok(left), Ok(right)) = (events(left), events(right)) else { return false };
     left.map(|event| (event.key, event.value, event.headers))
         .eq(right.map(|event| (event.key, event.value, event.headers)))
@@ -228,7 +253,7 @@ mod tests {
 
     use super::*;
 
-    fn row(partitions: u32, grown_from: &[u32]) -> StreamRow {
+    fn stream_row(partitions: u32, grown_from: &[u32]) -> StreamRow {
         StreamRow {
             id: StreamId(1),
             tenant: TenantId::DEFAULT,
@@ -246,7 +271,7 @@ mod tests {
 
     #[test]
     fn candidates_list_each_former_partition_once() {
-        let row = row(12, &[1, 2, 4]);
+        let row = stream_row(12, &[1, 2, 4]);
         for key in 0..100 {
             let events = [keyed_event(key), keyed_event(key)];
             let candidates = CandidatePartitions::new(&row, &events, 0);
@@ -259,19 +284,20 @@ mod tests {
                 }
             }
             let actual_partitions: Vec<Partition> = candidates
-                .current
+                .current_candidate
                 .iter()
-                .chain(&candidates.previous)
+                .chain(&candidates.previous_partitions)
                 .map(|candidate| candidate.partition)
                 .collect();
             assert_eq!(actual_partitions, expected);
         }
     }
 
-    /// While the stream had one partition, all keys shared it.
+    /// Keys that now map to different partitions have one common candidate: partition 0, from when the stream had a
+    /// single partition.
     #[test]
     fn split_keys_have_only_their_former_partition() {
-        let row = row(8, &[1, 8]);
+        let row = stream_row(8, &[1, 8]);
         let other_partition_key = (1..).find(|key| {
             let partition_for = |key| partition_of(&keyed_event(key), 0, 8);
             partition_for(*key) != partition_for(0)
@@ -279,7 +305,7 @@ mod tests {
         let events = [keyed_event(0), keyed_event(other_partition_key.expect("another partition"))];
         let candidates = CandidatePartitions::new(&row, &events, 0);
         assert_eq!(
-            (candidates.current, candidates.previous),
+            (candidates.current_candidate, candidates.previous_partitions),
             (None, vec![CandidatePartition { partition: Partition(0), partition_count: 1 }])
         );
     }
@@ -287,8 +313,8 @@ mod tests {
     #[test]
     fn explicit_partition_has_no_former_candidates() {
         let events = [v1::Event { partition: Some(3), ..keyed_event(1) }];
-        let candidates = CandidatePartitions::new(&row(8, &[4]), &events, 0);
-        assert!(candidates.is_explicit && candidates.previous.is_empty());
-        assert_eq!(candidates.current.expect("one").partition, Partition(3));
+        let candidates = CandidatePartitions::new(&stream_row(8, &[4]), &events, 0);
+        assert!(candidates.has_explicit_partition && candidates.previous_partitions.is_empty());
+        assert_eq!(candidates.current_candidate.expect("one").partition, Partition(3));
     }
 }

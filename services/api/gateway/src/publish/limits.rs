@@ -1,5 +1,5 @@
-//! Derives a stream's size limits from its `max.message.bytes`. Nothing is parsed or allocated for a stream without
-//! that setting.
+//! Derives a stream's size limits from its `max.message.bytes` setting. If the setting is absent, computing the limits
+//! needs no parsing or allocation.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::gateway::Gateway;
 /// The kind of client that sent a batch.
 #[derive(Clone, Copy)]
 pub enum BatchSource {
-    /// A native client, with the partition choice if it partitioned by key.
+    /// A Meridian (non-Kafka) client. Contains a `KeyPartitioning` if the client chose the partition from the events'
+    /// keys.
     Client(Option<KeyPartitioning>),
     /// A Kafka client. The batch may be part of a transaction.
     Kafka,
@@ -28,12 +29,12 @@ pub fn batch_limits(gateway: &Gateway, stream: &StreamRow, source: BatchSource) 
 fn limits_from_labels(
     labels: &BTreeMap<String, String>,
     source: BatchSource,
-    feature_level: impl FnOnce() -> u32,
+    read_feature_level: impl FnOnce() -> u32,
 ) -> Limits {
     let mut limits = Limits::DEFAULT;
     let Some(message_bytes) = message_bytes(labels) else { return limits };
     // Allow large events only once all nodes support them, because older releases would treat them as corruption.
-    if feature_level() >= FeatureLevel::LargeEvents.number() {
+    if read_feature_level() >= FeatureLevel::LargeEvents.number() {
         limits.event_bytes = event_bytes(labels);
     }
     // Only Kafka clients size their batches by `max.message.bytes`. Other clients and restores may send batches of any
@@ -46,12 +47,12 @@ fn limits_from_labels(
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Header, accept};
+    use meridian_batch::{BatchBuilder, Codec, Event, Header, accept_non_transactional};
     use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 
     use super::*;
 
-    fn limits(setting: &str, source: BatchSource, feature_level: u32) -> Limits {
+    fn limits_for_setting(setting: &str, source: BatchSource, feature_level: u32) -> Limits {
         limits_from_labels(&[(MESSAGE_BYTES_LABEL.to_owned(), setting.to_owned())].into(), source, || {
             feature_level
         })
@@ -67,11 +68,11 @@ mod tests {
         ] {
             let expected = Limits { event_bytes, ..Limits::DEFAULT };
             assert_eq!(
-                limits(setting, BatchSource::Client(None), FeatureLevel::LargeEvents.number()),
+                limits_for_setting(setting, BatchSource::Client(None), FeatureLevel::LargeEvents.number()),
                 expected
             );
             assert_eq!(
-                limits(setting, BatchSource::Kafka, FeatureLevel::LargeEvents.number()),
+                limits_for_setting(setting, BatchSource::Kafka, FeatureLevel::LargeEvents.number()),
                 Limits { batch_bytes, ..expected }
             );
         }
@@ -84,21 +85,21 @@ mod tests {
     #[test]
     fn large_events_require_feature_level() {
         assert_eq!(
-            limits("10485760", BatchSource::Kafka, FeatureLevel::LargeEvents.number() - 1),
+            limits_for_setting("10485760", BatchSource::Kafka, FeatureLevel::LargeEvents.number() - 1),
             Limits::DEFAULT
         );
     }
 
     #[test]
     fn largest_event_with_max_headers_fits_in_batch() {
-        let limits = limits("10485760", BatchSource::Kafka, FeatureLevel::LargeEvents.number());
-        let half_header_bytes = limits.event_bytes / limits.event_headers / 2;
+        let limits = limits_for_setting("10485760", BatchSource::Kafka, FeatureLevel::LargeEvents.number());
+        let half_header_bytes = limits.event_bytes / limits.max_headers_per_event / 2;
         let header =
             Header { key: "k".repeat(half_header_bytes), value: Some(vec![0; half_header_bytes].into()) };
-        let event = Event { headers: vec![header; limits.event_headers], ..Event::default() };
-        assert_eq!(event.bytes(), LARGE_EVENT_BYTES);
+        let event = Event { headers: vec![header; limits.max_headers_per_event], ..Event::default() };
+        assert_eq!(event.payload_bytes(), LARGE_EVENT_BYTES);
         let mut builder = BatchBuilder::new(Codec::None).with_limits(limits);
         builder.push(&event).unwrap();
-        assert_eq!(accept(builder.build().unwrap(), &limits).unwrap().1.events, 1);
+        assert_eq!(accept_non_transactional(builder.build().unwrap(), &limits).unwrap().1.events, 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks the pending responses of a PublishBatches stream, for shards that this node leads.
 //!
-//! Each response is sent once: by the shard's task, on the report of the last required region, or at its deadline. None
-//! needs its own task, timer or channel.
+//! Each response is sent exactly once: by the shard's task, when the last required region confirms the batch, or when
+//! the response's deadline passes. No response needs its own task, timer or channel.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -18,16 +18,17 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::gateway::Gateway;
 use crate::gateway::usage_counters::PendingBatchUsage;
-use crate::publish::batch::{BatchMemory, deadline_exceeded, publish_error};
+use crate::publish::batch::{BatchMemory, deadline_exceeded_error, publish_error};
 use crate::publish::durability::FramePosition;
 use crate::publish::sent_batch::SentBatch;
 
-/// Sent responses are purged from the deadline heap when it has twice this many entries.
+/// Limits the size of the deadline heap. Once the heap has more than twice this many entries, the entries of responses
+/// that were already sent are removed.
 const HEAP_CLEANUP_ENTRIES: usize = 1024;
-/// Interval at which an ended stream checks whether responses are still pending.
+/// How often a publish stream whose requests have ended checks whether any responses are still pending.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A response that has not been sent yet, with its reserved slot in the stream.
+/// A publish response that has not been sent yet. It holds a reserved slot in the gRPC response stream.
 pub(crate) struct PendingResponse {
     pub gateway: Gateway,
     permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
@@ -46,7 +47,7 @@ struct StoredBatch {
 }
 
 impl PendingResponse {
-    /// Creates the pending response to a request. It holds `in_flight` until it is sent.
+    /// Creates the pending response to a request. The `in_flight` token is held until the response is sent.
     pub fn new(
         gateway: Gateway,
         permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
@@ -74,11 +75,11 @@ impl PendingResponse {
 }
 
 impl PendingResponse {
-    /// Acknowledges the batch with the regions that store it so far.
-    fn send_stored(self, stored: StoredBatch) {
+    /// Sends the acknowledgement for a stored batch, listing the regions that have stored the batch so far.
+    fn acknowledge_stored_batch(self, stored: StoredBatch) {
         let StoredBatch { mut published, frame, min_regions } = stored;
         if let Some(first) = &mut published.first {
-            self.gateway.fill_regions(first, frame, min_regions);
+            self.gateway.set_durable_regions(first, frame, min_regions);
         }
         self.send(Ok(published));
     }
@@ -87,8 +88,8 @@ impl PendingResponse {
 impl Expiring for PendingResponse {
     fn expire(mut self) {
         match self.stored_batch.take() {
-            Some(stored) => self.send_stored(stored),
-            None => self.send(Err(deadline_exceeded())),
+            Some(stored) => self.acknowledge_stored_batch(stored),
+            None => self.send(Err(deadline_exceeded_error())),
         }
     }
 }
@@ -155,10 +156,10 @@ impl BatchReply {
     }
 
     fn send_now(&self, result: Result<Ack, PublishRejection>) {
-        let pending = self.response.lock().take();
-        if let Some(pending) = pending {
-            let published = pending.gateway.complete_publish(result, &self.sent_batch);
-            pending.send(published);
+        let pending_response = self.response.lock().take();
+        if let Some(pending_response) = pending_response {
+            let published = pending_response.gateway.complete_publish(result, &self.sent_batch);
+            pending_response.send(published);
         }
     }
 }
@@ -170,7 +171,7 @@ impl PublishReply for BatchReply {
 
     fn complete(mut self: Box<Self>, result: Result<Ack, PublishRejection>) {
         if let Some(usage) = self.usage.take() {
-            usage.complete(&result);
+            usage.record_outcome(&result);
         }
         self.send(result);
     }
@@ -178,14 +179,15 @@ impl PublishReply for BatchReply {
 
 impl Drop for BatchReply {
     fn drop(&mut self) {
-        let pending = self.response.lock().take_if(|pending| pending.stored_batch.is_none());
-        if let Some(pending) = pending {
-            pending.send(Err(publish_error(PublishError::Stopped)));
+        let pending_response =
+            self.response.lock().take_if(|pending_response| pending_response.stored_batch.is_none());
+        if let Some(pending_response) = pending_response {
+            pending_response.send(Err(publish_error(PublishError::Stopped)));
         }
     }
 }
 
-/// A value that acts when its deadline passes.
+/// A pending response that must be notified when its deadline passes.
 pub(crate) trait Expiring {
     /// Called when the deadline has passed.
     fn expire(self);
@@ -194,7 +196,7 @@ pub(crate) trait Expiring {
 /// The deadlines of pending responses.
 pub(crate) struct Deadlines<O> {
     heap: BinaryHeap<Reverse<DeadlineEntry<O>>>,
-    /// Fires at the earliest deadline, or before.
+    /// Fires no later than the earliest deadline.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -248,7 +250,8 @@ impl<O: Expiring> Deadlines<O> {
         while self.heap.peek().is_some_and(|Reverse(entry)| entry.is_sent()) {
             self.heap.pop();
         }
-        // Purge the whole heap when it is large, because popping cannot reach sent responses below a pending one.
+        // Popping removes already sent responses only from the top of the heap, so they pile up below a pending
+        // response. Remove them all when the heap grows large.
         if self.heap.len() > 2 * HEAP_CLEANUP_ENTRIES {
             self.heap.retain(|Reverse(entry)| !entry.is_sent());
         }
@@ -264,7 +267,7 @@ impl<O: Expiring> Deadlines<O> {
         }
     }
 
-    /// Awaits `future`, expiring responses in the meantime.
+    /// Awaits `future`. Meanwhile, expires each pending response whose deadline passes.
     pub async fn run_during<T>(&mut self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
         loop {
@@ -313,18 +316,20 @@ mod tests {
         let (expired_count, started) = (Arc::new(Mutex::new(0)), Instant::now());
         let instant_at_ms = |millis| started + Duration::from_millis(millis);
         let mut deadlines = Deadlines::default();
-        let mut insert =
+        let mut insert_deadline_at_ms =
             |millis| deadlines.insert(ExpiryCounter(expired_count.clone()), instant_at_ms(millis));
-        let (latest_entry, first, completed) = (insert(3000), insert(10), insert(20));
+        let (latest_entry, first, completed) =
+            (insert_deadline_at_ms(3000), insert_deadline_at_ms(10), insert_deadline_at_ms(20));
         drop(completed.lock().take());
         deadlines.expire_next().await;
         assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(10), 1));
         assert!(first.lock().is_none() && latest_entry.lock().is_some());
         // A later entry may have an earlier deadline.
-        let sooner_entry = deadlines.insert(ExpiryCounter(expired_count.clone()), instant_at_ms(500));
+        let earlier_deadline_entry =
+            deadlines.insert(ExpiryCounter(expired_count.clone()), instant_at_ms(500));
         deadlines.expire_next().await;
         assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(500), 2));
-        assert!(sooner_entry.lock().is_none());
+        assert!(earlier_deadline_entry.lock().is_none());
         deadlines.drain().await;
         assert_eq!((Instant::now() - started, *expired_count.lock()), (Duration::from_millis(3000), 3));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use meridian_batch::{BatchInfo, CompletedStep, Step, Traces};
+use meridian_batch::{BatchInfo, CompletedStep, StepTracer, TraceStep};
 use meridian_shard::Ack;
 use meridian_types::StreamId;
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ pub struct SentBatch {
     /// Number of regions that must store the batch before it is acknowledged.
     pub min_regions: u32,
     received_at: Instant,
-    /// The batch itself, if tracing is enabled.
+    /// The batch's encoded bytes, kept only if tracing is enabled.
     traced_batch: Option<Bytes>,
 }
 
@@ -30,7 +30,7 @@ impl SentBatch {
         info: &BatchInfo,
         batch: &Bytes,
         received_at: Instant,
-        traces: Option<&Arc<dyn Traces>>,
+        traces: Option<&Arc<dyn StepTracer>>,
     ) -> Self {
         Self {
             stream,
@@ -43,29 +43,29 @@ impl SentBatch {
     }
 
     /// Sets the number of regions that must store the batch.
-    pub fn with_regions(self, min_regions: u32) -> Self {
+    pub fn with_min_regions(self, min_regions: u32) -> Self {
         Self { min_regions, ..self }
     }
 
     /// Records the time from receipt to acknowledgement.
-    pub fn record_ack(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn Traces>>) {
-        let elapsed = self.received_at.elapsed();
+    pub fn record_ack(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn StepTracer>>) {
+        let ack_latency = self.received_at.elapsed();
         let is_traced = traces.zip(self.traced_batch.as_ref()).is_some_and(|(traces, batch)| {
             traces.record(CompletedStep {
-                step: Step::Publish,
+                step: TraceStep::Publish,
                 lane: ack.lane,
                 base_offset: ack.base_offset,
                 event_count: self.event_count,
                 batch: batch.clone(),
                 from_offset: ack.base_offset,
                 not_before: None,
-                started_at: SystemTime::now() - elapsed,
-                duration: elapsed,
-                latency: Some(elapsed),
+                started_at: SystemTime::now() - ack_latency,
+                duration: ack_latency,
+                latency: Some(ack_latency),
             })
         });
         if !is_traced {
-            metrics.publish_seconds.observe(elapsed.as_secs_f64(), None, None);
+            metrics.publish_seconds.observe(ack_latency.as_secs_f64(), None, None);
         }
     }
 }

@@ -12,8 +12,8 @@ fn is_metered(gateway: &Gateway, tenant: TenantId) -> bool {
     gateway.usage_counters().should_count(tenant, || gateway.catalog().state().billing().metering().is_some())
 }
 
-/// Starts metering a batch that is sent to its shard, for the caller or for the node itself. Returns `None` if the
-/// tenant is not metered.
+/// Starts metering a batch that is being sent to its shard. The usage is attributed to the caller if `from_client` is
+/// set, and otherwise to the node. Returns `None` if the tenant is not metered.
 pub(crate) fn meter_publish(
     gateway: &Gateway,
     publish: &Publish,
@@ -25,7 +25,7 @@ pub(crate) fn meter_publish(
 }
 
 /// Charges the caller for the bytes and requests of a read from a stream.
-pub fn meter_read(gateway: &Gateway, key @ (tenant, _): UsageKey, egress_bytes: u64, requests: u64) {
+pub fn charge_for_read(gateway: &Gateway, key @ (tenant, _): UsageKey, egress_bytes: u64, requests: u64) {
     let quotas = gateway.caller_quotas(tenant);
     quotas.consume(LimitKind::Egress, egress_bytes);
     quotas.consume(LimitKind::Requests, requests);

@@ -12,8 +12,8 @@ use crate::gateway::quota_table::account::{CallerQuotas, ThrottleStatus};
 use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use meridian_transport::call_limits::CallKind;
 
-/// A unary call is admitted if its quota wait would be at most this long. Without this grace, streaming calls would use
-/// the whole quota.
+/// A unary call is admitted without waiting if its quota would be available within this time. Without this grace
+/// period, streaming calls would use the whole quota and starve unary calls.
 pub(crate) const UNARY_QUOTA_GRACE: Duration = Duration::from_millis(250);
 /// The longest quota wait before a publisher gets an error instead, because clients treat a long silence as a dead
 /// node.
@@ -28,16 +28,16 @@ impl Gateway {
         self.quota_table().quotas_for(Some(tenant), self.principal())
     }
 
-    /// Returns whether the node acts for itself. Its own reads, such as a queue's prefetch, are neither limited nor
-    /// billed: workers are charged on delivery.
+    /// Returns whether the caller is the node itself rather than a client. The node's own reads, such as a queue's
+    /// prefetch, are neither limited nor billed, because workers are charged when the events are delivered.
     pub(super) fn is_internal_caller(&self) -> bool {
         matches!(self.caller(), Caller::Internal)
     }
 
-    /// Admits or rejects a call without waiting.
+    /// Checks the caller's connection quota and the given rate limits, and rejects the call instead of throttling it.
     ///
     /// # Errors
-    /// QUOTA_EXCEEDED.
+    /// QUOTA_EXCEEDED if a quota is exceeded.
     pub(crate) fn check_quotas(
         &self,
         quotas: &CallerQuotas,
@@ -45,10 +45,11 @@ impl Gateway {
         grace: Duration,
     ) -> Result<(), ApiError> {
         quotas.admit_connection(self.caller().connection())?;
-        quotas.check(rate_limits, grace)
+        quotas.check_rate_limits(rate_limits, grace)
     }
 
-    /// Rejects a Publish before its message is read, if the principal alone shows that it is over a quota.
+    /// Rejects an over-quota Publish call before its message is read. The stream is not known yet, so this checks only
+    /// the principal's quotas, and the tenant's if the principal has grants in exactly one tenant.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
@@ -62,7 +63,9 @@ impl Gateway {
             Some([only_tenant]) => state.tenant_by_name(only_tenant).map(|row| row.id),
             _ => None,
         };
-        self.quota_table().quotas_for(tenant, Some(principal)).check(PUBLISH_LIMITS, UNARY_QUOTA_GRACE)
+        self.quota_table()
+            .quotas_for(tenant, Some(principal))
+            .check_rate_limits(PUBLISH_LIMITS, UNARY_QUOTA_GRACE)
     }
 
     /// Waits until the caller's quotas in a tenant allow it to continue.

@@ -10,8 +10,8 @@ use meridian_transport::request_messages::RequestStream;
 pub(crate) enum CreditSource {
     /// The reader grants credit on its request stream.
     Explicit(Box<RequestStream<v1::SubscribeRequest>>),
-    /// The reader cannot send further requests (a browser, for example). Up to this many bytes are in flight, and
-    /// credit is refunded as they are consumed.
+    /// Credit is granted automatically, for a reader that cannot send further requests (a browser, for example). The
+    /// value is the maximum number of bytes in flight. Credit is refunded as the reader consumes those bytes.
     Automatic(i64),
 }
 

@@ -19,9 +19,9 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// The default message size limit of gRPC clients.
 const DEFAULT_MAX_MESSAGE_BYTES: u64 = 4 << 20;
-/// The smallest message size limit that a reader may set. It fits any cursor, and any event within the default event
-/// size limit.
-const MIN_MESSAGE_BYTES: u64 = 2 << 20;
+/// The smallest message size limit that a reader may set. A message of this size can hold any cursor, and any event
+/// within the default event size limit.
+const MIN_MESSAGE_SIZE_LIMIT: u64 = 2 << 20;
 /// Upper bound on the size of a response, excluding its batch.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 96;
 /// Maximum total size of the events in one response, unless a single event is larger.
@@ -33,7 +33,7 @@ const EVENT_OVERHEAD_BYTES: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryFormat {
     max_message_bytes: usize,
-    as_events: bool,
+    delivers_individual_events: bool,
     time_filter: TimeFilter,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct DeliveryFormat {
 #[derive(Debug)]
 pub(crate) struct ResponsePart {
     pub response: ResponseKind,
-    pub credit: u64,
+    pub credit_bytes: u64,
 }
 
 impl DeliveryFormat {
@@ -59,80 +59,87 @@ impl DeliveryFormat {
         })?;
         let max_message_bytes = match start.max_message_bytes {
             0 => DEFAULT_MAX_MESSAGE_BYTES,
-            bytes if bytes < MIN_MESSAGE_BYTES => {
+            bytes if bytes < MIN_MESSAGE_SIZE_LIMIT => {
                 let message = format!(
                     "max_message_bytes is {bytes}, but a single event can be larger; set \
-                     max_message_bytes to at least {MIN_MESSAGE_BYTES}"
+                     max_message_bytes to at least {MIN_MESSAGE_SIZE_LIMIT}"
                 );
-                return Err(invalid_argument(message).with("least", MIN_MESSAGE_BYTES));
+                return Err(invalid_argument(message).with("least", MIN_MESSAGE_SIZE_LIMIT));
             }
             bytes => bytes,
         };
         let max_message_bytes = usize::try_from(max_message_bytes).unwrap_or(usize::MAX);
-        let as_events = format == Format::Events;
+        let is_events_format = format == Format::Events;
         let min_time_ms = match start.from {
-            // For individual events, the start time also acts as the time filter.
-            Some(From::TimeMs(min_time_ms)) if as_events => start.not_before_ms.or(Some(min_time_ms)),
+            // If the reader receives individual events rather than batches, also omit events older than the start
+            // time, unless `not_before_ms` is set.
+            Some(From::TimeMs(min_time_ms)) if is_events_format => start.not_before_ms.or(Some(min_time_ms)),
             _ => start.not_before_ms,
         };
-        Ok(Self { max_message_bytes, as_events, time_filter: TimeFilter(min_time_ms.map(Timestamp)) })
+        Ok(Self {
+            max_message_bytes,
+            delivers_individual_events: is_events_format,
+            time_filter: TimeFilter(min_time_ms.map(Timestamp)),
+        })
     }
 
     pub fn time_filter(&self) -> TimeFilter {
         self.time_filter
     }
 
-    /// Returns the timestamp below which events are omitted, if the reader receives individual events.
+    /// Returns the time filter's lower bound: events with earlier timestamps are not delivered. `None` if there is no
+    /// bound, or if the reader receives whole batches.
     pub fn min_event_time(&self) -> Option<Timestamp> {
-        self.time_filter.0.filter(|_| self.as_events)
+        self.time_filter.0.filter(|_| self.delivers_individual_events)
     }
 
     /// Returns whether the reader receives individual events instead of batches.
-    pub fn is_events(&self) -> bool {
-        self.as_events
+    pub fn delivers_individual_events(&self) -> bool {
+        self.delivers_individual_events
     }
 
     /// Returns the form in which responses can be shared with other subscribers. `None` for time-filtered events, which
     /// hardly any other reader would share.
-    pub fn shared_form(&self) -> Option<ResponseForm> {
+    pub fn shareable_response_form(&self) -> Option<ResponseForm> {
         match self.min_event_time() {
             Some(_) => None,
-            None if self.as_events => Some(ResponseForm::Events),
+            None if self.delivers_individual_events => Some(ResponseForm::Events),
             None => Some(ResponseForm::Batches),
         }
     }
 
     /// Returns whether `batch` can be sent unchanged.
     pub fn sends_whole_batch(&self, batch: &LaneBatch) -> bool {
-        !self.as_events && batch.batch.len().saturating_add(RESPONSE_OVERHEAD_BYTES) <= self.max_message_bytes
+        !self.delivers_individual_events
+            && batch.batch.len().saturating_add(RESPONSE_OVERHEAD_BYTES) <= self.max_message_bytes
     }
 
     /// Returns an upper bound on the extra memory needed to split `batch`, in bytes.
-    pub fn split_memory_bound(&self, batch: &LaneBatch) -> u64 {
+    pub fn max_split_memory_bytes(&self, batch: &LaneBatch) -> u64 {
         let codec = BatchView::new(&batch.batch).ok().and_then(|view| view.codec());
         let decompressed_bytes = if codec == Some(Codec::None) { 0 } else { BATCH_BYTES };
-        (decompressed_bytes + self.part_bytes()) as u64
+        (decompressed_bytes + self.max_rebuilt_batch_bytes()) as u64
     }
 
-    /// Bytes of memory for the smaller batch being built. Zero for individual events, which are slices of the stored
-    /// batch.
-    fn part_bytes(&self) -> usize {
-        if self.as_events { 0 } else { self.max_message_bytes.min(BATCH_BYTES) }
+    /// Returns the memory, in bytes, needed to build one part of a split batch. Returns 0 if events are delivered
+    /// individually, because each event is then a slice of the stored batch.
+    fn max_rebuilt_batch_bytes(&self) -> usize {
+        if self.delivers_individual_events { 0 } else { self.max_message_bytes.min(BATCH_BYTES) }
     }
 
     /// Splits a batch into responses, starting at `first_offset`.
     ///
     /// # Errors
     /// Fails if the batch is damaged.
-    pub fn split(
+    pub fn split_batch(
         self,
         lane: Lane,
         batch: LaneBatch,
         first_offset: Offset,
     ) -> Result<BatchSplitter, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
-        let mut records = decode(batch.batch, &Limits::STORED)?;
-        let info = *records.info();
+        let mut records = decode(batch.batch, &Limits::FOR_STORED_BATCHES)?;
+        let batch_info = *records.info();
         for _ in batch.base_offset.0..first_offset.0 {
             records.next();
         }
@@ -142,16 +149,16 @@ impl DeliveryFormat {
             hlc: batch.hlc,
             base_offset: batch.base_offset,
             epoch,
-            info,
-            omitted: OmittedEvents { first_offset, mask: Vec::new() },
+            batch_info,
+            omitted_events: OmittedEvents { first_offset, omitted_flags: Vec::new() },
             records: records.peekable(),
         })
     }
 }
 
-/// Builds the response for an unchanged batch.
+/// Builds the response that delivers a whole batch exactly as it is stored.
 pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first_offset: Offset) -> ResponsePart {
-    let credit = batch.batch.len() as u64;
+    let credit_bytes = batch.batch.len() as u64;
     let batch = v1::Batch {
         lane: Some(lane.into()),
         base_offset: batch.base_offset.0,
@@ -160,13 +167,13 @@ pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first_offset: Offset)
         first_wanted: first_offset.0,
         batch: batch.batch,
     };
-    ResponsePart { response: ResponseKind::Batch(batch), credit }
+    ResponsePart { response: ResponseKind::Batch(batch), credit_bytes }
 }
 
 /// Builds the response for offsets `[first_offset, next_offset)`, which contain no events for the reader.
 pub(crate) fn skipped_response(lane: Lane, first_offset: Offset, next_offset: Offset) -> ResponsePart {
     let skipped = v1::Skipped { lane: Some(lane.into()), first: first_offset.0, next: next_offset.0 };
-    ResponsePart { response: ResponseKind::Skipped(skipped), credit: 0 }
+    ResponsePart { response: ResponseKind::Skipped(skipped), credit_bytes: 0 }
 }
 
 /// Iterator over the responses into which a batch is split.
@@ -176,8 +183,8 @@ pub(crate) struct BatchSplitter {
     hlc: u64,
     base_offset: Offset,
     epoch: LogEpoch,
-    info: BatchInfo,
-    omitted: OmittedEvents,
+    batch_info: BatchInfo,
+    omitted_events: OmittedEvents,
     records: Peekable<Records>,
 }
 
@@ -185,12 +192,13 @@ pub(crate) struct BatchSplitter {
 struct OmittedEvents {
     first_offset: Offset,
     /// Whether each event is omitted, starting at `first_offset`. Empty if none is.
-    mask: Vec<bool>,
+    omitted_flags: Vec<bool>,
 }
 
 impl OmittedEvents {
     fn contains(&self, offset: Offset) -> bool {
-        usize::try_from(offset.0 - self.first_offset.0).is_ok_and(|index| self.mask.get(index) == Some(&true))
+        usize::try_from(offset.0 - self.first_offset.0)
+            .is_ok_and(|index| self.omitted_flags.get(index) == Some(&true))
     }
 }
 
@@ -208,27 +216,28 @@ impl BatchSplitter {
             );
         }
         if omitted.contains(&true) {
-            self.omitted.mask = omitted;
+            self.omitted_events.omitted_flags = omitted;
         }
         Ok(())
     }
 
     /// Returns whether no event is omitted.
-    pub fn delivers_all(&self) -> bool {
-        self.omitted.mask.is_empty()
+    pub fn delivers_all_events(&self) -> bool {
+        self.omitted_events.omitted_flags.is_empty()
     }
 
-    /// Returns the number of events that are not omitted.
+    /// Returns the number of the batch's events that the reader receives.
     pub fn delivered_count(&self) -> u64 {
-        let omitted = self.omitted.mask.iter().filter(|is_omitted| **is_omitted).count();
-        (self.records.len() - omitted) as u64
+        let omitted_count =
+            self.omitted_events.omitted_flags.iter().filter(|is_omitted| **is_omitted).count();
+        (self.records.len() - omitted_count) as u64
     }
 
     /// Consumes the next run of omitted events and returns a `Skipped` response for it.
-    fn skip_omitted(&mut self) -> Option<ResponsePart> {
+    fn skip_omitted_events(&mut self) -> Option<ResponsePart> {
         let first_offset = self.records.peek()?.offset;
         let mut next_offset = first_offset;
-        while let Some(record) = self.records.next_if(|record| self.omitted.contains(record.offset)) {
+        while let Some(record) = self.records.next_if(|record| self.omitted_events.contains(record.offset)) {
             next_offset = record.offset.plus(1);
         }
         (next_offset > first_offset).then(|| skipped_response(self.lane, first_offset, next_offset))
@@ -236,19 +245,20 @@ impl BatchSplitter {
 
     /// Returns the memory needed in addition to the batch itself.
     pub fn memory_bytes(&self) -> u64 {
-        let records = if self.info.codec == Codec::None { 0 } else { self.info.uncompressed_bytes };
-        (records + self.format.part_bytes()) as u64
+        let decompressed_bytes =
+            if self.batch_info.codec == Codec::None { 0 } else { self.batch_info.uncompressed_bytes };
+        (decompressed_bytes + self.format.max_rebuilt_batch_bytes()) as u64
     }
 
     /// Builds the next smaller batch. Events keep their producer sequences.
     fn next_batch(&mut self) -> Option<Result<ResponsePart, BatchError>> {
         let Record { offset: first_offset, event } = self.records.next()?;
         let batch_bytes = self.format.max_message_bytes - RESPONSE_OVERHEAD_BYTES;
-        let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
-        if self.omitted.mask.is_empty() {
-            builder = builder.with_capacity(self.info.uncompressed_bytes.min(batch_bytes));
+        let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::FOR_STORED_BATCHES);
+        if self.omitted_events.omitted_flags.is_empty() {
+            builder = builder.with_capacity(self.batch_info.uncompressed_bytes.min(batch_bytes));
         }
-        if let Some(producer) = self.info.producer {
+        if let Some(producer) = self.batch_info.producer {
             // Batches have far fewer events than `u32::MAX`.
             let preceding_events = u32::try_from(first_offset.0 - self.base_offset.0).unwrap_or(u32::MAX);
             builder = builder
@@ -259,9 +269,9 @@ impl BatchSplitter {
         if let Err(error) = builder.push(&event) {
             return Some(Err(error));
         }
-        builder = builder.with_limits(Limits { batch_bytes, ..Limits::STORED });
+        builder = builder.with_limits(Limits { batch_bytes, ..Limits::FOR_STORED_BATCHES });
         while let Some(record) = self.records.peek()
-            && !self.omitted.contains(record.offset)
+            && !self.omitted_events.contains(record.offset)
         {
             match builder.push(&record.event) {
                 Ok(()) => drop(self.records.next()),
@@ -291,7 +301,7 @@ impl BatchSplitter {
         while bytes < MAX_EVENTS_RESPONSE_BYTES
             && let Some(record) = self.records.peek()
         {
-            if self.omitted.contains(record.offset)
+            if self.omitted_events.contains(record.offset)
                 || !self.format.time_filter.matches(record.event.timestamp)
             {
                 self.records.next();
@@ -306,10 +316,10 @@ impl BatchSplitter {
             events.push(event);
             self.records.next();
         }
-        let credit = bytes as u64;
+        let credit_bytes = bytes as u64;
         let lane = Some(self.lane.into());
-        let response = v1::Events { lane, hlc: self.hlc, credit_bytes: credit, events };
-        (bytes > 0).then_some(ResponsePart { response: ResponseKind::Events(response), credit })
+        let response = v1::Events { lane, hlc: self.hlc, credit_bytes, events };
+        (bytes > 0).then_some(ResponsePart { response: ResponseKind::Events(response), credit_bytes })
     }
 }
 
@@ -329,10 +339,10 @@ impl Iterator for BatchSplitter {
     type Item = Result<ResponsePart, BatchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.format.as_events {
+        if self.format.delivers_individual_events {
             return self.next_events().map(Ok);
         }
-        self.skip_omitted().map(Ok).or_else(|| self.next_batch())
+        self.skip_omitted_events().map(Ok).or_else(|| self.next_batch())
     }
 }
 

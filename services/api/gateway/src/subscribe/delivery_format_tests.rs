@@ -59,8 +59,8 @@ fn sends_batch_unchanged_if_it_fits() {
     assert!(!delivery_format(0, Format::Unspecified).sends_whole_batch(&large_batch));
     assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole_batch(&large_batch));
     assert!(!delivery_format(5 << 20, Format::Events).sends_whole_batch(&stored_batch));
-    let ResponsePart { response, credit } = batch_response(LANE, stored_batch, BASE_OFFSET);
-    assert_eq!(credit, batch_bytes);
+    let ResponsePart { response, credit_bytes } = batch_response(LANE, stored_batch, BASE_OFFSET);
+    assert_eq!(credit_bytes, batch_bytes);
     assert!(
         encoded_len(&response) <= batch_bytes as usize + RESPONSE_OVERHEAD_BYTES,
         "with the largest numbers there are"
@@ -73,17 +73,18 @@ fn splits_large_batch_preserving_events_and_offsets() {
         let stored_batch = lane_batch(7000, 1000, codec);
         let delivery_format = delivery_format(2 << 20, Format::Unspecified);
         for first_index in [0, 1, 4321, 6999] {
-            let parts =
-                delivery_format.split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index)).unwrap();
-            assert!(parts.memory_bytes() <= delivery_format.split_memory_bound(&stored_batch));
+            let parts = delivery_format
+                .split_batch(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index))
+                .unwrap();
+            assert!(parts.memory_bytes() <= delivery_format.max_split_memory_bytes(&stored_batch));
             let (mut next, mut sizes) = (first_index as u32, Vec::new());
             for part in parts {
-                let ResponsePart { response, credit } = part.unwrap();
+                let ResponsePart { response, credit_bytes } = part.unwrap();
                 assert!(encoded_len(&response) <= 2 << 20);
                 let ResponseKind::Batch(batch) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (batch.lane, batch.hlc, batch.batch.len() as u64),
-                    (Some(LANE.into()), u64::MAX, credit)
+                    (Some(LANE.into()), u64::MAX, credit_bytes)
                 );
                 assert_eq!(
                     (batch.base_offset, batch.first_wanted),
@@ -104,11 +105,12 @@ fn splits_large_batch_preserving_events_and_offsets() {
                     assert_eq!(record.event, event(next, 1000));
                     next += 1;
                 }
-                sizes.push(credit as usize);
+                sizes.push(credit_bytes as usize);
             }
             assert_eq!(next, 7000);
             sizes.pop();
-            // An event and its header have less than 1,100 bytes.
+            // One event, including its header, takes less than 1,100 bytes, so a full part is within that distance of
+            // the size limit.
             let min_full_part_bytes = (2 << 20) - RESPONSE_OVERHEAD_BYTES - 1100;
             assert!(sizes.iter().all(|size| *size > min_full_part_bytes), "as few as can be: {sizes:?}");
             assert!(first_index > 1 || sizes.len() > 1, "several");
@@ -123,10 +125,10 @@ fn events_format_preserves_all_fields() {
         for first_index in [0, count / 2] {
             let mut next_event_index = first_index;
             for part in delivery_format(0, Format::Events)
-                .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
+                .split_batch(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
                 .unwrap()
             {
-                let ResponsePart { response, credit } = part.unwrap();
+                let ResponsePart { response, credit_bytes } = part.unwrap();
                 let size = encoded_len(&response);
                 assert!(
                     size <= MAX_EVENTS_RESPONSE_BYTES + RESPONSE_OVERHEAD_BYTES || size < bytes + 200,
@@ -135,9 +137,9 @@ fn events_format_preserves_all_fields() {
                 let ResponseKind::Events(events) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (events.lane, events.hlc, events.credit_bytes),
-                    (Some(LANE.into()), u64::MAX, credit)
+                    (Some(LANE.into()), u64::MAX, credit_bytes)
                 );
-                assert!(credit > 0 && !events.events.is_empty());
+                assert!(credit_bytes > 0 && !events.events.is_empty());
                 for stored in events.events {
                     let expected = event(next_event_index, bytes);
                     assert_eq!(
@@ -159,15 +161,16 @@ fn events_format_preserves_all_fields() {
 #[test]
 fn time_filter_omits_old_events_within_batch() {
     let stored_batch = lane_batch(1000, 10, Codec::Lz4);
-    let offsets = |start: v1::SubscribeStart, first_index: u64| {
+    let delivered_offsets = |start: v1::SubscribeStart, first_index: u64| {
         let start = v1::SubscribeStart { format: Format::Events.into(), ..start };
         let parts = DeliveryFormat::from_request(&start)
             .unwrap()
-            .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index))
+            .split_batch(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index))
             .unwrap();
         let mut offsets = Vec::new();
         for part in parts {
-            let ResponsePart { response: ResponseKind::Events(events), credit: 1.. } = part.unwrap() else {
+            let ResponsePart { response: ResponseKind::Events(events), credit_bytes: 1.. } = part.unwrap()
+            else {
                 panic!("events")
             };
             offsets.extend(events.events.iter().map(|event| event.offset - BASE_OFFSET.0));
@@ -176,22 +179,24 @@ fn time_filter_omits_old_events_within_batch() {
     };
     // The later an event is in the batch, the older it is.
     let min_time_ms = event(99, 0).timestamp.0;
-    let from_time = v1::SubscribeStart { from: Some(From::TimeMs(min_time_ms)), ..Default::default() };
-    let time_filter = v1::SubscribeStart { not_before_ms: Some(min_time_ms), ..Default::default() };
-    for start in [from_time.clone(), time_filter] {
-        assert_eq!(offsets(start.clone(), 0), (0..100).collect::<Vec<_>>());
-        assert_eq!(offsets(start.clone(), 98), [98, 99]);
-        assert!(offsets(start, 100).is_empty(), "no offsets are reported");
+    let start_from_time = v1::SubscribeStart { from: Some(From::TimeMs(min_time_ms)), ..Default::default() };
+    let not_before_start = v1::SubscribeStart { not_before_ms: Some(min_time_ms), ..Default::default() };
+    for start in [start_from_time.clone(), not_before_start] {
+        assert_eq!(delivered_offsets(start.clone(), 0), (0..100).collect::<Vec<_>>());
+        assert_eq!(delivered_offsets(start.clone(), 98), [98, 99]);
+        assert!(delivered_offsets(start, 100).is_empty(), "no offsets are reported");
     }
     let start_with_both_times =
-        v1::SubscribeStart { not_before_ms: Some(min_time_ms + 98), ..from_time.clone() };
-    assert_eq!(offsets(start_with_both_times, 0), [0, 1]);
-    assert_eq!(offsets(v1::SubscribeStart::default(), 0).len(), 1000, "without a time all come");
-    // A batch reader filters events itself. Whole batches are skipped only if it sets `not_before_ms`.
-    let as_batches = |start: &v1::SubscribeStart| DeliveryFormat::from_request(start).unwrap().time_filter();
-    assert_eq!(as_batches(&from_time), TimeFilter(None));
-    let filtered = v1::SubscribeStart { not_before_ms: Some(min_time_ms), ..from_time };
-    assert_eq!(as_batches(&filtered), TimeFilter(Some(Timestamp(min_time_ms))));
+        v1::SubscribeStart { not_before_ms: Some(min_time_ms + 98), ..start_from_time.clone() };
+    assert_eq!(delivered_offsets(start_with_both_times, 0), [0, 1]);
+    assert_eq!(delivered_offsets(v1::SubscribeStart::default(), 0).len(), 1000, "without a time all come");
+    // A reader that receives batches filters events itself. The node skips whole batches only if the reader sets
+    // `not_before_ms`.
+    let time_filter_for =
+        |start: &v1::SubscribeStart| DeliveryFormat::from_request(start).unwrap().time_filter();
+    assert_eq!(time_filter_for(&start_from_time), TimeFilter(None));
+    let start_with_time_filter = v1::SubscribeStart { not_before_ms: Some(min_time_ms), ..start_from_time };
+    assert_eq!(time_filter_for(&start_with_time_filter), TimeFilter(Some(Timestamp(min_time_ms))));
 }
 
 #[test]
@@ -199,11 +204,12 @@ fn skips_superseded_events_and_preserves_offsets() {
     let stored_batch = lane_batch(100, 10, Codec::Lz4);
     let start = v1::SubscribeStart { latest_by_key: true, ..Default::default() };
     // These events are superseded by newer ones with the same key.
-    let superseded = [0, 4, 6, 8, 98];
-    let filtered_parts = |format, first_index: u32| {
-        let mut newest = NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
-        for (number, after) in superseded.iter().zip(100..) {
-            newest
+    let superseded_event_numbers = [0, 4, 6, 8, 98];
+    let filter_response_parts = |format, first_index: u32| {
+        let mut newest_by_key =
+            NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
+        for (number, after) in superseded_event_numbers.iter().zip(100..) {
+            newest_by_key
                 .should_deliver(
                     &event(*number, 10),
                     EventPosition::new(u64::MAX, LANE, BASE_OFFSET.plus(after)),
@@ -211,16 +217,17 @@ fn skips_superseded_events_and_preserves_offsets() {
                 .unwrap();
         }
         let mut parts = delivery_format(0, format)
-            .split(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
+            .split_batch(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
             .unwrap();
-        parts.filter_superseded(&mut newest).unwrap();
+        parts.filter_superseded(&mut newest_by_key).unwrap();
         parts
     };
     for first_index in [0, 5, 99] {
-        let expected: Vec<u32> = (first_index..100).filter(|number| !superseded.contains(number)).collect();
-        let parts = filtered_parts(Format::Unspecified, first_index);
+        let expected: Vec<u32> =
+            (first_index..100).filter(|number| !superseded_event_numbers.contains(number)).collect();
+        let parts = filter_response_parts(Format::Unspecified, first_index);
         assert_eq!(
-            (parts.delivered_count(), parts.delivers_all()),
+            (parts.delivered_count(), parts.delivers_all_events()),
             (expected.len() as u64, first_index == 99)
         );
         let (mut next, mut delivered) = (BASE_OFFSET.0 + u64::from(first_index), Vec::new());
@@ -244,7 +251,7 @@ fn skips_superseded_events_and_preserves_offsets() {
         assert_eq!((next, delivered), (BASE_OFFSET.0 + 100, expected_events.collect()));
 
         let mut offsets = Vec::new();
-        for part in filtered_parts(Format::Events, first_index) {
+        for part in filter_response_parts(Format::Events, first_index) {
             let ResponsePart { response: ResponseKind::Events(events), .. } = part.unwrap() else {
                 panic!("events")
             };
@@ -256,7 +263,7 @@ fn skips_superseded_events_and_preserves_offsets() {
 
 #[test]
 fn sends_oversized_event_alone() {
-    let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
+    let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::FOR_STORED_BATCHES);
     for (number, bytes) in [(1, 10), (2, 10), (3, 5 << 20), (4, 10)] {
         builder.push(&event(number, bytes)).unwrap();
     }
@@ -269,11 +276,13 @@ fn sends_oversized_event_alone() {
         transaction_status: Default::default(),
     };
     for format in [Format::Unspecified, Format::Events] {
-        let parts = delivery_format(0, format).split(LANE, stored_batch.clone(), BASE_OFFSET).unwrap();
+        let parts = delivery_format(0, format).split_batch(LANE, stored_batch.clone(), BASE_OFFSET).unwrap();
         let part_summaries = parts.map(|part| {
             let response = part.unwrap().response;
             let events = match &response {
-                ResponseKind::Batch(batch) => decode(batch.batch.clone(), &Limits::STORED).unwrap().count(),
+                ResponseKind::Batch(batch) => {
+                    decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES).unwrap().count()
+                }
                 ResponseKind::Events(events) => events.events.len(),
                 _ => 0,
             };
@@ -295,8 +304,8 @@ fn empty_event_costs_credit() {
         transaction_status: Default::default(),
     };
     let parts: Vec<_> =
-        delivery_format(0, Format::Events).split(LANE, stored_batch, Offset::ZERO).unwrap().collect();
-    let [Ok(ResponsePart { response: ResponseKind::Events(events), credit: 1.. })] = &parts[..] else {
+        delivery_format(0, Format::Events).split_batch(LANE, stored_batch, Offset::ZERO).unwrap().collect();
+    let [Ok(ResponsePart { response: ResponseKind::Events(events), credit_bytes: 1.. })] = &parts[..] else {
         panic!("{parts:?}")
     };
     assert_eq!(events.events, [v1::StoredEvent::default()]);

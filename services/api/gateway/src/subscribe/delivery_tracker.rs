@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use meridian_batch::{CompletedStep, Step, Traces};
+use meridian_batch::{CompletedStep, StepTracer, TraceStep};
 use meridian_types::{Clock, Hlc, Lane, Offset, StreamId, Timestamp};
 
 use crate::gateway::Gateway;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::metrics::Metrics;
 
-/// Counts events that were sent to a reader of either protocol in the node's and the stream's metrics.
+/// Adds events delivered to a gRPC or Kafka consumer to the metrics of the node and of the stream.
 pub fn count_delivered(gateway: &Gateway, stream: StreamId, events: u64, bytes: u64) {
     gateway.metrics().delivered_events.inc_by(events);
     gateway.metrics().delivered_bytes.inc_by(bytes);
@@ -24,51 +24,51 @@ pub(crate) struct DeliveryTracker {
     /// Events older than this are filtered out.
     not_before: Option<Timestamp>,
     /// The tracer and the time at which delivery of these batches started.
-    traces: Option<(Arc<dyn Traces>, SystemTime)>,
+    traces: Option<(Arc<dyn StepTracer>, SystemTime)>,
     batches: Vec<TrackedBatch>,
 }
 
 struct TrackedBatch {
     hlc: Hlc,
     base_offset: Offset,
-    first_delivered: Offset,
+    first_delivered_offset: Offset,
     events: u32,
     /// The encoded batch. Retained only if tracing is enabled.
     traced_batch: Option<Bytes>,
 }
 
 impl DeliveryTracker {
-    pub fn new(lane: Lane, not_before: Option<Timestamp>, traces: Option<&Arc<dyn Traces>>) -> Self {
+    pub fn new(lane: Lane, not_before: Option<Timestamp>, traces: Option<&Arc<dyn StepTracer>>) -> Self {
         let traces = traces.map(|traces| (traces.clone(), SystemTime::now()));
         Self { lane, not_before, traces, batches: Vec::new() }
     }
 
-    /// Adds a batch that is delivered starting at offset `from`.
-    pub fn add(&mut self, batch: &LaneBatch, first_delivered: Offset) {
+    /// Adds a batch whose events are delivered from offset `first_delivered` onwards.
+    pub fn add(&mut self, batch: &LaneBatch, first_delivered_offset: Offset) {
         let traced_batch = self.traces.as_ref().map(|_| batch.batch.clone());
         let (hlc, base_offset, events) = (Hlc(batch.hlc), batch.base_offset, batch.event_count);
-        self.batches.push(TrackedBatch { hlc, base_offset, first_delivered, events, traced_batch });
+        self.batches.push(TrackedBatch { hlc, base_offset, first_delivered_offset, events, traced_batch });
     }
 
     /// Records that the batches were sent. Batches published before `subscribed_at` are excluded from the latency
     /// metric.
     pub fn record_sent(self, subscribed_at: Timestamp, clock: &dyn Clock, metrics: &Metrics) {
         let now = clock.now();
-        for TrackedBatch { hlc, base_offset, first_delivered, events: event_count, traced_batch } in
+        for TrackedBatch { hlc, base_offset, first_delivered_offset, events: event_count, traced_batch } in
             self.batches
         {
             let published_at = hlc.time();
-            let age = Duration::from_millis(now.0.saturating_sub(published_at.0));
-            let latency = (published_at >= subscribed_at).then_some(age);
+            let batch_age = Duration::from_millis(now.0.saturating_sub(published_at.0));
+            let latency = (published_at >= subscribed_at).then_some(batch_age);
             let is_traced =
                 self.traces.as_ref().zip(traced_batch).is_some_and(|((traces, delivery_start), batch)| {
                     traces.record(CompletedStep {
-                        step: Step::Deliver,
+                        step: TraceStep::Deliver,
                         lane: self.lane,
                         base_offset,
                         event_count,
                         batch,
-                        from_offset: first_delivered,
+                        from_offset: first_delivered_offset,
                         not_before: self.not_before,
                         started_at: *delivery_start,
                         duration: delivery_start.elapsed().unwrap_or_default(),
@@ -92,7 +92,7 @@ mod tests {
     #[derive(Default)]
     struct RecordingTracer(Mutex<Vec<CompletedStep>>);
 
-    impl Traces for RecordingTracer {
+    impl StepTracer for RecordingTracer {
         fn record(&self, step: CompletedStep) -> bool {
             self.0.lock().push(step);
             self.0.lock().len() == 1
@@ -115,7 +115,7 @@ mod tests {
         let metrics_text = metrics.encode();
         let metric_value = |name: &str| {
             let metric_line = metrics_text.lines().find_map(|metric_line| metric_line.strip_prefix(name));
-            metric_line.map(|metric_value| metric_value.trim().to_owned()).unwrap_or_default()
+            metric_line.map(|value| value.trim().to_owned()).unwrap_or_default()
         };
         (metric_value("meridian_end_to_end_seconds_count"), metric_value("meridian_end_to_end_seconds_sum"))
     }
@@ -135,7 +135,7 @@ mod tests {
     fn traced_batches_are_measured_by_the_tracer() {
         let (metrics, clock) = (Metrics::default(), ManualClock::new(Timestamp(5_000)));
         let recorder = Arc::new(RecordingTracer::default());
-        let traces: Arc<dyn Traces> = recorder.clone();
+        let traces: Arc<dyn StepTracer> = recorder.clone();
         let mut tracker = DeliveryTracker::new(Lane::default(), Some(Timestamp(7)), Some(&traces));
         tracker.add(&batch(0, 4_000), Offset(1));
         tracker.add(&batch(2, 3_000), Offset(2));
@@ -149,7 +149,7 @@ mod tests {
         let first_step = &recorder[0];
         assert_eq!(
             (first_step.step, first_step.base_offset, first_step.from_offset),
-            (Step::Deliver, Offset(0), Offset(1))
+            (TraceStep::Deliver, Offset(0), Offset(1))
         );
         assert_eq!(
             (first_step.not_before, first_step.latency),

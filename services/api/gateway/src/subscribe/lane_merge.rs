@@ -14,7 +14,7 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// How long a publisher may keep using the old partition count after an increase: twice Kafka's default
 /// `metadata.max.age.ms`.
-const MAX_PUBLISHER_STALENESS_MS: u64 = 10 * 60 * 1000;
+const MAX_PUBLISHER_METADATA_AGE_MS: u64 = 10 * 60 * 1000;
 /// The catalog keeps only this many earlier partition counts.
 const MAX_PARTITION_HISTORY: usize = 16;
 
@@ -38,16 +38,17 @@ pub(crate) struct LaneMerge {
     partition_count: u32,
     origin_count: usize,
     family_modulus: u32,
-    /// The first partition added by the last increase. `None` if no partitions were ever added.
+    /// The lowest partition number that the latest increase of the partition count added. `None` if no partitions were
+    /// ever added.
     first_added_partition: Option<u32>,
-    families: BTreeMap<(RegionId, u32), LaneFamily>,
-    /// For each origin, the HLC after which all batches use the current partition count, so that its lanes stop waiting
-    /// for each other.
+    lane_families: BTreeMap<(RegionId, u32), LaneFamily>,
+    /// For each origin, the HLC after which all batches use the current partition count. Beyond this HLC, the origin's
+    /// lanes no longer need to wait for each other to keep events in key order.
     merge_end_hlcs: BTreeMap<Origin, Hlc>,
 }
 
 impl LaneMerge {
-    /// Adds new partitions and incarnations.
+    /// Extends the merge to the lanes of new partitions and of new region incarnations.
     pub fn update_lanes(
         &mut self,
         stream: StreamId,
@@ -64,7 +65,8 @@ impl LaneMerge {
         self.family_modulus =
             if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
         self.merge_end_hlcs.clear();
-        let previous_heads: LaneFamily = std::mem::take(&mut self.families).into_values().flatten().collect();
+        let previous_lane_heads: LaneFamily =
+            std::mem::take(&mut self.lane_families).into_values().flatten().collect();
         for &origin in origins {
             let is_restored =
                 origins.iter().any(|other_lane| other_lane.region == origin.region && *other_lane != origin);
@@ -73,9 +75,9 @@ impl LaneMerge {
             }
             for partition in (0..partitions).map(Partition) {
                 let lane = Lane { stream, partition, origin };
-                let family_id = self.family_key(lane);
-                let head = previous_heads.get(&lane).copied().unwrap_or_default();
-                self.families.entry(family_id).or_default().insert(lane, head);
+                let family_id = self.lane_family_key(lane);
+                let head = previous_lane_heads.get(&lane).copied().unwrap_or_default();
+                self.lane_families.entry(family_id).or_default().insert(lane, head);
             }
         }
     }
@@ -85,43 +87,48 @@ impl LaneMerge {
         self.partition_count
     }
 
-    fn family_key(&self, lane: Lane) -> (RegionId, u32) {
+    fn lane_family_key(&self, lane: Lane) -> (RegionId, u32) {
         (lane.origin.region, lane.partition.0 % self.family_modulus.max(1))
     }
 
     fn head(&self, lane: Lane) -> Option<LaneHead> {
-        self.families.get(&self.family_key(lane))?.get(&lane).copied()
+        self.lane_families.get(&self.lane_family_key(lane))?.get(&lane).copied()
     }
 
     /// Returns the size of the lane's family (the lanes that may share keys with it), or 0 if the lane is not merged.
-    pub fn family_size(&self, lane: Lane) -> usize {
-        self.families.get(&self.family_key(lane)).map_or(0, LaneFamily::len)
+    pub fn lane_family_size(&self, lane: Lane) -> usize {
+        self.lane_families.get(&self.lane_family_key(lane)).map_or(0, LaneFamily::len)
     }
 
-    /// Returns whether the last partition increase added this lane's partition.
+    /// Returns whether the lane's partition was added by the most recent increase of the stream's partition count.
     pub fn is_added_partition(&self, lane: Lane) -> bool {
         self.first_added_partition.is_some_and(|first| lane.partition.0 >= first)
     }
 
-    /// Records the HLC of any batch of a lane. A batch in an added partition proves that the origin knew of the
-    /// increase by then.
+    /// Records a batch's HLC, to find the time after which the origin's lanes need no merging. A batch in a newly added
+    /// partition proves that its origin knew of the partition increase by that HLC.
     pub fn record_batch(&mut self, lane: Lane, hlc: Hlc) {
         if self.is_added_partition(lane) {
-            let merge_end_hlc = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_STALENESS_MS));
+            let merge_end_hlc = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_METADATA_AGE_MS));
             let earliest_end_hlc = self.merge_end_hlcs.entry(lane.origin).or_insert(merge_end_hlc);
             *earliest_end_hlc = merge_end_hlc.min(*earliest_end_hlc);
         }
     }
 
-    /// Returns whether the HLC after which an origin's lanes stop waiting for each other is known.
+    /// Returns whether the origin's merge end is known. The merge end is the HLC after which the origin's lanes no
+    /// longer wait for each other.
     pub fn has_merge_end(&self, origin: Origin) -> bool {
         self.merge_end_hlcs.contains_key(&origin)
     }
 
-    /// Returns the (HLC, partition) position at which this lane must stop and wait for other lanes with the same keys,
-    /// or `None` if it need not wait.
-    pub fn barrier(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> Option<(Hlc, Partition)> {
-        let family = self.families.get(&self.family_key(lane))?;
+    /// Returns the (HLC, partition) position at which `lane` must pause, so that it does not overtake other lanes that
+    /// have the same keys. `None` if the lane need not pause.
+    pub fn delivery_barrier(
+        &self,
+        lane: Lane,
+        unread: impl Fn(Lane) -> Option<Hlc>,
+    ) -> Option<(Hlc, Partition)> {
+        let family = self.lane_families.get(&self.lane_family_key(lane))?;
         let merge_end_hlc = self.merge_end_hlcs.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
         let barriers = family.iter().filter_map(|(&other_lane, head)| {
             if other_lane.origin.incarnation < lane.origin.incarnation {
@@ -144,7 +151,7 @@ impl LaneMerge {
     /// Returns whether the lane's held-back batch must still wait, in which case reading the lane is pointless.
     pub fn must_wait(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
         let Some(head) = self.head(lane).filter(|head| head.is_held_back) else { return false };
-        self.barrier(lane, unread).is_some_and(|barrier| (head.hlc, lane.partition) >= barrier)
+        self.delivery_barrier(lane, unread).is_some_and(|barrier| (head.hlc, lane.partition) >= barrier)
     }
 
     /// Returns how many of `batches` can be delivered now, and holds back the rest. `max_bytes` limits the total but
@@ -159,19 +166,19 @@ impl LaneMerge {
         if let Some(first) = batches.iter().find(|batch| batch.event_count > 0) {
             self.record_batch(lane, Hlc(first.hlc));
         }
-        let barrier = self.barrier(lane, unread);
+        let barrier = self.delivery_barrier(lane, unread);
         let (mut released_count, mut bytes) = (0, 0);
         for batch in batches {
             bytes += batch.batch.len();
             let is_before_barrier = barrier.is_none_or(|barrier| (Hlc(batch.hlc), lane.partition) < barrier);
-            // A batch without events only reports a gap.
+            // Never hold back a batch without events, because such a batch only reports a gap.
             if batch.event_count > 0 && (!is_before_barrier || (released_count > 0 && bytes > max_bytes)) {
                 break;
             }
             released_count += 1;
         }
-        let key = self.family_key(lane);
-        if let Some(head) = self.families.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
+        let key = self.lane_family_key(lane);
+        if let Some(head) = self.lane_families.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
             let hlc =
                 batches.get(released_count).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
             *head = LaneHead { hlc: head.hlc.max(hlc), is_held_back: released_count < batches.len() };
@@ -179,17 +186,18 @@ impl LaneMerge {
         released_count
     }
 
-    /// Returns the held-back lane that is delivered next among the lanes that may share keys with `lane`.
-    pub fn first_held_back(&self, lane: Lane) -> Option<Lane> {
-        let held_back =
-            self.families.get(&self.family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
+    /// Among the lanes that may share keys with `lane` and whose delivery is held back to preserve key order, returns
+    /// the lane to deliver first.
+    pub fn first_held_back_lane(&self, lane: Lane) -> Option<Lane> {
+        let held_back_lanes =
+            self.lane_families.get(&self.lane_family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
         let earliest_held_back =
-            held_back.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
+            held_back_lanes.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
         earliest_held_back.map(|(lane, _)| *lane)
     }
 
     pub fn held_back_lanes(&self) -> impl Iterator<Item = Lane> + '_ {
-        self.families.values().flatten().filter(|(_, head)| head.is_held_back).map(|(lane, _)| *lane)
+        self.lane_families.values().flatten().filter(|(_, head)| head.is_held_back).map(|(lane, _)| *lane)
     }
 }
 

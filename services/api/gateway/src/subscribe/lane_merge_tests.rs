@@ -14,7 +14,7 @@ fn lane(origin: Origin, partition: u32) -> Lane {
     Lane { stream: STREAM, partition: Partition(partition), origin }
 }
 
-fn merge(origins: &[Origin], partitions: u32, grown_from: &[u32]) -> LaneMerge {
+fn new_lane_merge(origins: &[Origin], partitions: u32, grown_from: &[u32]) -> LaneMerge {
     let mut merge = LaneMerge::default();
     merge.update_lanes(STREAM, origins, partitions, grown_from);
     merge
@@ -35,63 +35,64 @@ fn batches(times: &[u64]) -> Vec<LaneBatch> {
     times.iter().map(batch).collect()
 }
 
-/// Offers batches of a lane while the lanes `unread` have undelivered events.
-fn release(merge: &mut LaneMerge, lane: Lane, times: &[u64], unread: &[Lane]) -> usize {
+/// Offers the merge one batch of `lane` per entry in `times`, while the lanes in `unread` still have undelivered
+/// events. Returns the number of batches that the merge releases.
+fn release_batches(merge: &mut LaneMerge, lane: Lane, times: &[u64], unread: &[Lane]) -> usize {
     merge.release(lane, &batches(times), usize::MAX, |other| unread.contains(&other).then_some(Hlc::ZERO))
 }
 
 #[test]
 fn ignores_stream_without_partition_increase() {
-    let mut merge = merge(&[US, EU], 4, &[]);
-    assert!(merge.families.is_empty());
-    assert_eq!(release(&mut merge, lane(US, 0), &[5], &[lane(US, 1), lane(EU, 0)]), 1);
+    let mut merge = new_lane_merge(&[US, EU], 4, &[]);
+    assert!(merge.lane_families.is_empty());
+    assert_eq!(release_batches(&mut merge, lane(US, 0), &[5], &[lane(US, 1), lane(EU, 0)]), 1);
 }
 
 #[test]
-fn merges_original_partitions_too() {
-    let (mut merge, a, b) = (merge(&[US], 3, &[2]), lane(US, 0), lane(US, 1));
-    assert_eq!(release(&mut merge, a, &[1, 3, 4], &[b]), 0, "the other lane was not read yet");
-    assert_eq!(release(&mut merge, b, &[2, 3], &[a]), 0);
-    assert_eq!(merge.first_held_back(b), Some(a));
+fn also_merges_partitions_that_predate_the_increase() {
+    let (mut merge, a, b) = (new_lane_merge(&[US], 3, &[2]), lane(US, 0), lane(US, 1));
+    assert_eq!(release_batches(&mut merge, a, &[1, 3, 4], &[b]), 0, "the other lane was not read yet");
+    assert_eq!(release_batches(&mut merge, b, &[2, 3], &[a]), 0);
+    assert_eq!(merge.first_held_back_lane(b), Some(a));
     assert!(merge.must_wait(b, |other| (other == a).then_some(Hlc::ZERO)));
-    assert_eq!(release(&mut merge, a, &[1, 3, 4], &[b]), 1);
-    assert_eq!(release(&mut merge, b, &[2, 3], &[a]), 1);
-    assert_eq!(release(&mut merge, a, &[3, 4], &[b]), 1, "the lower partition wins a tie");
-    assert_eq!(release(&mut merge, b, &[3], &[a]), 1);
-    assert_eq!(release(&mut merge, a, &[4], &[]), 1, "an idle lane holds nothing back");
+    assert_eq!(release_batches(&mut merge, a, &[1, 3, 4], &[b]), 1);
+    assert_eq!(release_batches(&mut merge, b, &[2, 3], &[a]), 1);
+    assert_eq!(release_batches(&mut merge, a, &[3, 4], &[b]), 1, "the lower partition wins a tie");
+    assert_eq!(release_batches(&mut merge, b, &[3], &[a]), 1);
+    assert_eq!(release_batches(&mut merge, a, &[4], &[]), 1, "an idle lane holds nothing back");
     assert_eq!(merge.held_back_lanes().count(), 0);
 }
 
 #[test]
 fn waits_only_for_lanes_that_share_keys() {
-    let mut merge = merge(&[US, EU], 4, &[2]);
-    assert_eq!(release(&mut merge, lane(US, 2), &[5], &[lane(US, 1), lane(US, 3), lane(EU, 0)]), 1);
-    assert_eq!(release(&mut merge, lane(US, 2), &[6], &[lane(US, 0)]), 0);
+    let mut merge = new_lane_merge(&[US, EU], 4, &[2]);
+    assert_eq!(release_batches(&mut merge, lane(US, 2), &[5], &[lane(US, 1), lane(US, 3), lane(EU, 0)]), 1);
+    assert_eq!(release_batches(&mut merge, lane(US, 2), &[6], &[lane(US, 0)]), 0);
 }
 
 #[test]
 fn delivers_older_incarnation_first_regardless_of_hlc() {
     let (mut merge, old_lane, restored_lane) =
-        (merge(&[US, RESTORED_US], 2, &[]), lane(US, 0), lane(RESTORED_US, 0));
-    assert_eq!(release(&mut merge, old_lane, &[9], &[restored_lane]), 1);
-    assert_eq!(release(&mut merge, restored_lane, &[1], &[old_lane]), 0);
-    assert_eq!(release(&mut merge, restored_lane, &[1], &[lane(US, 1)]), 1);
+        (new_lane_merge(&[US, RESTORED_US], 2, &[]), lane(US, 0), lane(RESTORED_US, 0));
+    assert_eq!(release_batches(&mut merge, old_lane, &[9], &[restored_lane]), 1);
+    assert_eq!(release_batches(&mut merge, restored_lane, &[1], &[old_lane]), 0);
+    assert_eq!(release_batches(&mut merge, restored_lane, &[1], &[lane(US, 1)]), 1);
 }
 
 #[test]
 fn merging_stops_after_staleness_period_and_resumes_on_next_increase() {
-    let (mut merge, old_lane, added_lane) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
-    let after_staleness_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
-    assert_eq!(release(&mut merge, added_lane, &[5, after_staleness_ms + 9], &[old_lane]), 0);
-    assert_eq!(release(&mut merge, old_lane, &[1, after_staleness_ms], &[added_lane]), 1);
-    assert_eq!(release(&mut merge, added_lane, &[5, after_staleness_ms + 9], &[old_lane]), 2);
+    let (mut merge, old_lane, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
+    let after_staleness_ms = 2 * MAX_PUBLISHER_METADATA_AGE_MS;
+    assert_eq!(release_batches(&mut merge, added_lane, &[5, after_staleness_ms + 9], &[old_lane]), 0);
+    assert_eq!(release_batches(&mut merge, old_lane, &[1, after_staleness_ms], &[added_lane]), 1);
+    assert_eq!(release_batches(&mut merge, added_lane, &[5, after_staleness_ms + 9], &[old_lane]), 2);
     merge.update_lanes(STREAM, &[US], 3, &[1, 2]);
-    assert_eq!(release(&mut merge, added_lane, &[after_staleness_ms + 10], &[old_lane]), 0);
+    assert_eq!(release_batches(&mut merge, added_lane, &[after_staleness_ms + 10], &[old_lane]), 0);
 }
 
 #[test]
 fn open_transaction_holds_back_only_later_batches() {
-    let (mut merge, old_lane, added_lane) = (merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
+    let (mut merge, old_lane, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
     assert_eq!(
         merge.release(added_lane, &batches(&[1, 9]), usize::MAX, |other| (other == old_lane)
             .then_some(hlc_at(5))),
@@ -101,8 +102,8 @@ fn open_transaction_holds_back_only_later_batches() {
 
 #[test]
 fn waits_for_mirrored_lane_until_confirmed_past_staleness_period() {
-    let (mut merge, added_lane) = (merge(&[US], 2, &[1]), lane(US, 1));
-    let after_staleness_ms = 2 * MAX_PUBLISHER_STALENESS_MS;
+    let (mut merge, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 1));
+    let after_staleness_ms = 2 * MAX_PUBLISHER_METADATA_AGE_MS;
     let mut release_batches = |times: &[u64], confirmed| {
         merge.release(added_lane, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
     };
@@ -114,7 +115,7 @@ fn waits_for_mirrored_lane_until_confirmed_past_staleness_period() {
 
 #[test]
 fn releases_gaps_and_first_batch_despite_byte_limit() {
-    let (mut merge, added_lane) = (merge(&[US], 2, &[1]), lane(US, 1));
+    let (mut merge, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 1));
     assert_eq!(merge.release(added_lane, &[LaneBatch::gap_before(Offset(7))], 0, |_| Some(Hlc::ZERO)), 1);
     assert_eq!(merge.release(added_lane, &batches(&[1, 2]), 0, |_| None), 1);
     assert!(merge.held_back_hlc(added_lane).is_some() && !merge.must_wait(added_lane, |_| None));

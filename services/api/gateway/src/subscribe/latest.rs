@@ -15,36 +15,43 @@ use crate::gateway::Gateway;
 /// # Errors
 /// NOT_LEADER if a shard has no leader confirmed by a majority. SHARD_UNREACHABLE if no replica is reachable.
 pub async fn latest_cursor(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
-    Ok(latest_with_open_transactions(gateway, row).await?.0)
+    Ok(latest_cursor_and_transactions(gateway, row).await?.0)
 }
 
 /// Like [`latest_cursor`], but also returns the offsets at which open transactions block readers.
 ///
 /// # Errors
 /// Same as [`latest_cursor`].
-pub(crate) async fn latest_with_open_transactions(
+pub(crate) async fn latest_cursor_and_transactions(
     gateway: &Gateway,
-    row: &StreamRow,
+    stream_row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
     let local_origin = gateway.host().local_origin();
-    // Query every shard of this region, because other nodes may know of added partitions that this node does not.
-    let state = gateway.catalog().state();
-    let current_shards =
-        state.region(local_origin.region).into_iter().flat_map(|region| region.shards_of(local_origin));
+    // Query every shard of this region, not only the stream's known shards, because the stream may have gained
+    // partitions that this node does not know of yet.
+    let catalog_state = gateway.catalog().state();
+    let current_shards = catalog_state
+        .region(local_origin.region)
+        .into_iter()
+        .flat_map(|region| region.shards_of(local_origin));
     let (local_shards, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
         .reads()
-        .shards_of_stream(row)
+        .shards_of_stream(stream_row)
         .into_iter()
         .partition(|shard| shard.origin.region == local_origin.region);
     let confirmed_extents =
-        gateway.reads().confirmed_extents(row.id, current_shards.chain(local_shards).collect());
+        gateway.reads().confirmed_extents(stream_row.id, current_shards.chain(local_shards).collect());
     let (confirmed_extents, mirrored) =
-        tokio::try_join!(confirmed_extents, gateway.reads().extents(row.id, mirrored, None))?;
-    let (mut cursor, mut open_transactions) = (Cursor::start(row.id), Vec::new());
+        tokio::try_join!(confirmed_extents, gateway.reads().extents(stream_row.id, mirrored, None))?;
+    let (mut cursor, mut open_transactions) = (Cursor::start(stream_row.id), Vec::new());
     for extent in confirmed_extents.into_iter().chain(mirrored) {
         cursor.set(extent.lane.origin, extent.lane.partition, extent.end_offset);
-        open_transactions
-            .extend(gateway.reads().blocked_at(&extent).map(|blocked_offset| (extent.lane, blocked_offset)));
+        open_transactions.extend(
+            gateway
+                .reads()
+                .transaction_blocking_offset(&extent)
+                .map(|blocked_offset| (extent.lane, blocked_offset)),
+        );
     }
     Ok((cursor, open_transactions))
 }

@@ -1,5 +1,5 @@
-//! Subscriptions, which deliver all lanes of a stream at the reader's pace from any node of this region, or failing
-//! that from another region.
+//! Subscriptions, which deliver all lanes of a stream at the reader's pace. Events are read from any node of this
+//! region or, if no node here has them, from another region.
 //!
 //! Batches or events are sent in order, with cursors to resume from. A subscription never skips an offset and never
 //! moves a cursor past what it has sent.

@@ -1,11 +1,12 @@
 //! Selects the events for a reader that wants only the latest event of each key. Performs no I/O.
 //!
-//! The reader's unread events are indexed first, then read again and filtered, together with all new ones. An event is
-//! never delivered after a newer event with the same key. A reader that applies events in order therefore ends with the
-//! latest value of each key, however late lanes arrive.
+//! The reader's unread events are indexed first. They are then read again and filtered, as are all events published
+//! later. An event is never delivered after a newer event with the same key. A reader that applies events in order
+//! therefore ends with the latest value of each key, even if a lane's events arrive late.
 //!
-//! A resuming reader may already have a newer event for the key of a late one. So the events it has read are indexed
-//! too, back to the time of the late event, which is usually a few seconds.
+//! A resuming reader may already have received a newer event with the same key as a late event. The events that the
+//! reader has already read are therefore indexed too, back to the time of the late event, which is usually a few
+//! seconds earlier.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,13 +22,13 @@ use v1::subscribe_start::From;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
-/// Memory per key: a 16-byte hash and a 24-byte position, in a tree whose nodes are two thirds full.
-const BYTES_PER_KEY: u64 = 80;
+/// Estimated memory per key in the index, which stores a 16-byte hash and a 24-byte position in a partly filled tree.
+const MEMORY_BYTES_PER_KEY: u64 = 80;
 /// Minimum and maximum size of one memory reservation for the key index. Reservations start small and double, so that
 /// many readers of small streams use little memory.
-const RESERVATION_STEP_BYTES: (u64, u64) = (16 << 10, 1 << 20);
-/// When an event arrives late, already read events are indexed at least this far back before it, because the next event
-/// is likely to be late too.
+const RESERVATION_STEP_BYTES_RANGE: (u64, u64) = (16 << 10, 1 << 20);
+/// When an event arrives late, the key index is extended back to at least this long before that event, because the next
+/// event is likely to be late too.
 const MIN_LOOKBACK: Duration = Duration::from_secs(10);
 
 /// When and where an event was stored. Greater means newer. Ordered by HLC, with ties broken by origin, partition and
@@ -52,11 +53,12 @@ impl EventPosition {
 pub(crate) struct NewestByKey {
     /// The newest position of each event key, by the key's 128-bit hash, which is long enough to stand in for the key.
     newest_positions: BTreeMap<u128, EventPosition>,
-    /// Randomly seeded, so that a publisher cannot craft colliding keys.
+    /// The hashers for event keys. Randomly seeded, so that a publisher cannot craft colliding keys.
     hashers: [RandomState; 2],
     /// Whether the reader starts with no state, so that existing tombstones have nothing to delete.
     starts_empty: bool,
-    /// Events before the start cursor are indexed if they were stored at or after this HLC. `None` if none are indexed.
+    /// The earliest HLC for which events before the start cursor are included in this key index. `None` if no event
+    /// before the start cursor is included.
     indexed_since: Option<Hlc>,
     budget: Arc<ByteBudget>,
     /// The permits that cover `reserved_bytes`.
@@ -104,8 +106,8 @@ impl NewestByKey {
         }
     }
 
-    /// Returns the HLC back to which already read events must be indexed before an event at `hlc` can be evaluated, or
-    /// `None` if enough are indexed.
+    /// Deciding whether an event at `hlc` is the newest for its key needs an index of the events that were already
+    /// read. Returns the HLC back to which that index must be extended, or `None` if it already covers `hlc`.
     pub fn required_lookback(&self, hlc: Hlc) -> Option<Hlc> {
         if self.indexed_since.is_some_and(|since| since <= hlc) {
             return None;
@@ -116,7 +118,7 @@ impl NewestByKey {
         Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(lookback_ms))))
     }
 
-    /// Records that already read events are indexed back to `since`.
+    /// Records that the key index now covers the events before the start cursor that were stored at or after `since`.
     pub fn set_indexed_since(&mut self, since: Hlc) {
         self.indexed_since = Some(since);
     }
@@ -126,7 +128,7 @@ impl NewestByKey {
     /// # Errors
     /// Fails if the batch is damaged or there are too many keys.
     pub fn index_batch(&mut self, lane: Lane, batch: LaneBatch) -> Result<(), ApiError> {
-        let records = decode(batch.batch, &Limits::STORED);
+        let records = decode(batch.batch, &Limits::FOR_STORED_BATCHES);
         for record in records.map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))? {
             if let Some(key) = &record.event.key {
                 self.compare_and_record(key, EventPosition::new(batch.hlc, lane, record.offset))?;
@@ -135,21 +137,24 @@ impl NewestByKey {
         Ok(())
     }
 
-    /// Returns whether the reader should receive this event.
+    /// Returns whether the reader should receive this event. An event is withheld if, for example, a newer event with
+    /// the same key is known.
     ///
     /// # Errors
-    /// Fails if there are too many keys.
+    /// Fails if the subscription tracks too many keys.
     pub fn should_deliver(&mut self, event: &Event, position: EventPosition) -> Result<bool, ApiError> {
         let Some(key) = &event.key else { return Ok(true) };
         Ok(match self.compare_and_record(key, position)? {
             Ordering::Less => false,
-            // The event was already stored when the subscription started.
+            // The event was already indexed as its key's newest. Deliver it, unless it is a tombstone and the reader
+            // started with no state to delete.
             Ordering::Equal => event.value.is_some() || !self.starts_empty,
             Ordering::Greater => true,
         })
     }
 
-    /// Compares an event with the newest known event of its key, and records it if it is newer.
+    /// Compares the event at `position` with the newest known event of `key`, and records the position if the event is
+    /// newer. Returns `Greater` for a newer event or a new key.
     fn compare_and_record(&mut self, key: &[u8], position: EventPosition) -> Result<Ordering, ApiError> {
         let [high, low] = self.hashers.each_ref().map(|hasher| u128::from(hasher.hash_one(key)));
         let key = high << 64 | low;
@@ -163,25 +168,27 @@ impl NewestByKey {
         Ok(Ordering::Greater)
     }
 
-    /// Reserves more memory if another key would not fit.
+    /// Ensures that enough memory is reserved to track one more key, taking more from the budget if needed.
     fn reserve_key_memory(&mut self) -> Result<(), ApiError> {
         let key_count = self.newest_positions.len() as u64;
-        if (key_count + 1) * BYTES_PER_KEY <= self.reserved_bytes {
+        if (key_count + 1) * MEMORY_BYTES_PER_KEY <= self.reserved_bytes {
             return Ok(());
         }
-        let step_bytes = self.reserved_bytes.clamp(RESERVATION_STEP_BYTES.0, RESERVATION_STEP_BYTES.1);
-        if let Some(permit) = self.budget.try_acquire(step_bytes) {
-            self.reserved_bytes += step_bytes;
+        let reservation_step_bytes =
+            self.reserved_bytes.clamp(RESERVATION_STEP_BYTES_RANGE.0, RESERVATION_STEP_BYTES_RANGE.1);
+        if let Some(permit) = self.budget.try_acquire(reservation_step_bytes) {
+            self.reserved_bytes += reservation_step_bytes;
             self.permits.push(permit);
             return Ok(());
         }
-        let limit_bytes = self.budget.capacity();
+        let limit_bytes = self.budget.capacity_bytes();
         let message = format!(
-            "not enough memory for latest_by_key: this reader tracks {key_count} keys at {BYTES_PER_KEY} bytes \
+            "not enough memory for latest_by_key: this reader tracks {key_count} keys at {MEMORY_BYTES_PER_KEY} bytes \
              each, and the limit for all readers on this node is {limit_bytes} bytes. Raise \
              limits.latest_by_key_bytes, or read without latest_by_key"
         );
-        // Not OVERLOADED, because a retry would read all events again and would most likely fail too.
+        // Return INVALID_ARGUMENT instead of the retryable OVERLOADED, because a retry would read all events again and
+        // would most likely fail too.
         Err(ApiError::new(Reason::InvalidArgument, message).with("limit_bytes", limit_bytes))
     }
 }

@@ -22,7 +22,7 @@ impl LaneLog {
         let (mut batches, mut event_count) = (Vec::new(), Vec::new());
         let mut time_step = rng.random_range(0..20);
         for _ in 0..rng.random_range(0..8) {
-            // Use coarse steps, so that lanes often write at the same time.
+            // Advance time in a few coarse steps, so that batches of different lanes often get the same HLC.
             time_step += rng.random_range(1..5);
             let hlc = Hlc::at(Timestamp(time_step * 4_000)).0;
             let base_offset = Offset(event_count.len() as u64);
@@ -64,11 +64,11 @@ fn final_state(logs: &[LaneLog]) -> BTreeMap<Bytes, Bytes> {
     let mut all_events: Vec<_> = logs.iter().flat_map(|log| &log.events).collect();
     all_events.sort_by_key(|(position, _)| *position);
     let mut key_values = BTreeMap::new();
-    all_events.into_iter().for_each(|(_, event)| apply(event, &mut key_values));
+    all_events.into_iter().for_each(|(_, event)| apply_event(event, &mut key_values));
     key_values
 }
 
-fn apply(event: &Event, key_values: &mut BTreeMap<Bytes, Bytes>) {
+fn apply_event(event: &Event, key_values: &mut BTreeMap<Bytes, Bytes>) {
     match (&event.key, &event.value) {
         (Some(key), Some(value)) => drop(key_values.insert(key.clone(), value.clone())),
         (Some(key), None) => drop(key_values.remove(key)),
@@ -81,25 +81,31 @@ fn applying_delivered_events_yields_final_state() {
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
         let logs = random_stream(&mut rng);
-        let (mut key_values, mut read, mut starts_empty) = (BTreeMap::new(), vec![0; logs.len()], true);
-        let unfinished_logs = |read: &[usize]| -> Vec<usize> {
-            (0..logs.len()).filter(|log| read[*log] < logs[*log].events.len()).collect()
+        let (mut key_values, mut read_offset, mut starts_empty) =
+            (BTreeMap::new(), vec![0; logs.len()], true);
+        let find_unfinished_logs = |read_offset: &[usize]| -> Vec<usize> {
+            (0..logs.len()).filter(|log| read_offset[*log] < logs[*log].events.len()).collect()
         };
-        while !unfinished_logs(&read).is_empty() {
-            // Each iteration resumes the reader in a region that has at least the events it has already read. Those
-            // events are indexed only when a late event requires it.
-            let mut newest = NewestByKey::new(starts_empty, ByteBudget::new(1 << 20));
+        while !find_unfinished_logs(&read_offset).is_empty() {
+            // Each iteration resumes the reader in a region that stores at least the events that the reader has
+            // already read. The keys of those events are added to `NewestByKey` only when it needs them to judge an
+            // event that arrives late.
+            let mut newest_position = NewestByKey::new(starts_empty, ByteBudget::new(1 << 20));
             let mut expected_newest: BTreeMap<Bytes, EventPosition> = BTreeMap::new();
             let (mut stored_counts, mut already_read) = (Vec::new(), Vec::new());
-            for (log, read) in logs.iter().zip(&read) {
-                let read = Offset(*read as u64);
+            for (log, read_offset) in logs.iter().zip(&read_offset) {
+                let read_offset = Offset(*read_offset as u64);
                 let fully_read_count =
-                    log.batches.iter().take_while(|batch| batch.next_offset() <= read).count();
+                    log.batches.iter().take_while(|batch| batch.next_offset() <= read_offset).count();
                 let (read_batches, unread_batches) = log.batches.split_at(fully_read_count);
                 already_read.extend(read_batches.iter().map(|batch| (log.lane, batch)));
-                let partly_read = unread_batches.iter().take_while(|batch| batch.base_offset < read).count();
-                let unread_batches = &unread_batches[..rng.random_range(partly_read..=unread_batches.len())];
-                unread_batches.iter().for_each(|batch| newest.index_batch(log.lane, batch.clone()).unwrap());
+                let partly_read_batch_count =
+                    unread_batches.iter().take_while(|batch| batch.base_offset < read_offset).count();
+                let unread_batches =
+                    &unread_batches[..rng.random_range(partly_read_batch_count..=unread_batches.len())];
+                unread_batches
+                    .iter()
+                    .for_each(|batch| newest_position.index_batch(log.lane, batch.clone()).unwrap());
                 stored_counts.push(
                     unread_batches
                         .last()
@@ -110,8 +116,8 @@ fn applying_delivered_events_yields_final_state() {
             let record_newest = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
                                  (position, event): &(EventPosition, Event)| {
                 if let Some(key) = &event.key {
-                    let newest = expected_newest.entry(key.clone()).or_insert(*position);
-                    *newest = (*newest).max(*position);
+                    let newest_position = expected_newest.entry(key.clone()).or_insert(*position);
+                    *newest_position = (*newest_position).max(*position);
                 }
             };
             for (log, stored_counts) in logs.iter().zip(&stored_counts) {
@@ -122,28 +128,29 @@ fn applying_delivered_events_yields_final_state() {
 
             let mut delivered_keys = BTreeSet::new();
             for _ in 0..rng.random_range(1..60) {
-                let unfinished_logs = unfinished_logs(&read);
+                let unfinished_logs = find_unfinished_logs(&read_offset);
                 if unfinished_logs.is_empty() {
                     break;
                 }
                 let log = unfinished_logs[rng.random_range(0..unfinished_logs.len())];
-                let stored = &logs[log].events[read[log]];
-                let was_stored = read[log] < stored_counts[log];
-                read[log] += 1;
-                record_newest(&mut expected_newest, stored);
-                let (position, event) = stored;
-                if let Some(since) = newest.required_lookback(position.hlc) {
+                let stored_event = &logs[log].events[read_offset[log]];
+                let was_stored = read_offset[log] < stored_counts[log];
+                read_offset[log] += 1;
+                record_newest(&mut expected_newest, stored_event);
+                let (position, event) = stored_event;
+                if let Some(since) = newest_position.required_lookback(position.hlc) {
                     let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
-                    lookback_batches
-                        .for_each(|(lane, batch)| newest.index_batch(*lane, (*batch).clone()).unwrap());
-                    newest.set_indexed_since(since);
-                    assert_eq!(newest.required_lookback(position.hlc), None);
+                    lookback_batches.for_each(|(lane, batch)| {
+                        newest_position.index_batch(*lane, (*batch).clone()).unwrap()
+                    });
+                    newest_position.set_indexed_since(since);
+                    assert_eq!(newest_position.required_lookback(position.hlc), None);
                 }
-                let is_delivered = newest.should_deliver(event, *position).unwrap();
+                let is_delivered = newest_position.should_deliver(event, *position).unwrap();
                 let is_latest = event.key.as_ref().is_none_or(|key| expected_newest[key] == *position);
                 let is_old_tombstone =
                     starts_empty && was_stored && event.key.is_some() && event.value.is_none();
-                assert_eq!(is_delivered, is_latest && !is_old_tombstone, "seed {seed}: {stored:?}");
+                assert_eq!(is_delivered, is_latest && !is_old_tombstone, "seed {seed}: {stored_event:?}");
                 if let Some(key) = event.key.as_ref().filter(|_| is_delivered && was_stored) {
                     assert!(
                         delivered_keys.insert(key.clone()),
@@ -151,7 +158,7 @@ fn applying_delivered_events_yields_final_state() {
                     );
                 }
                 if is_delivered {
-                    apply(event, &mut key_values);
+                    apply_event(event, &mut key_values);
                 }
             }
             starts_empty = false;
@@ -165,19 +172,19 @@ fn keys_reserve_and_release_budget() {
     const BUDGET_BYTES: u64 = 64 << 10;
     let budget = ByteBudget::new(BUDGET_BYTES);
     let fill_until_rejected = || {
-        let mut newest = NewestByKey::new(true, budget.clone());
+        let mut newest_by_key = NewestByKey::new(true, budget.clone());
         let rejection = (0_u64..).find_map(|number| {
             let event = Event { key: Some(number.to_be_bytes().to_vec().into()), ..Event::default() };
-            newest.should_deliver(&event, EventPosition::new(1, Lane::default(), Offset(number))).err()
+            newest_by_key.should_deliver(&event, EventPosition::new(1, Lane::default(), Offset(number))).err()
         });
-        (newest, rejection.unwrap())
+        (newest_by_key, rejection.unwrap())
     };
     let (full_index, error) = fill_until_rejected();
     assert_eq!(error.reason, Reason::InvalidArgument);
     assert!(error.message.contains("limits.latest_by_key_bytes"), "{error}");
     assert_eq!(
         (full_index.newest_positions.len() as u64, budget.used_bytes()),
-        (BUDGET_BYTES / BYTES_PER_KEY, BUDGET_BYTES)
+        (BUDGET_BYTES / MEMORY_BYTES_PER_KEY, BUDGET_BYTES)
     );
     assert!(fill_until_rejected().0.newest_positions.is_empty(), "the first has it all");
     drop(full_index);
@@ -188,16 +195,17 @@ fn keys_reserve_and_release_budget() {
 fn rejects_partial_stream_reads() {
     let budget = ByteBudget::new(1 << 20);
     let parse = |start: v1::SubscribeStart| {
-        let newest = NewestByKey::from_request(&v1::SubscribeStart { latest_by_key: true, ..start }, &budget);
-        newest.map(|newest| newest.unwrap().starts_empty).map_err(|error| error.reason)
+        let newest_by_key =
+            NewestByKey::from_request(&v1::SubscribeStart { latest_by_key: true, ..start }, &budget);
+        newest_by_key.map(|newest_by_key| newest_by_key.unwrap().starts_empty).map_err(|error| error.reason)
     };
-    let from = |from| v1::SubscribeStart { from: Some(from), ..Default::default() };
+    let start_from = |from| v1::SubscribeStart { from: Some(from), ..Default::default() };
     assert_eq!(parse(v1::SubscribeStart::default()), Ok(true));
-    assert_eq!(parse(from(From::Earliest(v1::Earliest {}))), Ok(true));
-    assert_eq!(parse(from(From::Cursor(Bytes::new()))), Ok(false));
+    assert_eq!(parse(start_from(From::Earliest(v1::Earliest {}))), Ok(true));
+    assert_eq!(parse(start_from(From::Cursor(Bytes::new()))), Ok(false));
     for start in [
-        from(From::Latest(v1::Latest {})),
-        from(From::TimeMs(1)),
+        start_from(From::Latest(v1::Latest {})),
+        start_from(From::TimeMs(1)),
         v1::SubscribeStart { not_before_ms: Some(1), ..Default::default() },
         v1::SubscribeStart { deleted: true, ..Default::default() },
     ] {

@@ -31,13 +31,13 @@ impl PendingRepairs {
         now.saturating_duration_since(damage.first_seen_at) < REPAIR_TIMEOUT
     }
 
-    /// Forgets a lane's damage after a successful read.
+    /// Stops tracking a lane as damaged. Called after a successful read of the lane.
     pub fn clear(&mut self, lane: Lane) {
         self.0.remove(&lane);
     }
 
     /// Returns whether `lane` has a retry scheduled.
-    pub fn is_waiting(&self, lane: Lane) -> bool {
+    pub fn has_retry_scheduled(&self, lane: Lane) -> bool {
         self.0.get(&lane).is_some_and(|damage| damage.retry_at.is_some())
     }
 
@@ -45,7 +45,7 @@ impl PendingRepairs {
         self.0.values().filter_map(|damage| damage.retry_at).min()
     }
 
-    /// Returns the lanes whose retry is due and marks them as in progress.
+    /// Returns the lanes whose retry is due, and clears their retry times so that each retry is returned only once.
     pub fn take_due(&mut self, now: Instant) -> Vec<Lane> {
         let mut due_lanes = Vec::new();
         for (lane, damage) in &mut self.0 {
@@ -73,11 +73,11 @@ mod tests {
         assert!(repairs.record_damage(lane(1), start));
         let (mut now, mut reads) = (start, 1);
         let gave_up_at = loop {
-            assert!(repairs.is_waiting(lane(1)) && !repairs.is_waiting(lane(2)));
+            assert!(repairs.has_retry_scheduled(lane(1)) && !repairs.has_retry_scheduled(lane(2)));
             assert!(repairs.take_due(now).is_empty(), "it has just been read");
             now = repairs.next_retry_at().expect("a time");
             assert_eq!(repairs.take_due(now), [lane(1)]);
-            assert!(repairs.take_due(now).is_empty() && !repairs.is_waiting(lane(1)), "once");
+            assert!(repairs.take_due(now).is_empty() && !repairs.has_retry_scheduled(lane(1)), "once");
             reads += 1;
             if !repairs.record_damage(lane(1), now) {
                 break now;

@@ -14,10 +14,10 @@ use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, Shard
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::read_source::{ReadSource, choose_source};
 
-/// The part of a read that the reader has not received yet.
+/// The batches of a lane read that the subscriber has not received yet, and any gap before them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct NewBatches {
-    /// Batches in order, and the first offset in each that is new.
+    /// The batches in order, each with the first of its offsets that is new to the reader.
     pub batches: Vec<(LaneBatch, Offset)>,
     /// The range before `batches` whose events are no longer retained.
     pub gap: Option<Gap>,
@@ -39,7 +39,7 @@ pub(crate) struct DueRead {
     pub source: ReadSource,
 }
 
-/// A change of a shard's source.
+/// A change of the replica from which a shard is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SourceChange {
     pub from: ReadSource,
@@ -49,7 +49,8 @@ pub(crate) struct SourceChange {
 /// The read state of one shard.
 #[derive(Debug)]
 struct ShardState {
-    /// The lanes' partitions in ascending order, each with the highest end offset that any replica has reported.
+    /// The partition of each lane in this shard, in ascending order, with the highest end offset that any replica has
+    /// reported for the lane.
     lanes: Vec<(Partition, Offset)>,
     source: ReadSource,
     /// The shard's leader when the source was last chosen.
@@ -58,24 +59,25 @@ struct ShardState {
     excluded_nodes: BTreeSet<NodeId>,
 }
 
-/// The cursor, shard sources and read queue of one subscription.
+/// Tracks what one subscription reads next: its cursor, the source of each shard, and the lanes that may have new
+/// events.
 #[derive(Debug)]
 pub(crate) struct ReadPlan {
     cursor: Cursor,
-    /// Whether lanes absent from the cursor are expected to start at offset 0, so that a later start is a gap.
+    /// Whether a lane that is absent from the cursor is expected to start at offset 0. If so, a lane whose first event
+    /// is at a higher offset has a gap.
     is_from_start: bool,
     /// For each origin, its shard count and the number of partitions being read.
-    origins: BTreeMap<Origin, (u16, u32)>,
+    counts_by_origin: BTreeMap<Origin, (u16, u32)>,
     shards: BTreeMap<ShardId, ShardState>,
     /// Shards whose source has not confirmed yet that it serves them.
     unconfirmed_shards: BTreeSet<ShardId>,
-    /// Queue of lanes that may have new events, without duplicates. A lane is queued only while its shard has a
-    /// confirmed source.
+    /// Queue of lanes that may have new events, without duplicates. Lanes of `unconfirmed_shards` are not queued.
     due_lanes: VecDeque<Lane>,
     queued_lanes: BTreeSet<Lane>,
     /// Lanes whose current source has fewer events than an earlier source had.
     lagging_lanes: BTreeSet<Lane>,
-    /// Lanes whose last read hit an open transaction, with that batch's offset and HLC.
+    /// Lanes whose last read stopped at a batch of an open transaction, with the offset and HLC of that batch.
     blocked_lanes: BTreeMap<Lane, (Offset, Hlc)>,
     /// The partitions to read. Empty means all.
     partition_filter: BTreeSet<Partition>,
@@ -87,7 +89,7 @@ impl ReadPlan {
         Self {
             cursor,
             is_from_start: true,
-            origins: BTreeMap::new(),
+            counts_by_origin: BTreeMap::new(),
             shards: BTreeMap::new(),
             unconfirmed_shards: BTreeSet::new(),
             due_lanes: VecDeque::new(),
@@ -114,13 +116,13 @@ impl ReadPlan {
     }
 
     /// Lets lanes that are absent from the cursor start at any offset without a gap.
-    pub fn allow_any_start(&mut self) {
+    pub fn allow_any_start_offset(&mut self) {
         self.is_from_start = false;
     }
 
     /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
     pub fn add_lanes(&mut self, origin: Origin, shards: u16, partitions: u32) {
-        let (_, followed_partitions) = self.origins.entry(origin).or_insert((shards, 0));
+        let (_, followed_partitions) = self.counts_by_origin.entry(origin).or_insert((shards, 0));
         let added_partitions = *followed_partitions..partitions;
         *followed_partitions = partitions.max(*followed_partitions);
         for partition in added_partitions.map(Partition) {
@@ -152,11 +154,11 @@ impl ReadPlan {
 
     /// Returns the other nodes from which shards are being read.
     pub fn source_nodes(&self) -> BTreeSet<NodeId> {
-        let node = |shard: &ShardState| match shard.source {
+        let peer_of = |shard: &ShardState| match shard.source {
             ReadSource::Peer(node) => Some(node),
             ReadSource::Local | ReadSource::Unavailable => None,
         };
-        self.shards.values().filter_map(node).collect()
+        self.shards.values().filter_map(peer_of).collect()
     }
 
     /// Whether any shard has no replica to read from.
@@ -170,37 +172,38 @@ impl ReadPlan {
 
     /// Returns a lane's shard, or `None` if the plan does not read the lane.
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
-        let (shards, followed_partitions) = self.origins.get(&lane.origin)?;
+        let (shards, followed_partitions) = self.counts_by_origin.get(&lane.origin)?;
         let is_selected = self.partition_filter.is_empty() || self.partition_filter.contains(&lane.partition);
-        let is_followed =
+        let is_lane_in_subscription =
             lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
         let shard_number = shard_of(lane.stream, lane.partition, *shards);
-        is_followed.then_some(ShardId { origin: lane.origin, no: shard_number })
+        is_lane_in_subscription.then_some(ShardId { origin: lane.origin, no: shard_number })
     }
 
-    /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_served`]
+    /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_source_confirmed`]
     /// is called.
     pub fn update_source(&mut self, id: ShardId, replicas: &ReadableReplicas) -> Option<SourceChange> {
         let shard = self.shards.get_mut(&id)?;
         if shard.leader != replicas.leader {
             shard.leader = replicas.leader;
-            // A previously excluded node may serve the shard now that it is the leader.
+            // Stop excluding a node that has become the shard's leader, because the node may now be able to serve the
+            // shard.
             shard.excluded_nodes.retain(|node| Some(*node) != replicas.leader);
         }
-        let to = choose_source(shard.source, replicas, &shard.excluded_nodes);
-        if to == ReadSource::Unavailable {
+        let new_source = choose_source(shard.source, replicas, &shard.excluded_nodes);
+        if new_source == ReadSource::Unavailable {
             // No replica is left to read from, so try all nodes again at the next update.
             shard.excluded_nodes.clear();
         }
-        let from = std::mem::replace(&mut shard.source, to);
-        (from != to).then(|| {
+        let from = std::mem::replace(&mut shard.source, new_source);
+        (from != new_source).then(|| {
             self.stop_reading(id);
-            SourceChange { from, to }
+            SourceChange { from, to: new_source }
         })
     }
 
     /// Records that `source` serves a shard, and queues all of the shard's lanes.
-    pub fn on_served(&mut self, id: ShardId, source: ReadSource) {
+    pub fn on_source_confirmed(&mut self, id: ShardId, source: ReadSource) {
         let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == source) else { return };
         self.unconfirmed_shards.remove(&id);
         let lanes: Vec<Partition> = shard.lanes.iter().map(|(partition, _)| *partition).collect();
@@ -220,7 +223,7 @@ impl ReadPlan {
     }
 
     /// Records that `node` does not serve a shard.
-    pub fn on_not_served(&mut self, id: ShardId, node: NodeId) {
+    pub fn on_shard_not_served(&mut self, id: ShardId, node: NodeId) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         shard.excluded_nodes.insert(node);
         if shard.source == ReadSource::Peer(node) {
@@ -229,21 +232,21 @@ impl ReadPlan {
         }
     }
 
-    /// Abandons an unreachable node as the source of all its shards.
+    /// Stops reading shards from `node`, which has become unreachable.
     pub fn on_node_lost(&mut self, node: NodeId) {
         for id in self.shards() {
             if self.source_of(id) == ReadSource::Peer(node) {
-                self.on_not_served(id, node);
+                self.on_shard_not_served(id, node);
             }
         }
     }
 
     fn stop_reading(&mut self, id: ShardId) {
         self.unconfirmed_shards.insert(id);
-        let (origins, stream) = (&self.origins, self.cursor.stream);
+        let (origins, stream) = (&self.counts_by_origin, self.cursor.stream);
         let is_in_shard = |lane: &Lane| {
-            let shards = origins.get(&lane.origin).map_or(1, |(shards, _)| *shards);
-            lane.origin == id.origin && shard_of(stream, lane.partition, shards) == id.no
+            let shard_count = origins.get(&lane.origin).map_or(1, |(shard_count, _)| *shard_count);
+            lane.origin == id.origin && shard_of(stream, lane.partition, shard_count) == id.no
         };
         self.due_lanes.retain(|lane| !is_in_shard(lane));
         self.queued_lanes.retain(|lane| !is_in_shard(lane));
@@ -260,7 +263,7 @@ impl ReadPlan {
         !self.due_lanes.is_empty()
     }
 
-    pub fn due_count(&self) -> usize {
+    pub fn due_lane_count(&self) -> usize {
         self.due_lanes.len()
     }
 
@@ -278,8 +281,9 @@ impl ReadPlan {
         self.is_from_start || self.cursor.has(lane.origin, lane.partition)
     }
 
-    /// Advances the cursor past a read and returns the new batches. `end` is the lane's end offset at the time of the
-    /// read. A lane with more events moves to the back of the queue.
+    /// Advances the cursor past the `batches` of a read, and returns those with events that the reader has not received
+    /// yet. `end` is the lane's end offset at the time of the read. A lane with more events moves to the back of the
+    /// read queue.
     pub fn apply_read(&mut self, lane: Lane, batches: Vec<LaneBatch>, end: Offset) -> NewBatches {
         let from = self.cursor.next(lane.origin, lane.partition);
         let has_known_start = self.has_known_start(lane);
@@ -289,7 +293,8 @@ impl ReadPlan {
                 continue;
             }
             if batch.base_offset > next && next > from {
-                // The next read starts at this gap and reports it.
+                // Stop at a gap that follows other batches of this read. The next read starts at the gap and reports
+                // it.
                 break;
             }
             if batch.base_offset > next
@@ -320,8 +325,9 @@ impl ReadPlan {
         new_batches
     }
 
-    /// Records whether a read hit an open transaction.
-    pub fn update_blocked(&mut self, lane: Lane, stored: &[LaneBatch]) {
+    /// Marks `lane` as blocked at the first batch in `stored` that belongs to an open transaction, or unblocks the lane
+    /// if there is no such batch.
+    pub fn update_blocking_transaction(&mut self, lane: Lane, stored: &[LaneBatch]) {
         match stored.iter().find(|batch| batch.transaction_status == TransactionStatus::Open) {
             Some(open_batch) => {
                 self.blocked_lanes.insert(lane, (open_batch.base_offset, Hlc(open_batch.hlc)))
@@ -330,7 +336,8 @@ impl ReadPlan {
         };
     }
 
-    /// The lanes in which the reader waits for an open transaction, with the offset and the time of that batch.
+    /// Returns the lanes in which the reader waits for an open transaction, each with the offset and HLC of the batch
+    /// that blocks the lane.
     pub fn blocked_lanes(&self) -> impl Iterator<Item = (Lane, Offset, Hlc)> + '_ {
         self.blocked_lanes.iter().map(|(lane, (offset, hlc))| (*lane, *offset, *hlc))
     }
@@ -340,7 +347,8 @@ impl ReadPlan {
         self.blocked_lanes.get(&lane).map(|(_, hlc)| *hlc)
     }
 
-    /// Whether a lane is read, and its shard's source has confirmed that it serves it.
+    /// Returns whether the subscription reads `lane`, and the source of the lane's shard has confirmed that it serves
+    /// that shard.
     pub fn is_served(&self, lane: Lane) -> bool {
         self.shard(lane).is_some_and(|shard| !self.unconfirmed_shards.contains(&shard))
     }
@@ -353,7 +361,7 @@ impl ReadPlan {
     }
 
     /// Records that the lane's next batch cannot be read now, so the reader has not caught up.
-    pub fn mark_behind(&mut self, lane: Lane) {
+    pub fn mark_lane_lagging(&mut self, lane: Lane) {
         self.lagging_lanes.insert(lane);
     }
 

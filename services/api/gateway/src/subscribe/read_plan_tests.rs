@@ -10,7 +10,7 @@ use super::*;
 
 const STREAM: StreamId = StreamId(7);
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
-const SHARDS: u16 = 4;
+const SHARD_COUNT: u16 = 4;
 const NODE_A: NodeId = NodeId(1);
 const NODE_B: NodeId = NodeId(2);
 const NODE_C: NodeId = NodeId(3);
@@ -20,12 +20,12 @@ fn lane(partition: u32) -> Lane {
 }
 
 fn shard(partition: u32) -> ShardId {
-    ShardId { origin: ORIGIN, no: shard_of(STREAM, Partition(partition), SHARDS) }
+    ShardId { origin: ORIGIN, no: shard_of(STREAM, Partition(partition), SHARD_COUNT) }
 }
 
-fn plan(partitions: u32) -> ReadPlan {
+fn plan_with_partitions(partitions: u32) -> ReadPlan {
     let mut plan = ReadPlan::new(Cursor::start(STREAM));
-    plan.add_lanes(ORIGIN, SHARDS, partitions);
+    plan.add_lanes(ORIGIN, SHARD_COUNT, partitions);
     plan
 }
 
@@ -38,7 +38,7 @@ fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> ReadableReplica
     }
 }
 
-fn local_replica() -> ReadableReplicas {
+fn replicas_including_local() -> ReadableReplicas {
     ReadableReplicas { is_locally_readable: true, ..remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]) }
 }
 
@@ -58,50 +58,56 @@ fn first_offsets(new_batches: &NewBatches) -> Vec<u64> {
 
 #[test]
 fn prefers_local_then_leader_then_current_source() {
-    let excluded = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
+    let node_set = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
     let all_replicas = remote_replicas(Some(NODE_B), &[NODE_A, NODE_B, NODE_C]);
-    assert_eq!(choose_source(ReadSource::Peer(NODE_A), &local_replica(), &excluded(&[])), ReadSource::Local);
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_A), &all_replicas, &excluded(&[])),
+        choose_source(ReadSource::Peer(NODE_A), &replicas_including_local(), &node_set(&[])),
+        ReadSource::Local
+    );
+    assert_eq!(
+        choose_source(ReadSource::Peer(NODE_A), &all_replicas, &node_set(&[])),
         ReadSource::Peer(NODE_B)
     );
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_C), &all_replicas, &excluded(&[NODE_B])),
+        choose_source(ReadSource::Peer(NODE_C), &all_replicas, &node_set(&[NODE_B])),
         ReadSource::Peer(NODE_C)
     );
     assert_eq!(
-        choose_source(ReadSource::Unavailable, &all_replicas, &excluded(&[NODE_B])),
+        choose_source(ReadSource::Unavailable, &all_replicas, &node_set(&[NODE_B])),
         ReadSource::Peer(NODE_A)
     );
     assert_eq!(
-        choose_source(ReadSource::Unavailable, &all_replicas, &excluded(&[NODE_A, NODE_B])),
+        choose_source(ReadSource::Unavailable, &all_replicas, &node_set(&[NODE_A, NODE_B])),
         ReadSource::Peer(NODE_C)
     );
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_A), &remote_replicas(None, &[NODE_B]), &excluded(&[])),
+        choose_source(ReadSource::Peer(NODE_A), &remote_replicas(None, &[NODE_B]), &node_set(&[])),
         ReadSource::Peer(NODE_B),
         "it has left"
     );
     assert_eq!(
-        choose_source(ReadSource::Local, &ReadableReplicas::default(), &excluded(&[])),
+        choose_source(ReadSource::Local, &ReadableReplicas::default(), &node_set(&[])),
         ReadSource::Unavailable
     );
 }
 
 #[test]
 fn waits_for_source_to_confirm_before_reading() {
-    let mut plan = plan(1);
+    let mut plan = plan_with_partitions(1);
     assert!(!plan.has_due_lanes() && !plan.has_caught_up() && plan.needs_source());
     let change = plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]));
     assert_eq!(change, Some(SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(NODE_A) }));
     assert!(!plan.has_due_lanes() && !plan.has_caught_up() && !plan.needs_source());
     plan.on_append(lane(0), ReadSource::Peer(NODE_A));
-    plan.on_served(shard(0), ReadSource::Peer(NODE_B));
+    plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_B));
     assert!(!plan.has_due_lanes(), "another replica has been queried");
-    plan.on_served(shard(0), ReadSource::Peer(NODE_A));
+    plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_A));
     assert!(!plan.has_caught_up());
-    let due = plan.next_read().unwrap();
-    assert_eq!((due.lane, due.from_offset, due.source), (lane(0), Offset(0), ReadSource::Peer(NODE_A)));
+    let due_read = plan.next_read().unwrap();
+    assert_eq!(
+        (due_read.lane, due_read.from_offset, due_read.source),
+        (lane(0), Offset(0), ReadSource::Peer(NODE_A))
+    );
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 3)], Offset(5))), [0]);
     assert!(plan.has_due_lanes(), "there is more");
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(3));
@@ -111,10 +117,10 @@ fn waits_for_source_to_confirm_before_reading() {
 
 #[test]
 fn failover_drops_duplicates_and_waits_for_lagging_replica() {
-    let mut plan = plan(1);
+    let mut plan = plan_with_partitions(1);
     let holders = remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]);
     let _ = plan.update_source(shard(0), &holders);
-    plan.on_served(shard(0), ReadSource::Peer(NODE_A));
+    plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_A));
     let _ = plan.next_read().unwrap();
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 4), batch(4, 4)], Offset(8))), [0, 4]);
     assert!(plan.has_caught_up());
@@ -127,7 +133,7 @@ fn failover_drops_duplicates_and_waits_for_lagging_replica() {
         SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(NODE_B) },
         "a lost node is tried last"
     );
-    plan.on_served(shard(0), ReadSource::Peer(NODE_B));
+    plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_B));
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
     // The new source has fewer events than were delivered, so the reader has not caught up.
     assert_eq!(plan.apply_read(lane(0), vec![], Offset(6)), NewBatches::default());
@@ -142,9 +148,9 @@ fn failover_drops_duplicates_and_waits_for_lagging_replica() {
 
 #[test]
 fn reports_missing_offsets_as_gaps() {
-    let mut plan = plan(1);
-    let _ = plan.update_source(shard(0), &local_replica());
-    plan.on_served(shard(0), ReadSource::Local);
+    let mut plan = plan_with_partitions(1);
+    let _ = plan.update_source(shard(0), &replicas_including_local());
+    plan.on_source_confirmed(shard(0), ReadSource::Local);
     let _ = plan.next_read();
     let expected_gap = |at, next| Some(Gap { first_offset: Offset(at), next_offset: Offset(next) });
     // Batches after a second gap wait for the next read, so that gaps are reported in order.
@@ -154,7 +160,7 @@ fn reports_missing_offsets_as_gaps() {
     let new_batches = plan.apply_read(lane(0), vec![batch(15, 1)], Offset(16));
     assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![15], expected_gap(12, 15)));
     assert!(plan.has_caught_up());
-    // No events are retained up to the end of the lane.
+    // All remaining events of the lane have been deleted, so the gap extends to the lane's end.
     let new_batches = plan.apply_read(lane(0), vec![LaneBatch::gap_before(Offset(20))], Offset(20));
     assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![], expected_gap(16, 20)));
     assert_eq!(plan.cursor().next(ORIGIN, Partition(0)), Offset(20));
@@ -163,23 +169,24 @@ fn reports_missing_offsets_as_gaps() {
 
 #[test]
 fn unreadable_lane_is_retried_and_not_caught_up() {
-    let mut plan = plan(1);
-    let _ = plan.update_source(shard(0), &local_replica());
-    plan.on_served(shard(0), ReadSource::Local);
+    let mut plan = plan_with_partitions(1);
+    let _ = plan.update_source(shard(0), &replicas_including_local());
+    plan.on_source_confirmed(shard(0), ReadSource::Local);
     assert!(plan.next_read().is_some());
-    plan.mark_behind(lane(0));
+    plan.mark_lane_lagging(lane(0));
     assert!(!plan.has_due_lanes() && !plan.has_caught_up());
     plan.requeue(lane(0));
     assert_eq!(
         plan.next_read().map(|due| (due.from_offset, due.source)),
         Some((Offset(0), ReadSource::Local))
     );
-    plan.mark_behind(lane(0));
-    // The source changes in the meantime. The lane is read once the new source confirms.
+    plan.mark_lane_lagging(lane(0));
+    // Meanwhile, the shard's read source changes to `NODE_B`. The lane is not read until `NODE_B` confirms that it
+    // serves the shard.
     let _ = plan.update_source(shard(0), &remote_replicas(Some(NODE_B), &[NODE_B]));
     plan.requeue(lane(0));
     assert!(!plan.has_due_lanes());
-    plan.on_served(shard(0), ReadSource::Peer(NODE_B));
+    plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_B));
     assert_eq!(plan.next_read().map(|due| due.source), Some(ReadSource::Peer(NODE_B)));
     let new_batches = plan.apply_read(lane(0), vec![batch(0, 5)], Offset(5));
     assert_eq!((first_offsets(&new_batches), plan.has_caught_up()), (vec![0], true));
@@ -190,27 +197,27 @@ fn cursor_beyond_end_waits() {
     let mut cursor = Cursor::start(STREAM);
     cursor.set(ORIGIN, Partition(0), Offset(8));
     let mut plan = ReadPlan::new(cursor);
-    plan.add_lanes(ORIGIN, SHARDS, 1);
-    let _ = plan.update_source(shard(0), &local_replica());
-    plan.on_served(shard(0), ReadSource::Local);
+    plan.add_lanes(ORIGIN, SHARD_COUNT, 1);
+    let _ = plan.update_source(shard(0), &replicas_including_local());
+    plan.on_source_confirmed(shard(0), ReadSource::Local);
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
     assert_eq!(plan.apply_read(lane(0), vec![], Offset(5)), NewBatches::default());
     assert!(plan.has_caught_up(), "the region holds no more");
 }
 
 #[test]
-fn retries_excluded_node_when_leader_or_all_failed() {
-    let mut plan = plan(1);
-    let holders = remote_replicas(None, &[NODE_A, NODE_B]);
-    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(NODE_A));
-    plan.on_not_served(shard(0), NODE_A);
-    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(NODE_B));
+fn excluded_node_is_retried_if_it_leads_or_all_nodes_failed() {
+    let mut plan = plan_with_partitions(1);
+    let replicas = remote_replicas(None, &[NODE_A, NODE_B]);
+    assert_eq!(plan.update_source(shard(0), &replicas).unwrap().to, ReadSource::Peer(NODE_A));
+    plan.on_shard_not_served(shard(0), NODE_A);
+    assert_eq!(plan.update_source(shard(0), &replicas).unwrap().to, ReadSource::Peer(NODE_B));
     assert_eq!(
         plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().to,
         ReadSource::Peer(NODE_A)
     );
-    plan.on_not_served(shard(0), NODE_A);
-    plan.on_not_served(shard(0), NODE_B);
+    plan.on_shard_not_served(shard(0), NODE_A);
+    plan.on_shard_not_served(shard(0), NODE_B);
     assert_eq!(
         plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])),
         None,
@@ -225,21 +232,21 @@ fn retries_excluded_node_when_leader_or_all_failed() {
 
 #[test]
 fn reads_new_partitions_and_origins_from_start() {
-    let mut plan = plan(1);
+    let mut plan = plan_with_partitions(1);
     for shard in plan.shards() {
-        let _ = plan.update_source(shard, &local_replica());
-        plan.on_served(shard, ReadSource::Local);
+        let _ = plan.update_source(shard, &replicas_including_local());
+        plan.on_source_confirmed(shard, ReadSource::Local);
     }
     let _ = plan.next_read().unwrap();
     let _ = plan.apply_read(lane(0), vec![], Offset(0));
     assert!(plan.has_caught_up());
-    plan.add_lanes(ORIGIN, SHARDS, 40);
+    plan.add_lanes(ORIGIN, SHARD_COUNT, 40);
     let restored_origin = Origin { incarnation: Incarnation(2), ..ORIGIN };
-    plan.add_lanes(restored_origin, SHARDS, 40);
+    plan.add_lanes(restored_origin, SHARD_COUNT, 40);
     assert!(!plan.has_caught_up());
     for shard in plan.shards() {
-        let _ = plan.update_source(shard, &local_replica());
-        plan.on_served(shard, ReadSource::Local);
+        let _ = plan.update_source(shard, &replicas_including_local());
+        plan.on_source_confirmed(shard, ReadSource::Local);
     }
     let mut lanes = BTreeSet::new();
     while let Some(due) = plan.next_read() {
@@ -259,7 +266,7 @@ const NODES: [NodeId; 3] = [NODE_A, NODE_B, NODE_C];
 enum Step {
     /// Publishes batches of the given sizes to a partition.
     Publish(u32, Vec<u32>),
-    /// Copies a number of a partition's batches to a replica.
+    /// Copies batches to a replica. The fields are the replica, the partition and the number of batches.
     Replicate(ReadSource, u32, usize),
     /// Replaces a shard's replica set. The first replica is the leader.
     SetReplicas(u16, Vec<ReadSource>),
@@ -269,8 +276,8 @@ enum Step {
     UpdateSources,
     /// Delivers a source's report of the shards it serves, possibly a duplicate.
     Report(ReadSource),
-    /// Reads `batches` new batches of a lane, preceded by `overlap` old ones. With `is_lost`, the node fails during the
-    /// read.
+    /// Reads `overlap` already delivered batches of a lane, followed by `batches` new batches. If `is_lost` is set, the
+    /// node fails during the read.
     Read { batches: usize, overlap: usize, is_lost: bool },
 }
 
@@ -278,13 +285,13 @@ fn source() -> impl Strategy<Value = ReadSource> {
     prop_oneof![Just(ReadSource::Local), prop::sample::select(NODES.to_vec()).prop_map(ReadSource::Peer)]
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let node = || prop::sample::select(NODES.to_vec());
+fn any_step() -> impl Strategy<Value = Step> {
+    let any_node = || prop::sample::select(NODES.to_vec());
     prop_oneof![
         2 => (0..PARTITIONS, prop::collection::vec(1u32..4, 1..4)).prop_map(|(p, sizes)| Step::Publish(p, sizes)),
         4 => (source(), 0..PARTITIONS, 1usize..4).prop_map(|(source, p, n)| Step::Replicate(source, p, n)),
-        1 => (0..SHARDS, prop::collection::vec(source(), 0..3)).prop_map(|(shard, replica_set)| Step::SetReplicas(shard, replica_set)),
-        1 => (node(), any::<bool>()).prop_map(|(node, is_reachable)| Step::SetReachable(node, is_reachable)),
+        1 => (0..SHARD_COUNT, prop::collection::vec(source(), 0..3)).prop_map(|(shard, replica_set)| Step::SetReplicas(shard, replica_set)),
+        1 => (any_node(), any::<bool>()).prop_map(|(node, is_reachable)| Step::SetReachable(node, is_reachable)),
         3 => Just(Step::UpdateSources),
         4 => source().prop_map(Step::Report),
         6 => (1usize..4, 0usize..3, prop::bool::weighted(0.1))
@@ -307,10 +314,10 @@ struct RegionModel {
 impl RegionModel {
     fn new() -> Self {
         Self {
-            plan: plan(PARTITIONS),
+            plan: plan_with_partitions(PARTITIONS),
             published_batches: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
             replicated_counts: BTreeMap::new(),
-            replica_sets: (0..SHARDS)
+            replica_sets: (0..SHARD_COUNT)
                 .map(|no| (no, vec![ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B)]))
                 .collect(),
             reachable_nodes: NODES.into(),
@@ -328,12 +335,12 @@ impl RegionModel {
 
     fn readable_replicas(&self, shard: ShardId) -> ReadableReplicas {
         let replica_set = &self.replica_sets[&shard.no.0];
-        let node = |source: &ReadSource| match source {
+        let reachable_peer_of = |source: &ReadSource| match source {
             ReadSource::Peer(node) if self.reachable_nodes.contains(node) => Some(*node),
             _ => None,
         };
-        let live_peers: Vec<NodeId> = replica_set.iter().filter_map(node).collect();
-        let leader = replica_set.first().and_then(node);
+        let live_peers: Vec<NodeId> = replica_set.iter().filter_map(reachable_peer_of).collect();
+        let leader = replica_set.first().and_then(reachable_peer_of);
         ReadableReplicas {
             is_locally_readable: replica_set.contains(&ReadSource::Local),
             leader,
@@ -350,7 +357,7 @@ impl RegionModel {
         self.replicated_counts.get(&(source, partition)).copied().unwrap_or(0)
     }
 
-    fn end(&self, source: ReadSource, partition: u32) -> Offset {
+    fn end_offset(&self, source: ReadSource, partition: u32) -> Offset {
         self.published_batches[&partition][..self.batch_count(source, partition)]
             .last()
             .map_or(Offset(0), LaneBatch::next_offset)
@@ -360,17 +367,17 @@ impl RegionModel {
         for shard in self.plan.shards() {
             let change = self.plan.update_source(shard, &self.readable_replicas(shard));
             if let Some(SourceChange { to: ReadSource::Local, .. }) = change {
-                self.plan.on_served(shard, ReadSource::Local);
+                self.plan.on_source_confirmed(shard, ReadSource::Local);
             }
         }
     }
 
-    fn report(&mut self, source: ReadSource) {
+    fn report_served_shards(&mut self, source: ReadSource) {
         for shard in self.plan.shards() {
             match source {
-                _ if self.serves(source, shard) => self.plan.on_served(shard, source),
+                _ if self.serves(source, shard) => self.plan.on_source_confirmed(shard, source),
                 ReadSource::Peer(node) if self.reachable_nodes.contains(&node) => {
-                    self.plan.on_not_served(shard, node)
+                    self.plan.on_shard_not_served(shard, node)
                 }
                 ReadSource::Peer(node) => self.plan.on_node_lost(node),
                 ReadSource::Local | ReadSource::Unavailable => {}
@@ -386,26 +393,26 @@ impl RegionModel {
         if let ReadSource::Peer(node) = due.source
             && (is_lost || !self.serves(due.source, due.shard))
         {
-            self.plan.on_not_served(due.shard, node);
+            self.plan.on_shard_not_served(due.shard, node);
             return true;
         }
         let stored = &self.published_batches[&partition][..self.batch_count(due.source, partition)];
         let first_new_index =
             stored.iter().position(|batch| batch.next_offset() > due.from_offset).unwrap_or(stored.len());
-        let read =
+        let read_batches =
             &stored[first_new_index.saturating_sub(overlap)..(first_new_index + batches).min(stored.len())];
-        let (read, end) = (read.to_vec(), self.end(due.source, partition));
-        let new_batches = self.plan.apply_read(due.lane, read, end);
+        let (read_batches, end) = (read_batches.to_vec(), self.end_offset(due.source, partition));
+        let new_batches = self.plan.apply_read(due.lane, read_batches, end);
         assert_eq!(new_batches.gap, None);
-        let delivered = self.delivered_offsets.entry(partition).or_insert(0);
+        let delivered_end_offset = self.delivered_offsets.entry(partition).or_insert(0);
         for (batch, first_new_index) in new_batches.batches {
-            assert_eq!(first_new_index.0, *delivered, "no gap and no twin");
-            *delivered = batch.next_offset().0;
+            assert_eq!(first_new_index.0, *delivered_end_offset, "no gap and no twin");
+            *delivered_end_offset = batch.next_offset().0;
         }
         true
     }
 
-    fn step(&mut self, step: Step) {
+    fn any_step(&mut self, step: Step) {
         match step {
             Step::Publish(partition, sizes) => {
                 let lane = self.published_batches.get_mut(&partition).unwrap();
@@ -415,8 +422,8 @@ impl RegionModel {
             }
             Step::Replicate(source, partition, batches) => {
                 let published_count = self.published_batches[&partition].len();
-                let stored = self.replicated_counts.entry((source, partition)).or_insert(0);
-                *stored = (*stored + batches).min(published_count);
+                let replicated_count = self.replicated_counts.entry((source, partition)).or_insert(0);
+                *replicated_count = (*replicated_count + batches).min(published_count);
             }
             Step::SetReplicas(shard, replica_set) => drop(self.replica_sets.insert(shard, replica_set)),
             Step::SetReachable(node, true) => drop(self.reachable_nodes.insert(node)),
@@ -424,7 +431,7 @@ impl RegionModel {
                 self.reachable_nodes.remove(&node);
             }
             Step::UpdateSources => self.update_sources(),
-            Step::Report(source) => self.report(source),
+            Step::Report(source) => self.report_served_shards(source),
             Step::Read { batches, overlap, is_lost } => drop(self.read(batches, overlap, is_lost)),
         }
     }
@@ -438,9 +445,9 @@ impl RegionModel {
         for partition in 0..PARTITIONS {
             let source = self.plan.source_of(shard(partition));
             assert!(source != ReadSource::Unavailable, "partition {partition} is read nowhere");
-            let delivered = self.delivered_offsets.get(&partition).copied().unwrap_or(0);
+            let delivered_offset = self.delivered_offsets.get(&partition).copied().unwrap_or(0);
             assert!(
-                self.end(source, partition).0 >= delivered,
+                self.end_offset(source, partition).0 >= delivered_offset,
                 "partition {partition} was longer than its source has it"
             );
         }
@@ -449,15 +456,15 @@ impl RegionModel {
 
 proptest! {
     #[test]
-    fn delivers_every_event_once_in_order_under_any_schedule(steps in prop::collection::vec(step(), 0..200)) {
+    fn delivers_every_event_once_in_order_under_any_schedule(steps in prop::collection::vec(any_step(), 0..200)) {
         let mut model = RegionModel::new();
         for step in steps {
-            model.step(step);
+            model.any_step(step);
             model.check_invariants();
         }
         // Heal the cluster: every shard has a replica, and every replica has all events.
         model.reachable_nodes = NODES.into();
-        for no in 0..SHARDS {
+        for no in 0..SHARD_COUNT {
             let replica_set = model.replica_sets.get_mut(&no).unwrap();
             if replica_set.is_empty() {
                 replica_set.push(ReadSource::Peer(NODE_C));
@@ -471,12 +478,12 @@ proptest! {
         for _ in 0..4 {
             model.update_sources();
             for source in [ReadSource::Local, ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B), ReadSource::Peer(NODE_C)] {
-                model.report(source);
+                model.report_served_shards(source);
             }
         }
         model.update_sources();
         for source in [ReadSource::Local, ReadSource::Peer(NODE_A), ReadSource::Peer(NODE_B), ReadSource::Peer(NODE_C)] {
-            model.report(source);
+            model.report_served_shards(source);
         }
         while model.read(2, 1, false) {}
         prop_assert!(model.plan.has_caught_up());
@@ -489,13 +496,16 @@ proptest! {
 
 #[test]
 fn blocked_reader_catches_up_and_gets_gap_after_skip() {
-    let mut plan = plan(1);
-    plan.update_source(shard(0), &local_replica());
-    plan.on_served(shard(0), ReadSource::Local);
+    let mut plan = plan_with_partitions(1);
+    plan.update_source(shard(0), &replicas_including_local());
+    plan.on_source_confirmed(shard(0), ReadSource::Local);
     plan.next_read();
     plan.apply_read(lane(0), vec![batch(0, 3)], Offset(9));
     plan.next_read();
-    plan.update_blocked(lane(0), &[LaneBatch { transaction_status: TransactionStatus::Open, ..batch(3, 2) }]);
+    plan.update_blocking_transaction(
+        lane(0),
+        &[LaneBatch { transaction_status: TransactionStatus::Open, ..batch(3, 2) }],
+    );
     plan.apply_read(lane(0), Vec::new(), Offset(3));
     assert!(plan.has_caught_up(), "the end that the first read showed is out of reach");
     assert_eq!(plan.blocked_lanes().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
@@ -503,7 +513,7 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     let skipped_batches = || {
         vec![LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }]
     };
-    plan.update_blocked(lane(0), &skipped_batches());
+    plan.update_blocking_transaction(lane(0), &skipped_batches());
     assert_eq!(
         plan.apply_read(lane(0), skipped_batches(), Offset(9)).gap,
         Some(Gap { first_offset: Offset(3), next_offset: Offset(5) })
@@ -511,10 +521,10 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     assert_eq!(plan.blocked_lanes().count(), 0);
 
     // A reader that started at the end, before the lane had any events, also gets the gap.
-    let mut late_plan = self::plan(1);
-    late_plan.allow_any_start();
+    let mut late_reader_plan = self::plan_with_partitions(1);
+    late_reader_plan.allow_any_start_offset();
     assert_eq!(
-        late_plan.apply_read(lane(0), skipped_batches(), Offset(9)).gap,
+        late_reader_plan.apply_read(lane(0), skipped_batches(), Offset(9)).gap,
         Some(Gap { first_offset: Offset(0), next_offset: Offset(5) })
     );
 }

@@ -11,7 +11,7 @@ use crate::subscribe::delivery_format::RESPONSE_OVERHEAD_BYTES;
 use crate::subscribe::time_filter::BatchSelection;
 use meridian_transport::byte_budget::BytePermit;
 
-/// Maximum size of a chunk, unless it consists of a single larger response.
+/// Maximum size of a chunk of packed responses. A single response that is larger forms its own chunk.
 const MAX_CHUNK_BYTES: usize = 64 * 1024;
 
 /// Encoded responses with their gRPC prefixes, and the permit for their memory.
@@ -23,26 +23,27 @@ pub(crate) struct ResponsePacker {
     buffer: Vec<u8>,
     /// The memory permit for all batches that were not sent yet.
     permit: BytePermit,
-    /// Bytes of the memory reservation that are released with the next chunk of responses.
+    /// Bytes of `permit` that cover the packed responses, and are handed over with the next chunk of responses.
     packed_bytes: u64,
     /// Estimate of the bytes still to be added for the current lane.
     expected_bytes: usize,
     /// A skipped range that is not encoded yet, because it may still be extended.
     pending_skip: Option<v1::Skipped>,
-    /// The byte position in `buffer` and the content size of the responses to share with other readers. `None` once
-    /// part of them has been sent.
+    /// Describes the responses to share with other readers: the byte position in `buffer` at which they start, and the
+    /// size of their content. `None` once some of those responses have been sent.
     share_start: Option<(usize, u64)>,
 }
 
 impl ResponsePacker {
-    /// Starts a lane whose responses total about `bytes`. `permit` covers its batches.
+    /// Starts packing a lane's responses, which total about `bytes`. `permit` is the memory reserved for the lane's
+    /// batches.
     pub fn start_lane(&mut self, permit: BytePermit, bytes: usize) {
-        self.flush_skip(None);
+        self.replace_pending_skip(None);
         self.permit.merge(permit);
         self.expected_bytes = bytes;
     }
 
-    /// Finishes a lane, and releases the permit for batches that produced no response.
+    /// Finishes a lane, and releases the part of the memory permit that was held for batches that produced no response.
     pub fn finish_lane(&mut self) {
         self.packed_bytes = self.packed_bytes.min(self.permit.bytes());
         drop(self.permit.split(self.permit.bytes() - self.packed_bytes));
@@ -53,11 +54,11 @@ impl ResponsePacker {
         if let ResponseKind::Skipped(new_skip) = response {
             match &mut self.pending_skip {
                 Some(skipped) if skipped.next == new_skip.first => skipped.next = new_skip.next,
-                _ => self.flush_skip(Some(new_skip)),
+                _ => self.replace_pending_skip(Some(new_skip)),
             }
             return None;
         }
-        self.flush_skip(None);
+        self.replace_pending_skip(None);
         let is_full = !self.buffer.is_empty() && self.buffer.len() + bytes > MAX_CHUNK_BYTES;
         let full_chunk = if is_full { self.take() } else { None };
         let response_bytes = bytes + RESPONSE_OVERHEAD_BYTES;
@@ -73,7 +74,8 @@ impl ResponsePacker {
         full_chunk
     }
 
-    /// Copies the responses for leading batches that another reader has already encoded, as far as they fit.
+    /// Reuses responses that another reader has already encoded. Copies them from the start of `batches`, until a batch
+    /// is not cached or does not fit.
     pub fn add_shared(
         &mut self,
         stream_readers: &StreamReaders,
@@ -83,7 +85,7 @@ impl ResponsePacker {
         if batches.first().and_then(BatchSelection::whole_range).is_none() {
             return CopiedResponses::default();
         }
-        self.flush_skip(None);
+        self.replace_pending_skip(None);
         if self.buffer.is_empty() {
             self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES));
         }
@@ -100,13 +102,14 @@ impl ResponsePacker {
     }
 
     /// Marks the start of a batch's responses that will be shared with other readers.
-    pub fn start_sharing(&mut self) {
-        self.flush_skip(None);
+    pub fn begin_shared_responses(&mut self) {
+        self.replace_pending_skip(None);
         self.share_start = Some((self.buffer.len(), 0));
     }
 
-    /// Shares the responses added since `start_sharing`, if they are all still buffered.
-    pub fn finish_sharing(
+    /// Caches the responses added since `start_sharing`, so that the stream's other readers can reuse them. Does
+    /// nothing if some of those responses have already left the buffer.
+    pub fn share_buffered_responses(
         &mut self,
         stream_readers: &StreamReaders,
         key: (Lane, ResponseForm),
@@ -117,8 +120,8 @@ impl ResponsePacker {
         }
     }
 
-    /// Encodes the pending skipped range and replaces it with `next`.
-    fn flush_skip(&mut self, next: Option<v1::Skipped>) {
+    /// Writes the pending `Skipped` response, if any, to the buffer, and makes `next` the pending one.
+    fn replace_pending_skip(&mut self, next: Option<v1::Skipped>) {
         if let Some(skipped) = std::mem::replace(&mut self.pending_skip, next) {
             let response = v1::SubscribeResponse { response: Some(ResponseKind::Skipped(skipped)) };
             meridian_wire::append_grpc_frame(&response, &mut self.buffer);
@@ -126,19 +129,20 @@ impl ResponsePacker {
     }
 
     /// Records that a batch of `bytes` has been fully packed.
-    pub fn mark_packed(&mut self, bytes: u64) {
+    pub fn add_packed_bytes(&mut self, bytes: u64) {
         self.packed_bytes += bytes;
     }
 
     /// Takes the responses added since the last call.
     pub fn take(&mut self) -> Option<ResponseChunk> {
-        self.flush_skip(None);
+        self.replace_pending_skip(None);
         self.share_start = None;
         if self.buffer.is_empty() {
             return None;
         }
         let mut buffer = std::mem::take(&mut self.buffer);
-        // HTTP/2 may retain this allocation but accounts only for its length.
+        // Release the unused capacity, because HTTP/2 may keep this whole allocation alive while counting only the
+        // buffer's length.
         if buffer.capacity() > 2 * buffer.len() {
             buffer.shrink_to_fit();
         }

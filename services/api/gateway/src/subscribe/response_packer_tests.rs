@@ -19,8 +19,8 @@ fn decode_messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
     let mut messages = Vec::new();
     while !framed.is_empty() {
         let prefix = framed.split_to(GRPC_PREFIX_BYTES);
-        let len = u32::from_be_bytes(prefix[1..].try_into().unwrap());
-        messages.push(decode(framed.split_to(len as usize)).unwrap());
+        let message_len = u32::from_be_bytes(prefix[1..].try_into().unwrap());
+        messages.push(decode(framed.split_to(message_len as usize)).unwrap());
     }
     messages
 }
@@ -30,9 +30,9 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
     let mut batches: Vec<LaneBatch> = Vec::new();
     for hlc in 0..60 {
         let mut builder = BatchBuilder::new(if rng.random_bool(0.5) { Codec::None } else { Codec::Lz4 });
-        let bytes = if rng.random_bool(0.05) { 30_000 } else { rng.random_range(0..1000) };
+        let value_bytes = if rng.random_bool(0.05) { 30_000 } else { rng.random_range(0..1000) };
         for _ in 0..rng.random_range(1..4) {
-            let value = Some(Bytes::from(vec![hlc as u8; bytes]));
+            let value = Some(Bytes::from(vec![hlc as u8; value_bytes]));
             let timestamp = Timestamp(rng.random_range(0..100));
             builder.push(&Event { value, timestamp, ..Event::default() }).unwrap();
         }
@@ -50,74 +50,80 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
     batches
 }
 
-fn parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponsePart> {
+fn response_parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponsePart> {
     if format.sends_whole_batch(batch) {
         return vec![batch_response(LANE, batch.clone(), batch.base_offset)];
     }
-    format.split(LANE, batch.clone(), batch.base_offset).unwrap().map(Result::unwrap).collect()
+    format.split_batch(LANE, batch.clone(), batch.base_offset).unwrap().map(Result::unwrap).collect()
 }
 
 /// The responses that a reader receives and the credit they cost.
 #[derive(Debug, PartialEq)]
 struct ReaderOutput {
     messages: Vec<v1::SubscribeResponse>,
-    credit: u64,
+    consumed_credit: u64,
 }
 
 /// Returns the output of a reader that encodes every batch itself.
-fn encode_alone(format: DeliveryFormat, batches: &[LaneBatch]) -> ReaderOutput {
-    let mut output = ReaderOutput { messages: Vec::new(), credit: 0 };
-    for part in batches.iter().flat_map(|batch| parts(format, batch)) {
+fn encode_without_sharing(format: DeliveryFormat, batches: &[LaneBatch]) -> ReaderOutput {
+    let mut output = ReaderOutput { messages: Vec::new(), consumed_credit: 0 };
+    for part in batches.iter().flat_map(|batch| response_parts(format, batch)) {
         output.messages.push(v1::SubscribeResponse { response: Some(part.response) });
-        output.credit += part.credit;
+        output.consumed_credit += part.credit_bytes;
     }
     output
 }
 
-/// Returns the output of a reader that shares responses with others, and how many batches it encoded itself.
-fn encode_shared(
+/// Encodes `batches` as a reader that can reuse responses encoded by other readers. Returns the reader's output, and
+/// the number of batches that the reader had to encode itself.
+fn encode_with_shared_cache(
     stream_readers: &StreamReaders,
     format: DeliveryFormat,
     batches: &[LaneBatch],
 ) -> (ReaderOutput, usize) {
-    let cache_key = format.shared_form().map(|cache_key| (LANE, cache_key));
+    let cache_key = format.shareable_response_form().map(|cache_key| (LANE, cache_key));
     let selections: Vec<_> =
         batches.iter().map(|batch| BatchSelection::Deliver(batch.clone(), batch.base_offset)).collect();
     let mut packer = ResponsePacker::default();
     packer.start_lane(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
-    let (mut sent_bytes, mut credit, mut index, mut encoded_batches) = (Vec::new(), 0, 0, 0);
+    let (mut sent_bytes, mut consumed_credit, mut index, mut encoded_batches) = (Vec::new(), 0, 0, 0);
     loop {
         if let Some(cache_key) = cache_key {
-            let copied = packer.add_shared(stream_readers, cache_key, &selections[index..]);
-            (credit, index) = (credit + copied.credit, index + copied.batch_count);
+            let added_from_cache = packer.add_shared(stream_readers, cache_key, &selections[index..]);
+            (consumed_credit, index) =
+                (consumed_credit + added_from_cache.credit_cost, index + added_from_cache.batch_count);
         }
         let Some(batch) = batches.get(index) else { break };
         if cache_key.is_some() {
-            packer.start_sharing();
+            packer.begin_shared_responses();
         }
-        for part in parts(format, batch) {
-            credit += part.credit;
-            let chunk = packer.add(part.response, part.credit as usize);
+        for part in response_parts(format, batch) {
+            consumed_credit += part.credit_bytes;
+            let chunk = packer.add(part.response, part.credit_bytes as usize);
             sent_bytes.extend(chunk.into_iter().flat_map(|(chunk, _)| chunk));
         }
         if let Some(cache_key) = cache_key {
-            packer.finish_sharing(stream_readers, cache_key, (batch.base_offset, batch.next_offset()));
+            packer.share_buffered_responses(
+                stream_readers,
+                cache_key,
+                (batch.base_offset, batch.next_offset()),
+            );
         }
         (index, encoded_batches) = (index + 1, encoded_batches + 1);
     }
     sent_bytes.extend(packer.take().into_iter().flat_map(|(last, _)| last));
-    (ReaderOutput { messages: decode_messages(sent_bytes.into()), credit }, encoded_batches)
+    (ReaderOutput { messages: decode_messages(sent_bytes.into()), consumed_credit }, encoded_batches)
 }
 
 #[test]
 fn readers_with_same_format_share_encoded_responses() {
-    let format = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap();
+    let format_for = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap();
     let events = v1::SubscribeStart { format: Format::Events.into(), ..Default::default() };
     let formats = [
-        format(v1::SubscribeStart::default()),
-        format(v1::SubscribeStart { max_message_bytes: 5 << 20, ..Default::default() }),
-        format(events.clone()),
-        format(v1::SubscribeStart { not_before_ms: Some(50), ..events }),
+        format_for(v1::SubscribeStart::default()),
+        format_for(v1::SubscribeStart { max_message_bytes: 5 << 20, ..Default::default() }),
+        format_for(events.clone()),
+        format_for(v1::SubscribeStart { not_before_ms: Some(50), ..events }),
     ];
     for seed in 0..20 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -131,13 +137,14 @@ fn readers_with_same_format_share_encoded_responses() {
                     continue;
                 }
                 let new_batches = &batches[std::mem::replace(next, end)..end];
-                let (output, self_encoded) = encode_shared(&stream_readers, *format, new_batches);
-                assert_eq!(output, encode_alone(*format, new_batches), "seed {seed}");
+                let (output, self_encoded) = encode_with_shared_cache(&stream_readers, *format, new_batches);
+                assert_eq!(output, encode_without_sharing(*format, new_batches), "seed {seed}");
                 (total_batches, encoded_batches) =
                     (total_batches + new_batches.len(), encoded_batches + self_encoded);
             }
         }
-        // A quarter of the readers encode everything, and every reader encodes the large batches.
+        // Sharing cannot avoid all encoding: a quarter of the readers encode every batch themselves, and every reader
+        // encodes the large batches.
         assert!(3 * encoded_batches < 2 * total_batches, "seed {seed}: {encoded_batches} of {total_batches}");
     }
 }
@@ -157,14 +164,14 @@ fn packs_lanes_and_permits_together() {
     packer.start_lane(budget.try_acquire(100).unwrap(), 100);
     assert!(packer.add(skipped_response(LANE, Offset(0), Offset(5)).response, 0).is_none());
     assert!(packer.add(batch_response(LANE, batch(60), Offset(5)).response, 60).is_none());
-    packer.mark_packed(60);
+    packer.add_packed_bytes(60);
     assert!(packer.add(skipped_response(LANE, Offset(7), Offset(9)).response, 0).is_none());
     packer.finish_lane();
     assert_eq!(budget.used_bytes(), 60, "the rest was read for nothing");
     packer.start_lane(budget.try_acquire(50).unwrap(), 50);
     assert!(packer.add(skipped_response(other_lane, Offset(9), Offset(10)).response, 0).is_none());
     assert!(packer.add(batch_response(other_lane, batch(50), Offset(5)).response, 50).is_none());
-    packer.mark_packed(50);
+    packer.add_packed_bytes(50);
     packer.finish_lane();
     let (chunk, permit) = packer.take().unwrap();
     assert_eq!((permit.bytes(), budget.used_bytes()), (110, 110));

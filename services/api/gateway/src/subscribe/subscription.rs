@@ -1,5 +1,6 @@
-//! Runs a subscription, which reads all lanes of a stream within the reader's credit. Shards without a local replica
-//! are read from other nodes under the same budget, so a slow reader blocks nothing on those nodes.
+//! Runs a subscription, which reads all lanes of a stream and sends only as much as the reader's credit allows. The
+//! credit also limits reads from other nodes, for shards without a local replica, so a slow reader blocks nothing on
+//! those nodes.
 
 mod deliver;
 mod key_scan;
@@ -24,18 +25,18 @@ use v1::subscribe_start::From;
 
 use self::key_scan::KeyIndex;
 use self::merge::MergeState;
-use crate::admission::resolve::recreated_error;
+use crate::admission::resolve::stream_recreated_error;
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::account::Throttle;
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::gateway::shared_readers::StreamReaders;
 use crate::gateway::subscriber_slots::SubscriberSlot;
-use crate::quotas::accounting::meter_read;
+use crate::quotas::accounting::charge_for_read;
 use crate::quotas::throttle::UNARY_QUOTA_GRACE;
 use crate::subscribe::credits::{CreditSource, request_error};
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::delivery_tracker::DeliveryTracker;
-use crate::subscribe::linger::linger_for;
+use crate::subscribe::linger::linger_for_reader_count;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::read_plan::{ReadPlan, SourceChange};
@@ -60,9 +61,10 @@ const SOURCE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two messages (marks) that tell the reader that it has caught up.
 const MIN_MARK_INTERVAL: Duration = Duration::from_millis(100);
 /// A cursor up to this size needs no memory reservation, because the fixed allowance per subscription covers it.
-const UNMETERED_CURSOR_BYTES: usize = 64 * 1024;
-/// Bytes of memory per byte of cursor, covering its received, decoded and re-encoded forms.
-const CURSOR_MEMORY_FACTOR: u64 = 6;
+const MAX_UNRESERVED_CURSOR_BYTES: usize = 64 * 1024;
+/// Estimated memory use of a cursor, as a multiple of its encoded size. Covers the received, decoded and re-encoded
+/// forms.
+const MEMORY_PER_CURSOR_BYTE: u64 = 6;
 
 /// The reason that a subscription ends.
 enum CloseReason {
@@ -94,8 +96,8 @@ pub(crate) type SubscriptionOutput = (ReceiverStream<ResponseChunk>, FinalStatus
 pub enum DeliveryOrder {
     /// Each key's events from one region stay in order, even across lanes.
     ByKey,
-    /// Like `ByKey`, but only for events from other regions, and without waiting for open transactions. For readers
-    /// that merge this region's stored events themselves.
+    /// Like `ByKey`, but delivers only events from other regions, and does not wait for open transactions. For readers
+    /// that read this region's events separately and merge the two sequences.
     MirroredByKey,
     /// Events are ordered only within each lane.
     ByLane,
@@ -105,11 +107,11 @@ pub enum DeliveryOrder {
 pub(crate) async fn open(
     gateway: Gateway,
     mut requests: RequestStream<v1::SubscribeRequest>,
-    reset: Option<ResetHandle>,
+    reset_handle: Option<ResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
     gateway.check_readable()?;
     let first_request = match requests.message().await {
-        // Hold the message's permit until it has been decoded.
+        // Keep the permit, so that the message counts against the memory budget until the message has been decoded.
         Ok(message) => message.and_then(|(message, permit)| Some((message.request?, permit))),
         Err(status) => return Err(request_error(&status)),
     };
@@ -125,25 +127,33 @@ pub(crate) async fn open(
         start,
         DeliveryOrder::ByKey,
         CreditSource::Explicit(Box::new(requests)),
-        reset,
+        reset_handle,
     )
     .await
 }
 
-/// Opens a subscription for a reader that sends no further requests, and therefore no credit.
+/// Opens a subscription for a reader that cannot send further requests. Such a reader cannot grant flow-control credit,
+/// so the subscription renews the credit automatically.
 pub async fn open_with_auto_credit(
     gateway: Gateway,
     start: v1::SubscribeStart,
     order: DeliveryOrder,
-    reset: Option<ResetHandle>,
+    reset_handle: Option<ResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
     gateway.check_readable()?;
-    let bytes = match start.credit_bytes {
+    let credit_bytes = match start.credit_bytes {
         0 => gateway.config().subscriber_buffer_bytes as u64,
-        bytes => bytes,
+        credit_bytes => credit_bytes,
     };
-    let start = v1::SubscribeStart { credit_bytes: bytes, ..start };
-    spawn_subscription(gateway, start, order, CreditSource::Automatic(saturating_i64(bytes)), reset).await
+    let start = v1::SubscribeStart { credit_bytes, ..start };
+    spawn_subscription(
+        gateway,
+        start,
+        order,
+        CreditSource::Automatic(saturating_i64(credit_bytes)),
+        reset_handle,
+    )
+    .await
 }
 
 async fn spawn_subscription(
@@ -151,36 +161,37 @@ async fn spawn_subscription(
     start: v1::SubscribeStart,
     order: DeliveryOrder,
     credits: CreditSource,
-    reset: Option<ResetHandle>,
+    reset_handle: Option<ResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
     let format = DeliveryFormat::from_request(&start)?;
-    let newest_by_key = NewestByKey::from_request(&start, &gateway.budgets().latest_by_key)?;
+    let newest_by_key = NewestByKey::from_request(&start, &gateway.budgets().latest_by_key_budget)?;
     let stream = match start.deleted {
-        true => gateway.deleted_stream_named(start.stream.as_ref(), StreamId(start.stream_id))?,
+        true => gateway.resolve_named_deleted_stream(start.stream.as_ref(), StreamId(start.stream_id))?,
         false => gateway.stream_with_id(start.stream.as_ref(), start.stream_id).await?.1,
     };
     gateway.check_quotas(&gateway.caller_quotas(stream.tenant), &[LimitKind::Requests], UNARY_QUOTA_GRACE)?;
-    let slot = gateway.subscriber_slots().try_acquire()?;
+    let subscriber_slot = gateway.subscriber_slots().try_acquire()?;
     let mut subscription = Subscription {
         plan: ReadPlan::new(Cursor::start(stream.id)),
         stream: stream.id,
         has_explicit_id: start.stream_id > 0,
         is_deleted: start.deleted,
-        assigned_stream_partitions: start.assigned_stream_partitions,
-        row: stream.clone(),
+        partition_count_at_assignment: start.assigned_stream_partitions,
+        stream_row: stream.clone(),
         format,
-        merge: (order != DeliveryOrder::ByLane && newest_by_key.is_none()).then(|| MergeState::new(order)),
+        merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
+            .then(|| MergeState::new(order)),
         key_index: newest_by_key.map(KeyIndex::new),
         credit_bytes: saturating_i64(start.credit_bytes),
         local_watch: LaneWatch::new(stream.id, gateway.host()),
         peer_watches: BTreeMap::new(),
-        notify: Arc::default(),
-        repairs: PendingRepairs::default(),
+        remote_update_notify: Arc::default(),
+        pending_repairs: PendingRepairs::default(),
         gaps: BTreeMap::new(),
         remote_ranges: Arc::default(),
         reported_stalls: Vec::new(),
         caught_up_sent: false,
-        caught_up_sent_at: None,
+        last_caught_up_at: None,
         stream_readers: gateway.shared_readers().register_reader(stream.id),
         packer: ResponsePacker::default(),
         delivery_trackers: Vec::new(),
@@ -189,17 +200,18 @@ async fn spawn_subscription(
         last_sent_at: Instant::now(),
         cursor_permit: BytePermit::default(),
         quota_throttle: None,
-        _slot: slot,
+        _slot: subscriber_slot,
         gateway,
     };
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
     subscription.seek_start(&stream, start.from).await?;
     subscription.update_lanes(&stream);
-    meter_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
+    charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     // The response queue has one slot: one message waits for the connection while the next is read. A longer queue
     // would only take memory.
     let slow_reader_timeout = subscription.gateway.config().slow_reader_timeout;
-    let (out, response_rx, final_status) = response_stream::<ResponseChunk>(1, reset, slow_reader_timeout);
+    let (out, response_rx, final_status) =
+        response_stream::<ResponseChunk>(1, reset_handle, slow_reader_timeout);
     tokio::spawn(subscription.run(credits, out, stream.settings.partitions));
     Ok((response_rx, final_status))
 }
@@ -211,26 +223,28 @@ struct Subscription {
     has_explicit_id: bool,
     /// Whether the request is for a deleted stream.
     is_deleted: bool,
-    /// The stream's partition count when a group assigned the partitions being read. 0 if there is no group.
-    assigned_stream_partitions: u32,
+    /// The partition count that the stream had when a consumer group assigned this subscription's partitions. 0 if the
+    /// subscription is not part of a group.
+    partition_count_at_assignment: u32,
     /// The stream's catalog row when the subscription started.
-    row: Arc<StreamRow>,
+    stream_row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
     /// Keeps the events of each key in order across lanes. `None` if the reader or `key_index` handles that ordering.
-    merge: Option<MergeState>,
+    merge_state: Option<MergeState>,
     /// Set if the reader wants only the latest event of each key.
     key_index: Option<KeyIndex>,
-    /// Remaining flow-control credit in bytes. An oversized batch makes it negative until the reader grants more.
-    /// Clamping at zero would let each such batch raise the bytes in flight permanently.
+    /// Remaining flow-control credit in bytes. A batch larger than the credit makes the value negative until the reader
+    /// grants more. The value is not clamped at zero, because each oversized batch would then permanently increase the
+    /// bytes allowed in flight.
     credit_bytes: i64,
     /// Watches the local replicas for new events.
     local_watch: LaneWatch,
-    /// Watches of the other nodes that are read from.
+    /// A watch for lane updates on each other node from which this subscription reads.
     peer_watches: BTreeMap<NodeId, PeerWatch>,
     /// Notified when a peer watch has updates or an origin has reported its end offsets.
-    notify: Arc<Notify>,
-    repairs: PendingRepairs,
+    remote_update_notify: Arc<Notify>,
+    pending_repairs: PendingRepairs,
     /// Lanes that are temporarily read from another region.
     gaps: BTreeMap<Lane, LocalGap>,
     remote_ranges: Arc<RemoteRangesCache>,
@@ -238,12 +252,13 @@ struct Subscription {
     reported_stalls: Vec<v1::StalledTransaction>,
     /// Whether the reader was told that it has caught up, and no events were sent since.
     caught_up_sent: bool,
-    caught_up_sent_at: Option<Instant>,
+    last_caught_up_at: Option<Instant>,
     /// State shared by all readers of this stream on this node.
     stream_readers: Arc<StreamReaders>,
-    /// Responses waiting to be sent.
+    /// Holds the responses that are waiting to be sent.
     packer: ResponsePacker,
-    /// Batches whose last response is in `packer`. Their latency is recorded once it is sent.
+    /// Latency trackers for the batches whose last response is waiting in `packer`. Each batch's delivery latency is
+    /// recorded when that response is sent.
     delivery_trackers: Vec<DeliveryTracker>,
     started_at: Timestamp,
     /// When the reader was last sent a mark (a progress message with its cursor).
@@ -257,11 +272,11 @@ struct Subscription {
 }
 
 impl Subscription {
-    /// Adds new partitions, and origins of regions that were restored.
+    /// Adds lanes to the read plan for any new partitions, and for the new origins of restored regions.
     fn update_lanes(&mut self, row: &StreamRow) {
-        let state = self.gateway.catalog().state();
+        let catalog_state = self.gateway.catalog().state();
         let mut origins = Vec::new();
-        for region in state.regions() {
+        for region in catalog_state.regions() {
             for origin in region.origins() {
                 self.plan.add_lanes(origin, region.shard_count, row.settings.partitions);
                 origins.push(origin);
@@ -283,7 +298,7 @@ impl Subscription {
         self.peer_watches.retain(|node, _| nodes.contains(node));
     }
 
-    /// Moves a shard's watch to its new source.
+    /// Stops watching `shard` for new events at its old source, and starts watching at the new source.
     fn switch_source(&mut self, shard: ShardId, change: SourceChange) {
         match change.from {
             ReadSource::Local => self.local_watch.unwatch(shard),
@@ -297,12 +312,12 @@ impl Subscription {
         match change.to {
             ReadSource::Local => {
                 if let Some(handle) = self.gateway.host().get(shard) {
-                    self.local_watch.watch(&handle);
-                    self.plan.on_served(shard, ReadSource::Local);
+                    self.local_watch.watch_shard(&handle);
+                    self.plan.on_source_confirmed(shard, ReadSource::Local);
                 }
             }
             ReadSource::Peer(node) => {
-                let (gateway, stream, notify) = (&self.gateway, self.stream, &self.notify);
+                let (gateway, stream, notify) = (&self.gateway, self.stream, &self.remote_update_notify);
                 let watch = self
                     .peer_watches
                     .entry(node)
@@ -323,7 +338,7 @@ impl Subscription {
                     self.plan.on_append(lane, ReadSource::Local);
                 }
             }
-            NewEvents::AnyOf(shard) => self.plan.on_served(shard, ReadSource::Local),
+            NewEvents::AnyOf(shard) => self.plan.on_source_confirmed(shard, ReadSource::Local),
         }
     }
 
@@ -334,8 +349,8 @@ impl Subscription {
         }
     }
 
-    /// Returns whether the reader has caught up but has not been notified. A node that is cut off from its region never
-    /// reports this, because its data may be stale.
+    /// Whether the reader has caught up and has not yet been told so. Always false on a node that is cut off from its
+    /// region, because that node's data may be stale.
     fn needs_caught_up_mark(&self) -> bool {
         self.plan.has_caught_up() && !self.caught_up_sent && self.gateway.is_ready()
     }
@@ -343,7 +358,7 @@ impl Subscription {
     /// Returns the earliest time at which the reader may next be told that it has caught up. That message (a mark)
     /// lists every lane, so it is too large to send with each batch.
     fn next_mark_at(&self) -> Instant {
-        self.caught_up_sent_at.map_or_else(Instant::now, |at| at + MIN_MARK_INTERVAL)
+        self.last_caught_up_at.map_or_else(Instant::now, |at| at + MIN_MARK_INTERVAL)
     }
 
     /// Applies the pending updates of all peer watches.
@@ -353,14 +368,14 @@ impl Subscription {
         let mut sources_changed = false;
         for (node, updates) in updates {
             for shard in updates.served_shards {
-                self.plan.on_served(shard, ReadSource::Peer(node));
+                self.plan.on_source_confirmed(shard, ReadSource::Peer(node));
             }
             for lane in updates.appended_lanes {
                 self.plan.on_append(lane, ReadSource::Peer(node));
             }
             sources_changed |= updates.is_disconnected || !updates.unserved_shards.is_empty();
             for shard in updates.unserved_shards {
-                self.plan.on_not_served(shard, node);
+                self.plan.on_shard_not_served(shard, node);
             }
             if updates.is_disconnected {
                 self.on_node_lost(node);
@@ -400,8 +415,8 @@ impl Subscription {
 
     /// Builds the error for a cursor that belongs to another stream.
     fn foreign_cursor_error(&self, row: &StreamRow, cursor_stream: StreamId) -> ApiError {
-        let state = self.gateway.catalog().state();
-        let hint = if state.deleted_predecessors(row).any(|earlier| earlier == cursor_stream) {
+        let catalog_state = self.gateway.catalog().state();
+        let hint = if catalog_state.deleted_predecessors(row).any(|earlier| earlier == cursor_stream) {
             ". The stream was deleted and created again; read the new stream from the start"
         } else {
             ""
@@ -411,10 +426,10 @@ impl Subscription {
     }
 
     /// Builds the error for a stream that was deleted while being read.
-    fn deleted_error(&self) -> ApiError {
-        let state = self.gateway.catalog().state();
-        match state.stream_by_name(self.row.tenant, &self.row.name) {
-            Some(row) if self.has_explicit_id => recreated_error(row, self.stream),
+    fn stream_deleted_error(&self) -> ApiError {
+        let catalog_state = self.gateway.catalog().state();
+        match catalog_state.stream_by_name(self.stream_row.tenant, &self.stream_row.name) {
+            Some(row) if self.has_explicit_id => stream_recreated_error(row, self.stream),
             Some(row) => ApiError::new(Reason::StreamNotFound, "the stream was deleted and created again")
                 .with("stream_id", row.id),
             None => ApiError::new(Reason::StreamNotFound, "the stream was deleted"),
@@ -422,13 +437,13 @@ impl Subscription {
     }
 
     async fn acquire_cursor_permit(&self, bytes: usize) -> Result<BytePermit, ApiError> {
-        if bytes <= UNMETERED_CURSOR_BYTES {
+        if bytes <= MAX_UNRESERVED_CURSOR_BYTES {
             return Ok(BytePermit::default());
         }
         self.gateway
             .budgets()
-            .cursors
-            .acquire_with_timeout(bytes as u64 * CURSOR_MEMORY_FACTOR, "large cursors")
+            .cursor_budget
+            .acquire_with_timeout(bytes as u64 * MEMORY_PER_CURSOR_BYTE, "large cursors")
             .await
     }
 
@@ -441,48 +456,51 @@ impl Subscription {
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
         if self.key_index.is_some() {
-            // A lane may have dropped an event that is newer than a stored event with the same key in another lane.
-            // Start such lanes at offset 0, so that the reader is told of the gap. If the check fails, start all lanes
-            // at 0.
-            let uneven_lanes = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
-            extents.retain(|extent| uneven_lanes.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
+            // A latest-by-key read could return a stale value if one lane has dropped a key's newest event while
+            // another lane still has an older event. Start each lane that may have done so at offset 0, so that the
+            // reader is told of the gap. If the check fails, start all lanes at 0.
+            let unevenly_dropped = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
+            extents
+                .retain(|extent| unevenly_dropped.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
-        let missing_history = self.missing_locally(None).await;
+        let missing_history = self.find_missing_history(None).await;
         let mut cursor = Cursor::start(self.stream);
         for Extent { lane, start_offset, .. } in
             extents.into_iter().filter(|extent| extent.start_offset > Offset::ZERO)
         {
-            cursor.set(lane.origin, lane.partition, missing_history.reader_start(lane, start_offset));
+            cursor.set(lane.origin, lane.partition, missing_history.reader_start_offset(lane, start_offset));
         }
         self.plan.start_at(cursor);
     }
 
     /// Sets the cursor to `time`, or to the end if `time` is `None`.
     async fn seek_time_or_end(&mut self, row: &StreamRow, time: Option<Timestamp>) -> Result<(), ApiError> {
-        // A node that is cut off from its region may not know either position.
+        // Require a ready node, because a node that is cut off from its region may not know the offsets at `time` or
+        // at the end.
         self.gateway.check_ready()?;
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
         let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
         let missing_history =
-            if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
+            if time.is_some() { self.find_missing_history(time).await } else { MissingHistory::default() };
         for Extent { lane, start_offset: start, offset_at_time, .. } in extents {
-            // Look in other regions only if the requested time maps to the lane's first local offset. Otherwise this
-            // region already has the events for that time.
+            // If the requested time maps to the lane's first local offset, other regions may have earlier events that
+            // also match, so include those. A later offset means that this region has all matching events.
             let start_offset = if offset_at_time == start {
-                missing_history.reader_start(lane, start)
+                missing_history.reader_start_offset(lane, start)
             } else {
                 offset_at_time
             };
             cursor.set(lane.origin, lane.partition, start_offset);
         }
         self.plan.start_at(cursor);
-        self.plan.allow_any_start();
+        self.plan.allow_any_start_offset();
         Ok(())
     }
 
-    /// Finds events that only other regions have. A latest-by-key reader uses local events only.
-    async fn missing_locally(&self, time: Option<Timestamp>) -> MissingHistory {
+    /// Finds the stream's events that only other regions have. Finds none for a latest-by-key reader, which reads only
+    /// local events.
+    async fn find_missing_history(&self, time: Option<Timestamp>) -> MissingHistory {
         match &self.key_index {
             Some(_) => MissingHistory::default(),
             None => self.gateway.reads().missing_history(self.stream, time).await,
@@ -493,7 +511,7 @@ impl Subscription {
         let reason = self.serve(&mut credits, &out, partitions).await;
         let gateway = self.gateway.clone();
         if let Some(keys) = self.key_index.take() {
-            // Freeing millions of keys is slow.
+            // Free the keys on a blocking thread, because there can be millions of them.
             drop(tokio::task::spawn_blocking(move || drop(keys)));
         }
         // Release the subscriber slot first, so that a reader can reconnect immediately.
@@ -501,7 +519,7 @@ impl Subscription {
         match reason {
             CloseReason::Disconnected => {}
             CloseReason::SlowReader => {
-                out.end_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics())
+                out.end_as_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics())
             }
             CloseReason::Error(error) => {
                 gateway.record_rejection(&error);
@@ -526,13 +544,13 @@ impl Subscription {
             return reason;
         }
         let gateway = self.gateway.clone();
-        let draining = gateway.until_draining();
+        let drain_started = gateway.wait_until_draining();
         let reconnect_needed = gateway.until_reconnect_needed();
-        tokio::pin!(draining, reconnect_needed);
+        tokio::pin!(drain_started, reconnect_needed);
         let mut catalog_ticker = tokio::time::interval(CATALOG_POLL_INTERVAL);
         catalog_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut source_ticker = tokio::time::interval(SOURCE_RETRY_INTERVAL);
-        source_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut source_retry_ticker = tokio::time::interval(SOURCE_RETRY_INTERVAL);
+        source_retry_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut placement_rx = self.gateway.region().watch_placement();
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
@@ -541,7 +559,7 @@ impl Subscription {
             if self.key_index.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
                     biased;
-                    () = &mut draining => return stopping_error(),
+                    () = &mut drain_started => return stopping_error(),
                     error = &mut reconnect_needed => return error.into(),
                     result = self.scan_keys(out) => if let Err(reason) = result {
                         return reason;
@@ -556,11 +574,11 @@ impl Subscription {
                 return CloseReason::Disconnected;
             }
             let (needs_mark, mark_at) = (!is_lingering && self.needs_caught_up_mark(), self.next_mark_at());
-            let (notify, needs_source) = (self.notify.clone(), self.plan.needs_source());
-            let retry_at = self.repairs.next_retry_at();
+            let (notify, needs_source) = (self.remote_update_notify.clone(), self.plan.needs_source());
+            let retry_at = self.pending_repairs.next_retry_at();
             tokio::select! {
                 biased;
-                () = &mut draining => return stopping_error(),
+                () = &mut drain_started => return stopping_error(),
                 error = &mut reconnect_needed => return error.into(),
                 credit = credits.next(), if !requests_closed => match credit {
                     Ok(Some(bytes)) => self.credit_bytes = self.credit_bytes.saturating_add(saturating_i64(bytes)),
@@ -570,7 +588,7 @@ impl Subscription {
                 _ = catalog_ticker.tick() => {
                     match self.gateway.readable_stream(self.stream, self.is_deleted) {
                         Some(row) => self.update_lanes(&row),
-                        None => return self.deleted_error().into(),
+                        None => return self.stream_deleted_error().into(),
                     }
                     if let Err(error) = self.caller_quotas().admit_connection(gateway.caller().connection()) {
                         return error.into();
@@ -584,14 +602,14 @@ impl Subscription {
                     }
                 }
                 Ok(()) = placement_rx.changed() => self.update_sources(),
-                _ = source_ticker.tick(), if needs_source => self.update_sources(),
+                _ = source_retry_ticker.tick(), if needs_source => self.update_sources(),
                 () = notify.notified() => {
                     self.drain_peer_updates();
                     self.refresh_origin_ends();
                 }
                 () = out.sender.closed() => return CloseReason::Disconnected,
                 () = tokio::time::sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
-                    for lane in self.repairs.take_due(Instant::now()) {
+                    for lane in self.pending_repairs.take_due(Instant::now()) {
                         self.plan.requeue(lane);
                     }
                 }
@@ -604,11 +622,11 @@ impl Subscription {
                 // Reading takes priority over append notifications, which never stop on a busy stream.
                 () = std::future::ready(()), if can_read => {
                     self.quota_throttle = None;
-                    let linger = linger_for(self.stream_readers.reader_count());
-                    let sending = self.send_due_lanes(out);
+                    let linger = linger_for_reader_count(self.stream_readers.reader_count());
+                    let send_future = self.send_due_lanes(out);
                     let send_result = match linger {
-                        Some(_) => Box::pin(gateway.delivery_scheduler().run(sending)).await,
-                        None => sending.await,
+                        Some(_) => Box::pin(gateway.delivery_scheduler().run(send_future)).await,
+                        None => send_future.await,
                     };
                     if let Err(reason) = send_result {
                         return reason;
@@ -627,7 +645,7 @@ impl Subscription {
                     }
                 }
                 () = tokio::time::sleep_until(mark_at), if needs_mark => {
-                    (self.caught_up_sent, self.caught_up_sent_at) = (true, Some(Instant::now()));
+                    (self.caught_up_sent, self.last_caught_up_at) = (true, Some(Instant::now()));
                     let cursor_mark = self.build_mark();
                     if let Err(reason) = self.send(out, cursor_mark).await {
                         return reason;

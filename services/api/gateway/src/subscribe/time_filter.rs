@@ -1,11 +1,11 @@
-//! Filters batches by event time and omits those that transactions hide. Performs no I/O.
+//! Filters batches by event time, and omits transaction markers and aborted batches. Performs no I/O.
 
 use meridian_batch::BatchView;
 use meridian_types::{Offset, Timestamp};
 
 use meridian_reads::lane_read::LaneBatch;
 
-/// Matches events at or after this time. `None` matches all events.
+/// Selects the events whose time is at or after the given timestamp. With `None`, selects all events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TimeFilter(pub Option<Timestamp>);
 
@@ -39,7 +39,8 @@ impl TimeFilter {
     fn may_match_batch(self, batch: &[u8]) -> bool {
         let max_timestamp =
             BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
-        // Without a maximum timestamp, the reader must check the events itself. A damaged batch is reported later.
+        // A batch with no known maximum timestamp may match, so the reader must check each event. If the batch is
+        // damaged, that is reported later.
         max_timestamp.is_none_or(|max_timestamp| self.matches(Timestamp(max_timestamp)))
     }
 
@@ -48,7 +49,7 @@ impl TimeFilter {
     pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<BatchSelection> {
         let mut selections = Vec::with_capacity(batches.len());
         for (batch, first) in batches {
-            if !batch.is_hidden() && self.may_match_batch(&batch.batch) {
+            if !batch.is_marker_or_aborted() && self.may_match_batch(&batch.batch) {
                 selections.push(BatchSelection::Deliver(batch, first));
             } else if let Some(BatchSelection::Skipped { next, .. }) = selections.last_mut() {
                 *next = batch.next_offset();
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     /// Builds a batch with one event per timestamp in `times`.
-    fn batch_at(base: u64, times: &[u64]) -> (LaneBatch, Offset) {
+    fn batch_with_timestamps(base: u64, times: &[u64]) -> (LaneBatch, Offset) {
         let mut batch = BatchBuilder::new(Codec::Lz4);
         for time in times {
             let event = Event { timestamp: Timestamp(*time), ..Event::default() };
@@ -87,11 +88,11 @@ mod tests {
     #[test]
     fn selects_batches_by_max_timestamp() {
         let batches = vec![
-            batch_at(0, &[1]),
-            batch_at(1, &[9, 2]),
-            batch_at(3, &[10, 3]),
-            batch_at(5, &[4]),
-            batch_at(6, &[11]),
+            batch_with_timestamps(0, &[1]),
+            batch_with_timestamps(1, &[9, 2]),
+            batch_with_timestamps(3, &[10, 3]),
+            batch_with_timestamps(5, &[4]),
+            batch_with_timestamps(6, &[11]),
         ];
         let [_, _, third, _, last] = &batches[..] else { panic!("five") };
         let selections = TimeFilter(Some(Timestamp(10))).select(batches.clone());
@@ -107,17 +108,17 @@ mod tests {
 
     #[test]
     fn skips_partly_read_batch_from_first_new_offset() {
-        let (old, _) = batch_at(4, &[1, 2, 3]);
+        let (old, _) = batch_with_timestamps(4, &[1, 2, 3]);
         let selections = TimeFilter(Some(Timestamp(10))).select(vec![(old, Offset(6))]);
         assert_eq!(selections, [BatchSelection::Skipped { first: Offset(6), next: Offset(7) }]);
     }
 
     #[test]
     fn delivers_batch_without_max_timestamp() {
-        let (mut undated_batch, first) = batch_at(0, &[1]);
+        let (mut undated_batch, first) = batch_with_timestamps(0, &[1]);
         let mut bytes = undated_batch.batch.to_vec();
-        let position = meridian_batch::layout::MAX_TIMESTAMP;
-        bytes[position..position + 8].copy_from_slice(&(-1_i64).to_be_bytes());
+        let max_timestamp_position = meridian_batch::layout::MAX_TIMESTAMP_POSITION;
+        bytes[max_timestamp_position..max_timestamp_position + 8].copy_from_slice(&(-1_i64).to_be_bytes());
         undated_batch.batch = Bytes::from(bytes);
         let selections = TimeFilter(Some(Timestamp(10))).select(vec![(undated_batch.clone(), first)]);
         assert_eq!(selections, [BatchSelection::Deliver(undated_batch, first)]);

@@ -16,82 +16,98 @@ use crate::gateway::Gateway;
 use meridian_reads::extents::Extent;
 
 /// Whether two lanes are expected to hold events of the same key.
-fn share_keys(row: &StreamRow, a: Lane, b: Lane) -> bool {
+fn may_share_keys(row: &StreamRow, a: Lane, b: Lane) -> bool {
     a != b && (a.partition == b.partition || !row.past_partition_counts.is_empty())
 }
 
-/// The lanes whose dropped events may have superseded an event that this region still holds.
+/// Returns the lanes in which a trim or the size limit dropped events that may be newer than events still stored in
+/// another lane. A stored event may then have been superseded by a dropped one.
 pub(crate) async fn unevenly_dropped_lanes(
     gateway: &Gateway,
-    row: &StreamRow,
+    stream_row: &StreamRow,
     extents: &[Extent],
 ) -> Result<Vec<Lane>, ApiError> {
     let state = gateway.catalog().state();
-    let size_limit = state.retention_policy(row.id, gateway.host().local_origin().region).max_bytes_per_lane;
-    let mut newest_dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
+    let size_limit =
+        state.retention_policy(stream_row.id, gateway.host().local_origin().region).max_bytes_per_lane;
+    let mut newest_dropped_hlcs: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in extents.iter().filter(|extent| extent.start_offset > Offset::ZERO) {
-        let mut dropped_hlc = state.trim_time(extent.lane);
+        let mut newest_dropped_hlc = state.trim_time(extent.lane);
         if size_limit.is_some_and(|limit| extent.retained_bytes >= limit) {
             // The time of the last dropped event is not stored, so use the next event's time as an upper bound.
-            dropped_hlc = dropped_hlc.max(hlc_at(gateway, extent.lane, extent.start_offset).await?);
+            newest_dropped_hlc =
+                newest_dropped_hlc.max(hlc_at(gateway, extent.lane, extent.start_offset).await?);
         }
-        newest_dropped.extend(dropped_hlc.map(|hlc| (extent.lane, hlc)));
+        newest_dropped_hlcs.extend(newest_dropped_hlc.map(|hlc| (extent.lane, hlc)));
     }
-    Ok(with_older_survivors(gateway, row, extents, newest_dropped).await?.into_keys().collect())
+    Ok(keep_with_older_survivors(gateway, stream_row, extents, newest_dropped_hlcs)
+        .await?
+        .into_keys()
+        .collect())
 }
 
-/// Records in the catalog the trim times that [`unevenly_dropped_lanes`] needs. Must be called before the events are
-/// dropped.
+/// Records in the catalog the HLC timestamp of the newest event that a trim drops from each lane, where
+/// [`unevenly_dropped_lanes`] needs that timestamp. Must be called before the events are dropped.
 pub async fn record_uneven_trim(
     gateway: &Gateway,
-    row: &StreamRow,
+    stream_row: &StreamRow,
     trim_cursor: &Cursor,
 ) -> Result<(), ApiError> {
-    let shards = gateway.reads().shards_of_stream(row);
-    let mut extents =
-        gateway.reads().reachable_extents(row.id, shards, None, Duration::ZERO).await?.responses.concat();
+    let shards = gateway.reads().shards_of_stream(stream_row);
+    let mut extents = gateway
+        .reads()
+        .reachable_extents(stream_row.id, shards, None, Duration::ZERO)
+        .await?
+        .responses
+        .concat();
     let stored_lanes: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
-    let mut newest_dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
+    let mut newest_dropped_hlcs: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in &mut extents {
         let (lane, end) = (extent.lane, extent.end_offset);
         let trim_offset = trim_cursor.next(lane.origin, lane.partition).min(end);
         if trim_offset > extent.start_offset
-            && stored_lanes.iter().any(|other_lane| share_keys(row, lane, *other_lane))
+            && stored_lanes.iter().any(|other_lane| may_share_keys(stream_row, lane, *other_lane))
         {
-            newest_dropped
+            newest_dropped_hlcs
                 .extend(hlc_at(gateway, lane, Offset(trim_offset.0 - 1)).await?.map(|hlc| (lane, hlc)));
         }
         extent.start_offset = extent.start_offset.max(trim_offset);
     }
-    let hlc_by_lane = with_older_survivors(gateway, row, &extents, newest_dropped).await?;
+    let hlc_by_lane = keep_with_older_survivors(gateway, stream_row, &extents, newest_dropped_hlcs).await?;
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
     if !hlc_by_lane.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
-        gateway.propose_change(Change::RecordTrimTimes(TrimTimes { stream: row.id, hlc_by_lane })).await?;
+        gateway
+            .propose_change(Change::RecordTrimTimes(TrimTimes { stream: stream_row.id, hlc_by_lane }))
+            .await?;
     }
     Ok(())
 }
 
-/// Keeps the entries of `newest_dropped` for which a lane with the same keys still stores an older event.
-async fn with_older_survivors(
+/// Finds the lanes whose dropped events may have superseded events that are still stored. `newest_dropped` has the HLC
+/// of each lane's newest dropped event. An entry is returned only if a lane that can hold the same keys still stores an
+/// older event.
+async fn keep_with_older_survivors(
     gateway: &Gateway,
-    row: &StreamRow,
+    stream_row: &StreamRow,
     extents: &[Extent],
     mut newest_dropped: BTreeMap<Lane, Hlc>,
 ) -> Result<BTreeMap<Lane, Hlc>, ApiError> {
-    let mut oldest_retained: Vec<(Lane, Hlc)> = Vec::new();
+    let mut oldest_retained_hlcs: Vec<(Lane, Hlc)> = Vec::new();
     for extent in extents {
-        let first_retained = extent.start_offset.max(gateway.reads().first_untrimmed(extent.lane));
-        if first_retained < extent.end_offset
-            && newest_dropped.keys().any(|lane| share_keys(row, *lane, extent.lane))
+        let first_retained_offset =
+            extent.start_offset.max(gateway.reads().first_untrimmed_offset(extent.lane));
+        if first_retained_offset < extent.end_offset
+            && newest_dropped.keys().any(|lane| may_share_keys(stream_row, *lane, extent.lane))
         {
-            oldest_retained
-                .extend(hlc_at(gateway, extent.lane, first_retained).await?.map(|hlc| (extent.lane, hlc)));
+            oldest_retained_hlcs.extend(
+                hlc_at(gateway, extent.lane, first_retained_offset).await?.map(|hlc| (extent.lane, hlc)),
+            );
         }
     }
     newest_dropped.retain(|lane, dropped_hlc| {
-        oldest_retained
+        oldest_retained_hlcs
             .iter()
-            .any(|(other_lane, hlc)| *hlc < *dropped_hlc && share_keys(row, *lane, *other_lane))
+            .any(|(other_lane, hlc)| *hlc < *dropped_hlc && may_share_keys(stream_row, *lane, *other_lane))
     });
     Ok(newest_dropped)
 }

@@ -7,12 +7,12 @@ use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::GroupCall;
-use crate::errors::{RETRY_AFTER, invalid, not_persisted};
+use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
 const MAX_GROUP_METADATA_BYTES: usize = 1 << 20;
-/// Offset metadata up to this size is accepted even when memory is short. Most Kafka commits need this much to store
-/// the leader epoch.
+/// Offset metadata up to this size is accepted even when memory is short, because most Kafka commits store their leader
+/// epoch in the metadata.
 const SMALL_METADATA_BYTES: usize = 16;
 
 type OffsetMetadata = BTreeMap<Lane, String>;
@@ -29,7 +29,7 @@ impl GroupCall<'_> {
             .collect();
         let metadata = parse_metadata(&request.notes)?;
         if metadata.values().any(|note| note.len() > SMALL_METADATA_BYTES) {
-            self.coordinator.memory.check_group_capacity()?;
+            self.coordinator.memory_budget.check_group_capacity()?;
         }
         let (lost_partitions, ticket) = {
             let mut state = self.state()?;
@@ -41,7 +41,7 @@ impl GroupCall<'_> {
             };
             check_metadata_size(group, &metadata)?;
             let commit = Commit {
-                owned_epochs: &assignments,
+                owned_partition_epochs: &assignments,
                 cursor: &cursor,
                 offset_metadata: &metadata,
                 allow_rewind: request.may_go_back,
@@ -58,13 +58,15 @@ impl GroupCall<'_> {
             }
             (lost_partitions, state.last_write_ticket)
         };
-        self.coordinator.row_writer.wait_committed(ticket).await.map_err(not_persisted)?;
+        self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)?;
         Ok(v1::CommitResponse { lost: lost_partitions.into_iter().map(|partition| partition.0).collect() })
     }
 
-    /// Applies the offsets of a committed transaction. Ownership is not checked: the member owned the partitions when
-    /// it sent the offsets, and new readers wait for transactions. The call is retried until it succeeds, so parts that
-    /// can never succeed are skipped.
+    /// Applies the offsets of a committed transaction.
+    ///
+    /// Partition ownership is not checked, because the member owned the partitions when it sent the offsets, and a
+    /// partition's new reader waits for pending transactions. The caller retries until the call succeeds, so any part
+    /// of the request that can never succeed is skipped.
     pub(super) async fn commit_transactional(
         &self,
         request: &v1::CommitRequest,
@@ -72,9 +74,9 @@ impl GroupCall<'_> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
         let mut metadata = parse_metadata(&request.notes)?;
-        let ticket = {
+        let commit_ticket = {
             let mut state = self.state()?;
-            if state.queue_state.is_some() || self.active_elsewhere(&state).is_some() {
+            if state.queue_state.is_some() || self.remote_active_region_name(&state).is_some() {
                 tracing::warn!(group = %self.id.name, "ignored a transactional offset commit: the group is a work queue, or is active in another region");
                 return Ok(v1::CommitResponse::default());
             }
@@ -83,49 +85,54 @@ impl GroupCall<'_> {
             if check_metadata_size(group, &metadata).is_err() {
                 metadata.clear();
             }
-            let commit =
-                Commit { owned_epochs: &[], cursor: &cursor, offset_metadata: &metadata, allow_rewind: true };
+            let commit = Commit {
+                owned_partition_epochs: &[],
+                cursor: &cursor,
+                offset_metadata: &metadata,
+                allow_rewind: true,
+            };
             let changed_partitions = group.store_positions(commit, |_| true, self.manager.clock().now());
             let rows = changed_partitions
                 .iter()
                 .filter_map(|partition| group.positions_row(&self.id, *partition))
                 .collect();
             if !existed {
-                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
-        self.until_committed(ticket).await.map(|()| v1::CommitResponse::default())
+        self.wait_committed(commit_ticket).await.map(|()| v1::CommitResponse::default())
     }
 
-    /// Rejects a cursor with an unknown origin, because every position takes up space permanently.
+    /// Rejects a cursor that names an origin missing from the catalog. Committed positions are stored permanently, so
+    /// unknown origins would waste space.
     fn check_origins(&self, cursor: &Cursor) -> Result<(), ApiError> {
         let state = self.manager.catalog().state();
         let origins: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
-        let is_known = |cursor_origin: &Origin| {
+        let is_origin_known = |cursor_origin: &Origin| {
             state
                 .region(cursor_origin.region)
                 .is_some_and(|region| region.origins().any(|origin| origin == *cursor_origin))
         };
-        if origins.iter().all(is_known) {
+        if origins.iter().all(is_origin_known) {
             return Ok(());
         }
         let message = "cannot commit the cursor yet: it refers to a region that was just added or restored, and the \
          group coordinator has not learned of that region; try again";
-        Err(ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER))
+        Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY))
     }
 }
 
 fn parse_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError> {
-    let entry = |entry: &v1::LaneNote| {
+    let decode_entry = |entry: &v1::LaneNote| {
         let lane = entry
             .lane
             .as_ref()
-            .ok_or_else(|| invalid("an offset metadata entry in `notes` does not specify a lane"))?;
+            .ok_or_else(|| invalid_argument("an offset metadata entry in `notes` does not specify a lane"))?;
         Ok((Lane::try_from(lane)?, entry.note.clone()))
     };
-    metadata.iter().map(entry).collect()
+    metadata.iter().map(decode_entry).collect()
 }
 
 /// Checks that this offset metadata, plus that of the group's other lanes, fits in `MAX_GROUP_METADATA_BYTES`.
@@ -145,7 +152,7 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
         "the group's offset metadata is too large: {total_bytes} bytes across all lanes, and the limit is \
          {MAX_GROUP_METADATA_BYTES}; commit shorter metadata"
     );
-    Err(invalid(message).with("limit_bytes", MAX_GROUP_METADATA_BYTES))
+    Err(invalid_argument(message).with("limit_bytes", MAX_GROUP_METADATA_BYTES))
 }
 
 /// Converts the group's committed positions to API messages.

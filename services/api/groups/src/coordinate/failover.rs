@@ -1,25 +1,26 @@
 //! Decides which region is active for a global group, based on the logs and on the other regions' reports.
 //!
-//! The active region queries the others every second. While one is unreachable, events that it may have handled are
-//! marked as possible repeats. A region that reports being on standby stays on standby for the next 3 s.
+//! The active region queries the other regions every second. While another region is unreachable, events that the
+//! unreachable region may have handled are marked as possible repeats. A region that reports being on standby stays on
+//! standby for the next 3 s.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meridian_coordination::group::{Group, LogTime, RegionVote};
+use meridian_coordination::group::{Group, GroupClocks, RegionVote};
 use meridian_coordination::stored::GroupId;
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::errors::not_leader;
+use super::super::errors::not_leader_error;
 use super::super::lookup::highest_term;
 use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
 use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
 
-/// A standby region takes over after a global group has had no active members for this long. The active region notices
-/// a lost connection sooner: it queries every second, with a one-second timeout.
+/// A standby region takes over after a global group has had no active members for this long. An active region that is
+/// cut off notices before the takeover, because it queries the other regions every second, with a one-second timeout.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the active region of a global group queries the other regions.
 const REGION_QUERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +47,8 @@ impl GroupCall<'_> {
         let is_deleted_or_missing =
             group_record.as_ref().is_none_or(|group_record| group_record.stored_group.deleted);
         if is_deleted_or_missing && let ActiveRegion::Remote(region, _) = active_region {
-            // If no log has the group, its rows are either still being mirrored or were removed after a deletion.
+            // If no local log has the group, its rows either have not been mirrored yet or were removed after a
+            // deletion. Ask the active region which is the case.
             let status = if group_record.is_none() {
                 self.manager.group_status_in(region, &self.id).await
             } else {
@@ -66,20 +68,21 @@ impl GroupCall<'_> {
             ActiveRegion::Local if region != local_region => {
                 let mut state = self.state()?;
                 if group_record.stored_group.deleted && state.group.is_none() {
-                    // A group created here must get a higher term (ownership generation) than the deleted group.
+                    // Another region deleted the group. Remember that group's term (ownership generation), so that a
+                    // group recreated in this region gets a higher term.
                     state.term = state.term.max(group_record.term());
                 } else if group_record.term() >= state.term {
                     tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
                     (state.group, state.term, state.active_region) =
                         (None, group_record.term(), ActiveRegion::Remote(region, Instant::now()));
                     state.queue_state = None;
-                    self.cell.membership_changed.send_replace(());
+                    self.group_cell.membership_changed.send_replace(());
                 }
             }
             ActiveRegion::Local => {}
             ActiveRegion::Remote(previous_region, _) => {
-                // If the newest stored state of the group is this region's own, the active region's state has not been
-                // mirrored yet. Keep the previously known active region.
+                // If the newest stored state of the group was written by this region, then the active region's state
+                // has not been mirrored here yet. In that case, keep the previously known active region.
                 let region = if region == local_region { previous_region } else { region };
                 if region != previous_region {
                     self.state()?.active_region = ActiveRegion::Remote(region, Instant::now());
@@ -97,18 +100,19 @@ impl GroupCall<'_> {
                     return Ok(());
                 }
                 let positions =
-                    self.manager.scan_prefix(self.id.positions_prefix(), group_record.shard).await?;
+                    self.manager.scan_state_rows(self.id.positions_prefix(), group_record.shard).await?;
                 let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now())
-                    .ok_or_else(not_leader)?;
+                    .ok_or_else(not_leader_error)?;
                 let mut queue_state = Box::pin(self.load_queue(&group, group_record.shard)).await?;
                 let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
                 self.apply_partition_increase(&mut group);
-                group.take_over(region, self.partition_count, LogTime { now, last_hlc: &last_hlc });
+                group.take_over(region, self.partition_count, GroupClocks { now, last_hlc: &last_hlc });
                 if let Some(queue_state) = &mut queue_state {
                     queue_state.queue.take_over(group.term);
                 }
                 let mut state = self.state()?;
-                // The active region may have reported in the meantime.
+                // Check again, because the active region may have renewed its claim on the group since the first
+                // check.
                 if may_take_over(&state) {
                     tracing::warn!(group = %self.id.name, from = %region, "a global group is failing over to this region, because the group has no active \
                      members in the region where it was running");
@@ -118,25 +122,27 @@ impl GroupCall<'_> {
                     // Write the group's main record last, because the group's other records are looked up in whichever
                     // log has the main record.
                     self.coordinator.persist_queue(&self.id, &mut state);
-                    self.persist_with_positions(&mut state);
+                    self.persist_group_and_positions(&mut state);
                 }
             }
         }
         Ok(())
     }
 
-    /// Restarts the takeover timeout if the request came from the group's active region. Returns whether it did.
+    /// Restarts this standby region's takeover timeout if `active_region_id` is the group's active region. Returns
+    /// whether the timeout was restarted.
     pub(super) fn renew_standby(&self, active_region_id: u32) -> Result<bool, ApiError> {
         let mut state = self.state()?;
         let ActiveRegion::Remote(region, _) = state.active_region else { return Ok(false) };
-        let is_active_sender = u32::from(region.0) == active_region_id;
-        if is_active_sender {
+        let is_from_active_region = u32::from(region.0) == active_region_id;
+        if is_from_active_region {
             state.active_region = ActiveRegion::Remote(region, Instant::now());
         }
-        Ok(is_active_sender)
+        Ok(is_from_active_region)
     }
 
-    /// Queries in the background which other regions may be active for a global group that has members here.
+    /// If this is a global group with members in this region, starts a background query to find out whether another
+    /// region may also be active.
     fn spawn_region_query(&self) -> Result<(), ApiError> {
         {
             let mut state = self.state()?;
@@ -149,7 +155,7 @@ impl GroupCall<'_> {
             state.regions_queried_at = Instant::now();
         }
         let (manager, coordinator, cell) =
-            (self.manager.clone(), self.coordinator.clone(), self.cell.clone());
+            (self.manager.clone(), self.coordinator.clone(), self.group_cell.clone());
         let id = self.id.clone();
         tokio::spawn(async move {
             let statuses = manager.query_group_statuses(&id, true).await;
@@ -158,11 +164,11 @@ impl GroupCall<'_> {
         Ok(())
     }
 
-    /// Queries the other regions before a global group is created or gets its first local member, because their rows
-    /// may not be mirrored yet.
+    /// Queries the other regions before a global group is created or gets its first local member, because those
+    /// regions' group records may not be mirrored here yet.
     ///
     /// # Errors
-    /// GROUP_EXISTS if a region has a regional group of that name, as both would handle all events.
+    /// GROUP_EXISTS if a region has a regional group of that name, because the two groups would each handle all events.
     pub(super) async fn check_regions_before_start(&self, creates_global: bool) -> Result<(), ApiError> {
         let is_first_start = {
             let state = self.state()?;
@@ -179,7 +185,7 @@ impl GroupCall<'_> {
             return Ok(());
         }
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
-        apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.cell), &statuses);
+        apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);
         let same_name_groups = self.manager.same_name_groups(&self.id).await?;
         let mut state = self.state()?;
         state.regions_queried_at = Instant::now();
@@ -199,8 +205,8 @@ impl GroupCall<'_> {
         Ok(())
     }
 
-    /// Returns the name of the active region, or `None` if it is this region.
-    pub(super) fn active_elsewhere(&self, state: &GroupState) -> Option<String> {
+    /// Returns the name of the region in which the group is active, or `None` unless that is another region.
+    pub(super) fn remote_active_region_name(&self, state: &GroupState) -> Option<String> {
         let ActiveRegion::Remote(region, _) = state.active_region else { return None };
         Some(self.region_name(region))
     }
@@ -211,7 +217,8 @@ impl GroupCall<'_> {
     }
 }
 
-/// Returns the error for a global group whose name is used by a regional group elsewhere. Both would handle all events.
+/// Returns the error for a global group whose name is already used by a regional group in `region`. This is rejected
+/// because both groups would handle every event.
 pub(super) fn regional_conflict_error(region: &str, name: &str) -> ApiError {
     let message = format!(
         "region {region} has its own group or queue named {name}; delete that group or queue first, or \
@@ -220,7 +227,8 @@ pub(super) fn regional_conflict_error(region: &str, name: &str) -> ApiError {
     ApiError::new(Reason::GroupExists, message).with("region", region)
 }
 
-/// Applies the other regions' reports to the group, if it is global and active here.
+/// Updates a global group with the statuses that the other regions report for it. Does nothing unless the group is
+/// active in this region.
 pub(super) fn apply_region_statuses(
     (manager, coordinator): (&GroupManager, &Coordinator),
     (id, cell): (&GroupId, &GroupCell),
@@ -231,7 +239,7 @@ pub(super) fn apply_region_statuses(
     let (now, last_hlc) = (manager.now(), |partition| coordinator.latest_hlcs.get(id.stream, partition));
     if let Some(group) = &mut state.group
         && group.is_global
-        && group.on_region_votes(&votes, LogTime { now, last_hlc: &last_hlc })
+        && group.on_region_votes(&votes, GroupClocks { now, last_hlc: &last_hlc })
     {
         coordinator.persist_group(id, &mut state, cell);
     }
@@ -267,7 +275,8 @@ pub(super) fn region_votes(statuses: &RegionStatuses, local_region: &str) -> BTr
     let to_vote = |(region, status): &(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)| {
         let vote = match status {
             Err(RegionUnreachable) => RegionVote::Unreachable,
-            // A regional group of the same name is a different group, and does not conflict here.
+            // Only a global group that is active elsewhere conflicts with this one. A regional group of the same name
+            // is a different group.
             Ok(Some(RemoteGroupStatus { group, .. }))
                 if group.scope() == v1::GroupScope::Global && group.active_region != local_region =>
             {

@@ -1,7 +1,7 @@
 //! Carries a group's scope and a queue's settings over to a stream that was deleted and created again.
 //!
-//! Members and workers name their stream, so their next request creates a group on the new one. With default settings, a global group would
-//! run in every region and an ordered queue would lose its order.
+//! Members and workers refer to their stream by name, so their next request creates a group on the new stream. If that
+//! group had default settings, a global group would run in every region and an ordered queue would lose its order.
 
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::Settings;
@@ -13,16 +13,18 @@ use v1::ask_group_request::Ask;
 use super::GroupCall;
 use crate::runtime::coordinator::{ActiveRegion, QueueState};
 
-/// Number of deleted streams of the same name that are searched for the group's settings.
+/// Maximum number of deleted streams, with the same name as the current stream, to search for group settings to
+/// inherit.
 const MAX_PREDECESSOR_STREAMS: usize = 4;
 
 impl GroupCall<'_> {
-    /// If this request would create the group implicitly, creates it as it was on the deleted stream. Positions are not inherited.
+    /// If this request would create the group implicitly, creates the group with the scope and queue settings that it
+    /// had on a deleted stream of the same name. Positions are not inherited.
     pub(super) async fn inherit_settings(&self, operation: &Ask) -> Result<(), ApiError> {
         let (is_queue, scope) = match operation {
             Ask::Heartbeat(heartbeat) if !heartbeat.leaves => (false, heartbeat.scope()),
-            // A Kafka client that commits without joining sends this request. The only setting to inherit is a global
-            // scope.
+            // A Kafka client that commits without joining sends this request. In this case, settings are inherited
+            // only if the previous group was global.
             Ask::Create(create)
                 if create.start.is_none() && create.scope() == v1::GroupScope::Unspecified =>
             {
@@ -31,7 +33,7 @@ impl GroupCall<'_> {
             Ask::Receive(_) => (true, v1::GroupScope::Unspecified),
             _ => return Ok(()),
         };
-        if !self.is_new()? {
+        if !self.has_never_existed()? {
             return Ok(());
         }
         let is_compatible = |previous_group: &v1::StoredGroup| {
@@ -50,21 +52,24 @@ impl GroupCall<'_> {
         }
         let (group, _) = self.get_or_create_group(&mut state, previous_group.scope(), Reason::GroupExists)?;
         group.queue = previous_group.queue.as_ref().map(Settings::from_message);
-        let queue = group.queue.clone().map(|settings| Queue::new(settings, group.term, group.start.clone()));
+        let queue =
+            group.queue.clone().map(|settings| Queue::new(settings, group.term, group.start_cursor.clone()));
         state.queue_state = queue.map(QueueState::new);
-        self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+        self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         tracing::info!(stream = %self.stream_name, group = %self.id.name, "a stream was deleted and created again; copied the group's settings from the deleted stream to \
          the new stream");
         Ok(())
     }
 
-    /// Whether the group has never existed on this stream. One that was deleted here starts with default settings.
-    fn is_new(&self) -> Result<bool, ApiError> {
+    /// Whether the group has never existed on this stream. A group that was deleted from this stream does not count as
+    /// new, so it inherits nothing and starts with default settings.
+    fn has_never_existed(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
         Ok(state.term == 0 && state.group.is_none() && state.active_region == ActiveRegion::Local)
     }
 
-    /// The row of this group on the most recently deleted stream of the same name that had one.
+    /// Searches deleted streams that had this stream's name, newest first, and returns the first stored group with this
+    /// group's name.
     async fn find_predecessor_group(&self) -> Result<Option<v1::StoredGroup>, ApiError> {
         let streams: Vec<StreamId> = {
             let catalog = self.manager.catalog().state();

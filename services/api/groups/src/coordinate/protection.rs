@@ -12,18 +12,18 @@ impl GroupCall<'_> {
     pub(super) async fn set_protection(&self, enabled: bool) -> Result<bool, ApiError> {
         let (changed, ticket) = {
             let mut state = self.state()?;
-            if let Some(region) = self.active_elsewhere(&state) {
+            if let Some(region) = self.remote_active_region_name(&state) {
                 return Err(active_elsewhere_error(&region));
             }
             let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
             let changed = group.deletion_protection != enabled;
             if changed {
                 group.deletion_protection = enabled;
-                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
             (changed, state.last_write_ticket)
         };
-        self.until_committed(ticket).await?;
+        self.wait_committed(ticket).await?;
         Ok(changed)
     }
 

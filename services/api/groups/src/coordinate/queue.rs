@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{millis, resolve};
+use meridian_coordination::queue_settings::{resolve_settings, saturating_millis};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::errors::{RETRY_AFTER, invalid};
+use super::super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
 use super::super::queue::handle::lease_lost_error;
 use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
 use crate::runtime::coordinator::ActiveRegion;
 
 /// A waiting worker polls every second, so it is considered gone after this long.
-const IDLE_WORKER_TIMEOUT: Duration = Duration::from_secs(2);
+const WORKER_POLL_EXPIRY: Duration = Duration::from_secs(2);
 
 impl GroupCall<'_> {
     /// Leases events to a worker. Creates the queue if it does not exist.
@@ -31,14 +31,14 @@ impl GroupCall<'_> {
             };
             if is_standby || is_global == Some(true) {
                 // Limit the long poll, because the active region is only checked between requests.
-                request.wait_ms = request.wait_ms.min(millis(MAX_GLOBAL_POLL_WAIT));
+                request.wait_ms = request.wait_ms.min(saturating_millis(MAX_GLOBAL_POLL_WAIT));
             }
             if is_standby {
                 tokio::time::sleep(Duration::from_millis(request.wait_ms)).await;
                 return Ok(v1::ReceiveResponse::default());
             }
             if is_global.is_none() {
-                self.check_default_dead_letters()?;
+                self.check_default_dlq_exposure()?;
                 self.put_queue(None).await?;
             }
             let queue_handle = self.queue_handle()?;
@@ -58,7 +58,7 @@ impl GroupCall<'_> {
             || state.queue_state.as_ref().is_some_and(|queue_state| queue_state.queue.term != term))
     }
 
-    /// Whether a worker of a global queue has just received a response and is about to poll again.
+    /// Returns whether the queue is global and was polled so recently that a worker is probably about to poll again.
     pub(super) fn is_between_polls(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
         let is_global = state.group.as_ref().is_some_and(|group| group.is_global);
@@ -69,16 +69,20 @@ impl GroupCall<'_> {
 
     /// Rejects creating a queue implicitly if its default dead-letter stream would expose events to a principal that
     /// cannot read them.
-    fn check_default_dead_letters(&self) -> Result<(), ApiError> {
-        let settings =
-            resolve(v1::QueueSettings::default(), &self.stream_name, &self.id.name).map_err(invalid)?;
+    fn check_default_dlq_exposure(&self) -> Result<(), ApiError> {
+        let settings = resolve_settings(v1::QueueSettings::default(), &self.stream_name, &self.id.name)
+            .map_err(invalid_argument)?;
         let catalog = self.manager.catalog().state();
-        let row = catalog.stream(self.id.stream);
-        if !row.is_some_and(|row| exposes_dead_letters(self.manager, row, &settings.dead_letters)) {
+        let stream_row = catalog.stream(self.id.stream);
+        if !stream_row
+            .is_some_and(|stream_row| exposes_dead_letters(self.manager, stream_row, &settings.dead_letters))
+        {
             return Ok(());
         }
         let (stream, queue, dead_letters) = (&self.stream_name, &self.id.name, settings.dead_letters);
-        let tenant = row.and_then(|row| catalog.tenant(row.tenant)).map_or("?", |row| row.name.as_str());
+        let tenant = stream_row
+            .and_then(|stream_row| catalog.tenant(stream_row.tenant))
+            .map_or("?", |stream_row| stream_row.name.as_str());
         let message = format!(
             "cannot create queue {queue}: its dead-letter stream {dead_letters} would expose events to a \
              principal that has a grant on a matching name prefix but may not read stream {stream}. Use \
@@ -94,33 +98,33 @@ impl GroupCall<'_> {
             return self.queue_handle()?.settle(request).await;
         };
         if self.manager.group_status_in(region, &self.id).await.is_none() {
-            // Ask the worker to retry, because its leases stay valid if this region takes over.
+            // Ask the worker to retry instead of reporting its leases as lost. The leases stay valid if this region
+            // takes over the queue.
             let message = format!(
                 "queue {} is active in region {}, which is unreachable: try again",
                 self.id.name,
                 self.region_name(region)
             );
-            return Err(ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER));
+            return Err(ApiError::new(Reason::NotLeader, message).retry_after(CLIENT_RETRY_DELAY));
         }
         let lost_lease = v1::SettledLease { error: Some(lease_lost_error().into()) };
         Ok(v1::SettleResponse { leases: vec![lost_lease; request.settlements.len()] })
     }
 }
 
-/// Lists the workers that hold leases. An idle worker of a global queue counts too, because another region takes over
-/// only if there is none.
+/// Lists the workers that hold leases, as group members. If a global queue has none, lists an idle worker that polled
+/// recently, because another region takes over a queue that has no members.
 pub(super) fn workers_as_members(queue: &Queue, is_global: bool) -> Vec<v1::GroupMember> {
     let member = |worker: &str, last_seen: Instant| v1::GroupMember {
         member: worker.to_owned(),
         host: worker.to_owned(),
-        silent_ms: millis(last_seen.elapsed()),
+        silent_ms: saturating_millis(last_seen.elapsed()),
         ..v1::GroupMember::default()
     };
     let mut members: Vec<_> =
-        queue.workers().into_iter().map(|(name, (_, last_seen))| member(&name, last_seen)).collect();
+        queue.lease_holders().into_iter().map(|(name, (_, last_seen))| member(&name, last_seen)).collect();
     if is_global && members.is_empty() {
-        let idle_worker =
-            queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < IDLE_WORKER_TIMEOUT);
+        let idle_worker = queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < WORKER_POLL_EXPIRY);
         members.extend(idle_worker.map(|(name, polled_at)| member(name, polled_at)));
     }
     members

@@ -19,8 +19,12 @@ use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupCall<'_> {
     /// Returns the group, or fails with GROUP_IN_USE if it has active members or workers.
-    fn require_unused<'a>(&self, state: &'a mut GroupState, action: &str) -> Result<&'a mut Group, ApiError> {
-        if let Some(region) = self.active_elsewhere(state) {
+    fn require_unused_group<'a>(
+        &self,
+        state: &'a mut GroupState,
+        action: &str,
+    ) -> Result<&'a mut Group, ApiError> {
+        if let Some(region) = self.remote_active_region_name(state) {
             return Err(active_elsewhere_error(&region));
         }
         if let Some(queue_state) = &state.queue_state {
@@ -30,11 +34,17 @@ impl GroupCall<'_> {
         if group.members.is_empty() {
             return Ok(group);
         }
-        let hosts: BTreeSet<&str> = group.members.values().map(|member| member.host.as_str()).collect();
-        let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).take(5).collect();
-        let location = if hosts.is_empty() { String::new() } else { format!(" (on {})", hosts.join(", ")) };
+        let member_hosts: BTreeSet<&str> =
+            group.members.values().map(|member| member.client_host.as_str()).collect();
+        let member_hosts: Vec<&str> =
+            member_hosts.into_iter().filter(|host| !host.is_empty()).take(5).collect();
+        let hosts_suffix = if member_hosts.is_empty() {
+            String::new()
+        } else {
+            format!(" (on {})", member_hosts.join(", "))
+        };
         let message = format!(
-            "cannot {action} group {}: it has active members, {} in total{location}. Stop the members \
+            "cannot {action} group {}: it has active members, {} in total{hosts_suffix}. Stop the members \
              first. If a member has crashed, wait for its session timeout",
             self.id.name,
             group.members.len()
@@ -43,13 +53,14 @@ impl GroupCall<'_> {
     }
 
     fn check_queue_unused(&self, queue: &Queue, action: &str) -> Result<(), ApiError> {
-        let workers = queue.workers();
+        let workers = queue.lease_holders();
         let message = if !workers.is_empty() {
             let names: Vec<&str> =
                 workers.keys().map(|name| &**name).filter(|name| !name.is_empty()).take(5).collect();
-            let location = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+            let worker_names_suffix =
+                if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
             format!(
-                "cannot {action} queue {1}: it has workers with leased events, {0} in total{location}. \
+                "cannot {action} queue {1}: it has workers with leased events, {0} in total{worker_names_suffix}. \
                  Stop the workers first. If a worker has crashed, wait for its leases to expire",
                 workers.len(),
                 self.id.name
@@ -65,8 +76,8 @@ impl GroupCall<'_> {
     /// Moves the group to the requested start position, and returns its previous cursor.
     pub(super) async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
         let resets_queue = !dry_run && self.state()?.queue_state.is_some();
-        let start = if resets_queue {
-            Box::pin(self.manager.queue_start(&self.start_cursor)).await?
+        let queue_start = if resets_queue {
+            Box::pin(self.manager.resolve_queue_start(&self.start_cursor)).await?
         } else {
             self.start_cursor.clone()
         };
@@ -76,19 +87,19 @@ impl GroupCall<'_> {
             if let Some(group) = state.group.as_ref().filter(|_| dry_run) {
                 return Ok(queue_cursor.unwrap_or_else(|| group.cursor(|_| true)));
             }
-            let group = self.require_unused(&mut state, "reset")?;
+            let group = self.require_unused_group(&mut state, "reset")?;
             let previous_cursor = queue_cursor.unwrap_or_else(|| group.cursor(|_| true));
-            group.reset_to(start.clone());
+            group.reset_to(queue_start.clone());
             let term = group.term;
             if let Some(queue_cursor) = &mut state.queue_state {
-                *queue_cursor = QueueState::new(queue_cursor.queue.reset_to(term, start));
+                *queue_cursor = QueueState::new(queue_cursor.queue.reset_to(term, queue_start));
             }
-            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+            self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             (previous_cursor, state.last_write_ticket)
         };
         // Wake the waiting workers, so that they continue from the new position.
-        self.cell.event_available.notify_waiters();
-        self.until_committed(ticket).await?;
+        self.group_cell.event_available.notify_waiters();
+        self.wait_committed(ticket).await?;
         Ok(previous_cursor)
     }
 
@@ -97,15 +108,15 @@ impl GroupCall<'_> {
         self.check_no_waiting_workers().await?;
         let last_ticket = {
             let mut state = self.state()?;
-            self.require_unused(&mut state, "delete")?;
+            self.require_unused_group(&mut state, "delete")?;
             state.last_write_ticket
         };
-        self.until_committed(last_ticket).await?;
+        self.wait_committed(last_ticket).await?;
         let dependent_keys = self.dependent_row_keys().await?;
         let ticket = {
             let mut state = self.state()?;
             self.check_unprotected(state.group.as_ref())?;
-            let group = self.require_unused(&mut state, "delete")?;
+            let group = self.require_unused_group(&mut state, "delete")?;
             let (term, is_global) = (group.effective_term(), group.is_global);
             (state.group, state.queue_state, state.term) = (None, None, term);
             // Write the tombstone first, because a group that lost only its positions would restart from the
@@ -115,15 +126,15 @@ impl GroupCall<'_> {
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
-        self.until_committed(ticket).await?;
+        self.wait_committed(ticket).await?;
         Ok(true)
     }
 
-    /// Fails if a worker is waiting, because it would recreate the queue and reprocess the stream from the start.
-    /// Allows a second for the node to notice a worker that has just stopped.
+    /// Fails if a worker is waiting for events, because that worker would recreate the deleted queue and reprocess the
+    /// stream from the start. Waits up to a second, so that the node can notice a worker that has just stopped.
     async fn check_no_waiting_workers(&self) -> Result<(), ApiError> {
         let deadline = Instant::now() + Duration::from_secs(1);
-        while self.cell.waiting_workers.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
+        while self.group_cell.waiting_workers.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
             if Instant::now() >= deadline {
                 let message = format!(
                     "workers are waiting for events from queue {}: stop them before you delete the queue",
@@ -136,14 +147,17 @@ impl GroupCall<'_> {
         Ok(())
     }
 
-    /// Returns the keys of all the group's rows except the group row itself.
+    /// Returns the keys of the state rows that hold the group's positions, settled events, jobs and dead-letter
+    /// records. The group's main row is not included.
     async fn dependent_row_keys(&self) -> Result<Vec<Bytes>, ApiError> {
-        let shard = self.coordinator.leader.id;
-        wait_applied(&self.coordinator.leader).await?;
+        let shard = self.coordinator.shard_leader.id;
+        wait_applied(&self.coordinator.shard_leader).await?;
         let mut keys = Vec::new();
         let id = &self.id;
-        for prefix in [id.positions_prefix(), id.settled_prefix(), id.jobs_prefix(), id.dead_letters_key()] {
-            let rows = self.manager.scan_prefix(prefix, shard).await?;
+        for prefix in
+            [id.positions_prefix(), id.settled_rows_key_prefix(), id.jobs_prefix(), id.dead_letters_key()]
+        {
+            let rows = self.manager.scan_state_rows(prefix, shard).await?;
             keys.extend(rows.into_iter().filter(|row| !row.value.is_empty()).map(|row| row.key));
         }
         Ok(keys)

@@ -1,24 +1,24 @@
-//! Makes a regional group or queue global, with its positions and members.
+//! Converts a regional group or queue to a global one, keeping its positions and members.
 
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
-use super::super::errors::{group_not_found, invalid};
+use super::super::errors::{group_not_found, invalid_argument};
 use super::super::lookup::highest_term;
 use super::GroupCall;
 use super::failover::{apply_region_statuses, find_active_region, regional_conflict_error};
 
 impl GroupCall<'_> {
     /// Handles `UpdateGroup`.
-    pub(super) async fn update(
+    pub(super) async fn update_group(
         &self,
         request: &v1::UpdateGroupRequest,
     ) -> Result<v1::UpdateGroupResponse, ApiError> {
-        let mut changed = self.set_scope(request.scope()).await?;
+        let mut was_changed = self.set_scope(request.scope()).await?;
         if let Some(enabled) = request.deletion_protection {
-            changed |= self.set_protection(enabled).await?;
+            was_changed |= self.set_protection(enabled).await?;
         }
-        Ok(v1::UpdateGroupResponse { changed })
+        Ok(v1::UpdateGroupResponse { changed: was_changed })
     }
 
     /// Sets the group's scope, and returns whether it changed. Requesting the current scope is not an error.
@@ -27,31 +27,31 @@ impl GroupCall<'_> {
             let state = self.state()?;
             match &state.group {
                 Some(group) => group.is_global,
-                None if self.active_elsewhere(&state).is_some() => true,
+                None if self.remote_active_region_name(&state).is_some() => true,
                 None => return Err(group_not_found(&self.id)),
             }
         };
         if is_global && scope == v1::GroupScope::Region {
-            return Err(invalid(format!(
+            return Err(invalid_argument(format!(
                 "group {} is global and cannot become regional. Instead, save the group's cursor, delete \
                  the group, and create a group from that cursor in each region",
                 self.id.name
             )));
         }
-        let changed = !is_global && scope == v1::GroupScope::Global;
-        if changed {
+        let becomes_global = !is_global && scope == v1::GroupScope::Global;
+        if becomes_global {
             self.make_global().await?;
         }
         let write_ticket = self.state()?.last_write_ticket;
-        self.until_committed(write_ticket).await?;
-        Ok(changed)
+        self.wait_committed(write_ticket).await?;
+        Ok(becomes_global)
     }
 
     async fn make_global(&self) -> Result<(), ApiError> {
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
         let mirrored_records = self.manager.same_name_groups(&self.id).await?;
         // For an unreachable region, use the last record of the group that was mirrored from there.
-        let has_group = |region: &RegionId| {
+        let has_mirrored_group = |region: &RegionId| {
             mirrored_records.get(region).is_some_and(|record| !record.stored_group.deleted)
         };
         let unreachable_regions =
@@ -59,16 +59,16 @@ impl GroupCall<'_> {
         let active_regions = [v1::GroupScope::Region, v1::GroupScope::Global]
             .into_iter()
             .filter_map(|scope| Some(find_active_region(&statuses, scope)?.0));
-        if let Some(region) = active_regions.chain(unreachable_regions.filter(has_group)).next() {
+        if let Some(region) = active_regions.chain(unreachable_regions.filter(has_mirrored_group)).next() {
             return Err(regional_conflict_error(&self.region_name(region), &self.id.name));
         }
         {
             let mut state = self.state()?;
             let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
             group.make_global(highest_term(&mirrored_records, &statuses));
-            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+            self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         }
-        apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.cell), &statuses);
+        apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);
         Ok(())
     }
 }

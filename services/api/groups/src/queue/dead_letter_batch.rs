@@ -11,10 +11,10 @@ use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 
-/// No more dead letters are added once a batch reaches this size.
+/// The batch size in bytes at which no more dead letters are added to the batch.
 pub(super) const TARGET_BATCH_BYTES: usize = 4 << 20;
 /// Maximum size of the key that is retained when an event is too large to include whole.
-const MAX_KEY_BYTES: usize = 512 * 1024;
+const MAX_RETAINED_KEY_BYTES: usize = 512 * 1024;
 /// Header that lists the parts of the event that a dead letter omits, because they were too large or no longer
 /// retained.
 const OMITTED_PARTS_HEADER: &str = "meridian-dead-left-out";
@@ -36,7 +36,7 @@ impl DeadLetterDraft<'_> {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(limits).with_producer(self.producer);
         let mut encoded_count = 0;
         for letter in self.failed_jobs {
-            if batch.bytes() >= TARGET_BATCH_BYTES {
+            if batch.uncompressed_bytes() >= TARGET_BATCH_BYTES {
                 break;
             }
             let retained_event = self.original_events.get(&letter.position);
@@ -50,7 +50,7 @@ impl DeadLetterDraft<'_> {
             }
             match batch.push(&event) {
                 Err(BatchError::EventTooLarge { .. } | BatchError::TooManyHeaders { .. }) => {
-                    let key = event.key.filter(|key| key.len() <= MAX_KEY_BYTES);
+                    let key = event.key.filter(|key| key.len() <= MAX_RETAINED_KEY_BYTES);
                     let stripped_event = Event { key, timestamp: event.timestamp, ..Event::default() };
                     let mut stripped_event = to_dead_letter(stripped_event, letter, self.stream, self.queue);
                     let omitted_header =
@@ -67,34 +67,34 @@ impl DeadLetterDraft<'_> {
         Ok((batch.build()?, encoded_count))
     }
 
-    /// Encodes a batch for a retry. All its dead letters must stay in one batch even if the size limit has risen since
-    /// the first attempt, or some might be stored twice.
-    pub fn encode_retry(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
+    /// Encodes the batch for a retry. The retry must keep all dead letters of the first attempt in one batch, even if
+    /// the size limit has risen since then. Otherwise some dead letters might be stored twice.
+    pub fn encode_for_retry(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
         let (batch, count) = self.encode(limits)?;
         if count == self.failed_jobs.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
     }
 }
 
 pub(super) fn into_event(EventContent { event, .. }: EventContent) -> Event {
-    let header = |header: v1::Header| Header { key: header.key, value: header.value };
+    let to_batch_header = |header: v1::Header| Header { key: header.key, value: header.value };
     Event {
         key: event.key,
         value: event.value,
-        headers: event.headers.into_iter().map(header).collect(),
+        headers: event.headers.into_iter().map(to_batch_header).collect(),
         timestamp: Timestamp(event.timestamp_ms),
     }
 }
 
 /// Returns whether a dead letter contains its entire event. Release 0.2.0 wrote empty dead letters for expired events
 /// without marking them.
-pub(super) fn is_complete(letter: &Event) -> bool {
+pub(super) fn is_complete_dead_letter(letter: &Event) -> bool {
     (letter.key.is_some() || letter.value.is_some())
         && letter.headers.iter().all(|header| header.key != OMITTED_PARTS_HEADER)
 }
 
 /// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete.
 pub(super) fn original_event(mut letter: EventContent, position: EventPosition) -> Option<EventContent> {
-    if !is_complete(&into_event(letter.clone())) {
+    if !is_complete_dead_letter(&into_event(letter.clone())) {
         return None;
     }
     letter.event.offset = position.offset.0;
@@ -111,8 +111,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Encodes events with the given value sizes under `limit`, and returns the value size of each dead letter in the
-    /// batch. Sizes are in MiB.
+    /// Encodes events with the given value sizes as a dead-letter batch of at most `limit_mib`, and returns the value
+    /// size of each dead letter in the batch. All sizes are in MiB.
     fn encoded_value_sizes(
         value_sizes_mib: &[usize],
         limit_mib: usize,
@@ -122,24 +122,25 @@ mod tests {
             let position = EventPosition { lane: Lane::default(), offset: Offset(offset) };
             FailedJob { position, lease_id: 1, tries: 1, reason: String::new() }
         };
-        let letters: Vec<FailedJob> = (0..value_sizes_mib.len() as u64).map(failed_job_at).collect();
-        let event = |size: usize| Event { value: Some(vec![0_u8; size * MIB].into()), ..Event::default() };
-        let original_events = letters
+        let failed_jobs: Vec<FailedJob> = (0..value_sizes_mib.len() as u64).map(failed_job_at).collect();
+        let event_of_mib =
+            |size: usize| Event { value: Some(vec![0_u8; size * MIB].into()), ..Event::default() };
+        let original_events = failed_jobs
             .iter()
             .zip(value_sizes_mib)
-            .map(|(failed_job_at, size)| (failed_job_at.position, event(*size)))
+            .map(|(failed_job, size)| (failed_job.position, event_of_mib(*size)))
             .collect();
         let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
         let draft = DeadLetterDraft {
             stream: "jobs",
             queue: "billing",
             producer,
-            failed_jobs: &letters,
+            failed_jobs: &failed_jobs,
             original_events,
         };
         let limits = Limits { event_bytes: limit_mib * MIB, ..Limits::DEFAULT };
         let (batch, count) =
-            if is_retry { draft.encode_retry(limits) } else { draft.encode(limits) }.unwrap();
+            if is_retry { draft.encode_for_retry(limits) } else { draft.encode(limits) }.unwrap();
         let mut sizes = Vec::new();
         for record in decode(batch, &limits).unwrap() {
             let Event { value, headers, .. } = record.event;

@@ -20,7 +20,7 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, Stream
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::dead_letter_batch::{DeadLetterDraft, TARGET_BATCH_BYTES, into_event, is_complete};
+use super::dead_letter_batch::{DeadLetterDraft, TARGET_BATCH_BYTES, into_event, is_complete_dead_letter};
 use super::fetch::FetchedEvents;
 use super::handle::QueueHandle;
 use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
@@ -28,9 +28,9 @@ use meridian_gateway::publish::limits::batch_limits;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 
 /// Maximum number of dead letters in one batch.
-const MAX_BATCH_DEAD_LETTERS: usize = 100;
+const DEAD_LETTER_BATCH_LIMIT: usize = 100;
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const LETTER_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a redrive checks whether the queue has recorded a dead letter as stored.
 const LETTER_STORED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DEAD_LETTER_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -49,7 +49,7 @@ struct RedriveCall {
     max_events: u32,
     /// The first retained offset of each lane of the stream that the queue reads.
     first_retained_offsets: BTreeMap<Lane, Offset>,
-    /// Deadline for waiting on dead letters that the queue has not yet recorded as stored.
+    /// When the redrive call stops waiting for the queue to record pending dead letters as stored.
     confirm_deadline: Instant,
 }
 
@@ -61,9 +61,9 @@ impl RedriveCall {
 }
 
 impl QueueHandle {
-    /// Raises the feature level so that a redriven event can be read from its dead letter. Returns false if a node
-    /// still runs release 0.2.0, which would report such an event as done.
-    async fn enable_redrive_from_letters(&self) -> Result<bool, ApiError> {
+    /// Raises the feature level so that a redriven event can be read from its copy in the dead-letter stream. Returns
+    /// `false` if a node still runs release 0.2.0, which would wrongly report such an event as done.
+    async fn try_enable_dlq_redrive(&self) -> Result<bool, ApiError> {
         match Box::pin(self.manager.gateway().raise_feature_level(FeatureLevel::V0_3)).await {
             Err(error) if error.reason == Reason::CatalogRefused => Ok(false),
             raised => raised.map(|()| true),
@@ -76,12 +76,12 @@ impl QueueHandle {
         let ((pending, last_batch, name), mut ticket) = self.update(|queue_state, _| {
             let queue = &queue_state.queue;
             (
-                queue.pending_dead_letters(MAX_BATCH_DEAD_LETTERS),
+                queue.pending_dead_letters(DEAD_LETTER_BATCH_LIMIT),
                 queue.last_dead_letter_batch().cloned(),
                 queue.settings.dead_letter_stream.clone(),
             )
         })?;
-        let Some((mut letters, retried_batch)) = pending else { return Ok(()) };
+        let Some((mut letter_leases, retried_batch)) = pending else { return Ok(()) };
         let dead_letter_stream = match &retried_batch {
             None => self.ensure_dead_letter_stream(&name).await?,
             Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
@@ -95,16 +95,16 @@ impl QueueHandle {
         };
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
-        let positions = letters.iter().map(|letter| letter.position).collect();
+        let positions = letter_leases.iter().map(|letter| letter.position).collect();
         let FetchedEvents { contents, unavailable_lanes, deferred_positions } =
             self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
-            letters.retain(|letter| {
+            letter_leases.retain(|letter| {
                 !unavailable_lanes.contains(&letter.position.lane)
                     && !deferred_positions.contains(&letter.position)
             });
         }
-        if letters.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
+        if letter_leases.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
             return Err(ApiError::new(
                 Reason::NotReady,
                 "cannot move failed events to the dead-letter stream yet: the events are temporarily \
@@ -118,9 +118,9 @@ impl QueueHandle {
             (Some(batch), _) => (batch.producer, batch.sequence),
             // Reuse the previous producer id, because lanes remember every producer permanently.
             (None, Some(last_batch)) => {
-                (last_batch.producer, last_batch.sequence.plus(last_batch.letters.len() as u32))
+                (last_batch.producer, last_batch.sequence.plus(last_batch.job_leases.len() as u32))
             }
-            (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
+            (None, None) => (self.manager.gateway().producer_ids().allocate_id()?, Sequence::ZERO),
         };
         let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
         let stream = self
@@ -133,17 +133,19 @@ impl QueueHandle {
             stream: &stream,
             queue: &self.id.name,
             producer: batch_producer,
-            failed_jobs: &letters,
+            failed_jobs: &letter_leases,
             original_events,
         };
         let limits = batch_limits(self.manager.gateway(), &dead_letter_stream, BatchSource::Client(None));
-        let encoded = if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_retry(limits) };
-        let (encoded, count) = encoded.map_err(batch_error)?;
+        let encode_result =
+            if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_for_retry(limits) };
+        let (encode_result, count) = encode_result.map_err(batch_error)?;
         // Free the events before waiting for the batch to be stored.
         drop(draft);
-        letters.truncate(count);
-        let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
-        let batch = DeadLetterBatch { stream: dead_letter_stream.id, producer, sequence, letters };
+        letter_leases.truncate(count);
+        let letter_leases = letter_leases.iter().map(|letter| (letter.position, letter.lease_id)).collect();
+        let batch =
+            DeadLetterBatch { stream: dead_letter_stream.id, producer, sequence, job_leases: letter_leases };
         if retried_batch.is_none() {
             ticket =
                 self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
@@ -152,8 +154,12 @@ impl QueueHandle {
         self.wait_persisted(ticket).await?;
         let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + PUBLISH_TIMEOUT };
         let manager = &self.manager;
-        let checked_batch =
-            manager.gateway().check_internal_batch(&dead_letter_stream, Partition(0), encoded, ack_policy)?;
+        let checked_batch = manager.gateway().check_internal_batch(
+            &dead_letter_stream,
+            Partition(0),
+            encode_result,
+            ack_policy,
+        )?;
         match manager.gateway().finish_publish(manager.gateway().enqueue(checked_batch).await?).await {
             Ok(published) => {
                 let batch_end = end_position(&published)?;
@@ -165,8 +171,8 @@ impl QueueHandle {
                     error.reason,
                     Reason::OutOfSequence | Reason::ProducerExpired | Reason::ProducerFenced
                 ) {
-                    // The stream rejected this producer state, so nothing of the batch was stored. A new producer
-                    // publishes it.
+                    // The stream rejected the batch's producer state, so no event of the batch was stored. Forget the
+                    // batch, so that a new producer publishes the dead letters.
                     self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(None))?;
                 }
                 Err(error)
@@ -228,13 +234,16 @@ impl QueueHandle {
         let ((name, streams), _) = self.update(|queue_state, _| {
             (queue_state.queue.settings.dead_letter_stream.clone(), queue_state.queue.dead_letter_streams())
         })?;
-        let current_stream = self.find_dead_letter_stream(&stream_name(&name)?).await?;
-        let state = self.manager.catalog().state();
-        let is_current =
-            |id: &StreamId| current_stream.as_ref().is_some_and(|current_stream| current_stream.id == *id);
+        let current_dead_letter_stream = self.find_dead_letter_stream(&stream_name(&name)?).await?;
+        let catalog_state = self.manager.catalog().state();
+        let is_current = |id: &StreamId| {
+            current_dead_letter_stream
+                .as_ref()
+                .is_some_and(|current_dead_letter_stream| current_dead_letter_stream.id == *id)
+        };
         let earlier_streams =
-            streams.iter().filter(|id| !is_current(id)).filter_map(|id| state.stream(*id).cloned());
-        Ok(earlier_streams.chain(current_stream.clone()).collect())
+            streams.iter().filter(|id| !is_current(id)).filter_map(|id| catalog_state.stream(*id).cloned());
+        Ok(earlier_streams.chain(current_dead_letter_stream.clone()).collect())
     }
 
     /// Returns the lanes that may contain the queue's dead letters: this region's, and those of regions in which a
@@ -267,11 +276,11 @@ impl QueueHandle {
             return Ok(Vec::new());
         }
         let _decode_permit =
-            self.manager.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+            self.manager.gateway().budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created_at);
         let stream_state = self.dead_letter_state(lane.stream)?;
         let belongs_to_queue = move |letter: &DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
-            // A deleted queue with the same name may have written earlier dead letters.
+            // Ignore dead letters that an earlier, deleted queue with the same name wrote.
             letter.position.lane.stream == stream
                 && letter.group == group
                 && stored_at >= created
@@ -283,7 +292,8 @@ impl QueueHandle {
         decode_result.map_err(|_| self.manager.not_ready_error())?
     }
 
-    /// Visits the valid dead letters in a stream that were not redriven, each with its position there.
+    /// Calls `visit` for each valid dead letter that has not been redriven, with the letter's position in the
+    /// dead-letter stream.
     async fn scan_dead_letters(
         &self,
         stream_state: &DeadLetterStream,
@@ -312,12 +322,12 @@ impl QueueHandle {
         let mut dead_letter = None;
         for row in self.dead_letter_streams().await? {
             let stream_state = self.dead_letter_state(row.id)?;
-            let visit = |_: EventPosition, letter: DeadLetterInfo| {
+            let match_dead_letter = |_: EventPosition, letter: DeadLetterInfo| {
                 if letter.position == position {
                     dead_letter = Some(letter);
                 }
             };
-            self.scan_dead_letters(&stream_state, visit).await?;
+            self.scan_dead_letters(&stream_state, match_dead_letter).await?;
         }
         Ok(dead_letter)
     }
@@ -329,23 +339,24 @@ impl QueueHandle {
             return;
         };
         for stream in streams {
-            let exists = self.manager.catalog().state().stream(stream).is_some();
+            let stream_exists = self.manager.catalog().state().stream(stream).is_some();
             let Some(stream_state) = self
                 .dead_letter_state(stream)
                 .ok()
-                .filter(|stream_state| exists && stream_state.needs_recount)
+                .filter(|stream_state| stream_exists && stream_state.needs_recount)
             else {
                 continue;
             };
             let mut valid_count = 0;
-            let visit = |position: EventPosition, _: DeadLetterInfo| {
+            let count_if_valid = |position: EventPosition, _: DeadLetterInfo| {
                 valid_count += u64::from(
                     position.offset
                         < stream_state.end_cursor.next(position.lane.origin, position.lane.partition),
                 );
             };
-            if self.scan_dead_letters(&stream_state, visit).await.is_ok() {
-                // If the queue was deleted or reset meanwhile, the count is obsolete.
+            if self.scan_dead_letters(&stream_state, count_if_valid).await.is_ok() {
+                // Ignore a failure, which means that the queue was deleted or reset meanwhile and no longer needs the
+                // dead-letter count.
                 let _ = self.update(|queue_state, _| {
                     queue_state.queue.recount_dead_letters(&stream_state, valid_count)
                 });
@@ -364,7 +375,7 @@ impl QueueHandle {
                 .manager
                 .first_retained_offsets(&Cursor::start(self.id.stream))
                 .await?,
-            confirm_deadline: Instant::now() + CONFIRM_TIMEOUT,
+            confirm_deadline: Instant::now() + LETTER_CONFIRM_TIMEOUT,
         };
         let streams = self.dead_letter_streams().await?;
         let is_deleted = |stream| self.manager.catalog().state().is_deleted(stream);
@@ -380,7 +391,7 @@ impl QueueHandle {
         }
         let (totals, ticket) = self.update(|queue_state, _| queue_state.queue.finish_redrive(&call.id))?;
         self.wait_persisted(ticket).await?;
-        Ok(v1::RedriveResponse { redriven: totals.redriven, gone: totals.already_deleted })
+        Ok(v1::RedriveResponse { redriven: totals.redriven_count, gone: totals.already_deleted_count })
     }
 
     /// Redrives the dead letters of one lane. Returns false if the redrive must stop.
@@ -389,28 +400,28 @@ impl QueueHandle {
             let (redriven, _) =
                 self.update(|queue_state, _| queue_state.queue.redrive_cursor(lane.stream))?;
             let start_offset = redriven.next(lane.origin, lane.partition);
-            let letters = self.read_dead_letters(lane, start_offset).await?;
-            if letters.is_empty() {
+            let dead_letters = self.read_dead_letters(lane, start_offset).await?;
+            if dead_letters.is_empty() {
                 return Ok(true);
             }
-            if self.coordinator.memory.is_full() {
-                return Err(self.coordinator.memory.full_error());
+            if self.coordinator.memory_budget.is_full() {
+                return Err(self.coordinator.memory_budget.memory_limit_error());
             }
-            let has_expired_originals = letters
+            let has_expired_originals = dead_letters
                 .iter()
                 .filter_map(|(_, stored)| stored.as_ref())
                 .any(|stored| stored.is_complete && call.is_past_retention(stored.letter.position));
-            let delivers_from_letters = has_expired_originals && self.enable_redrive_from_letters().await?;
-            let redriven = |StoredDeadLetter { letter, key, is_complete }: StoredDeadLetter| {
+            let delivers_from_letters = has_expired_originals && self.try_enable_dlq_redrive().await?;
+            let to_redriven = |StoredDeadLetter { letter, key, is_complete }: StoredDeadLetter| {
                 let position = letter.position;
                 let is_lost = call.is_past_retention(position) && !(is_complete && delivers_from_letters);
-                RedriveEntry { position, key: key_hash(key.as_ref()), is_lost }
+                RedriveEntry { position, key_hash: key_hash(key.as_ref()), is_lost }
             };
-            let letters = letters
+            let dead_letters = dead_letters
                 .into_iter()
-                .map(|(redrive_step, stored)| (redrive_step, stored.map(redriven)))
+                .map(|(redrive_step, stored)| (redrive_step, stored.map(to_redriven)))
                 .collect();
-            let redrive_batch = RedriveBatch { lane, start_offset, letters };
+            let redrive_batch = RedriveBatch { lane, start_offset, dead_letters };
             let (redrive_step, ticket) = self.update(|queue_state, _| {
                 queue_state.queue.redrive(redrive_batch, call.max_events, &call.id)
             })?;
@@ -437,8 +448,8 @@ impl QueueHandle {
             return;
         };
         for stream in streams {
-            // A deleted stream has no lanes.
-            let lanes = self.lane_starts(stream).await.unwrap_or_default();
+            // Treat a failed lookup, as for a deleted stream, as a stream without lanes.
+            let lanes = self.lane_start_offsets(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
                 // The update is irrelevant if the queue was deleted meanwhile.
                 let _ =
@@ -448,7 +459,7 @@ impl QueueHandle {
     }
 
     /// Returns the first offset of each lane of a stream in this region.
-    async fn lane_starts(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
+    async fn lane_start_offsets(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.manager.queue_extents(stream).await?;
         Ok(extents.iter().map(|extent| (extent.lane, extent.start_offset)).collect())
     }
@@ -464,13 +475,13 @@ fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiErr
         .first
         .as_ref()
         .and_then(|first_position| Some((first_position.lane.as_ref()?, first_position.offset)));
-    let no_position = || {
+    let no_position_error = || {
         ApiError::new(
             Reason::Internal,
             "internal error: dead letters were published, but the publish response does not contain their offsets",
         )
     };
-    let (lane, offset) = first_position.ok_or_else(no_position)?;
+    let (lane, offset) = first_position.ok_or_else(no_position_error)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
 }
 
@@ -480,28 +491,29 @@ fn decode_dead_letters(
     batches: Vec<LaneBatch>,
     belongs_to_queue: impl Fn(&DeadLetterInfo, Offset, Timestamp) -> bool,
 ) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
-    let mut letters = Vec::new();
+    let mut dead_letters = Vec::new();
     for batch in batches {
         let (base, next, stored_at) = (batch.base_offset, batch.next_offset(), Hlc(batch.hlc).time());
-        // Skip gaps and hidden transactional batches, which other producers to this stream can cause.
-        if batch.event_count == 0 || batch.is_hidden() {
-            letters.push((next, None));
+        // Skip gaps, transaction markers and aborted batches. These can occur if other producers also publish to the
+        // dead-letter stream.
+        if batch.event_count == 0 || batch.is_marker_or_aborted() {
+            dead_letters.push((next, None));
             continue;
         }
-        let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
+        let records = decode(clear_transactional_flag(batch.batch), &Limits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (number, Record { event, .. }) in (1..).zip(records) {
             let next_offset = base.plus(number);
             if next_offset > from {
                 let letter = parse_dead_letter(&event.headers)
                     .filter(|letter| belongs_to_queue(letter, base.plus(number - 1), stored_at));
-                let is_complete = is_complete(&event);
-                letters.push((
+                let is_complete = is_complete_dead_letter(&event);
+                dead_letters.push((
                     next_offset,
                     letter.map(|letter| StoredDeadLetter { letter, key: event.key, is_complete }),
                 ));
             }
         }
     }
-    Ok(letters)
+    Ok(dead_letters)
 }

@@ -1,4 +1,5 @@
-//! Decides whether a queue's default dead-letter stream would show its events to a principal that may not read them.
+//! Decides whether a queue's default dead-letter stream would expose events to a principal that may not read the
+//! queue's source stream.
 
 use meridian_access::{Grants, Permission, Resource};
 use meridian_metadata::catalog::StreamRow;
@@ -6,7 +7,8 @@ use meridian_types::{StreamName, TenantName};
 
 use crate::manager::GroupManager;
 
-/// Whether the dead-letter stream would expose the events of `row` to a principal that may not read them.
+/// Whether `dead_letter_stream` would expose the events of the source stream (`row`) to a principal that may not read
+/// the source stream.
 pub(crate) fn exposes_dead_letters(
     manager: &GroupManager,
     row: &StreamRow,
@@ -19,8 +21,8 @@ pub(crate) fn exposes_dead_letters(
     })
 }
 
-/// Returns whether `dead_letters` matches a prefix that was granted to a principal who may not read `stream`. A grant
-/// on the exact name is considered deliberate.
+/// Returns whether a prefix grant lets a principal read `dead_letter_stream` although the principal may not read
+/// `stream`. Grants on the exact name of the dead-letter stream are ignored, because they are considered deliberate.
 fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letter_stream: &str) -> bool {
     let source_stream = Resource::Stream(tenant.clone(), stream.clone());
     grants.iter_after(None).any(|grant| {
@@ -28,7 +30,7 @@ fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_le
         grant_tenant == tenant
             && dead_letter_stream.starts_with(prefix.as_str())
             && grant.role.allows(Permission::Consume)
-            && grants.decide(&grant.principal, Permission::Consume, &source_stream).is_err()
+            && grants.authorize(&grant.principal, Permission::Consume, &source_stream).is_err()
     })
 }
 
@@ -36,7 +38,7 @@ fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_le
 mod tests {
     use super::*;
 
-    fn is_exposed_by(grant_specs: &[&str]) -> bool {
+    fn is_exposed_by_grants(grant_specs: &[&str]) -> bool {
         let mut grants = Grants::default();
         for grant in grant_specs {
             grants.insert(&format!("service:europe {grant}").parse().unwrap());
@@ -45,13 +47,13 @@ mod tests {
     }
 
     #[test]
-    fn exposed_only_by_prefix_grant_without_stream_access() {
-        assert!(is_exposed_by(&["developer default/orders.eu*"]));
-        assert!(!is_exposed_by(&["developer default/orders.eu*", "consumer default/orders"]));
+    fn only_prefix_grant_without_stream_access_exposes_events() {
+        assert!(is_exposed_by_grants(&["developer default/orders.eu*"]));
+        assert!(!is_exposed_by_grants(&["developer default/orders.eu*", "consumer default/orders"]));
         for harmless in
             ["developer default/orders*", "developer shop/orders.eu*", "consumer default/orders.eu.dead"]
         {
-            assert!(!is_exposed_by(&[harmless]), "{harmless}");
+            assert!(!is_exposed_by_grants(&[harmless]), "{harmless}");
         }
     }
 }

@@ -17,7 +17,7 @@ use meridian_reads::peers::PeerError;
 use meridian_reads::routed_read::read_in_region;
 
 /// Size of one read. A larger batch is returned whole.
-const LANE_READ_BYTES: usize = 128 * 1024;
+const BYTES_PER_LANE_READ: usize = 128 * 1024;
 
 /// The result of fetching events. A requested event that appears in none of the fields no longer exists.
 #[derive(Debug, Default)]
@@ -78,14 +78,14 @@ impl QueueHandle {
             lanes.entry(lane).or_default().insert(offset);
         }
         for (lane, offsets) in &mut lanes {
-            *offsets = offsets.split_off(&self.manager.reads().first_untrimmed(*lane));
+            *offsets = offsets.split_off(&self.manager.reads().first_untrimmed_offset(*lane));
         }
         let (mut fetched, mut remaining_bytes) = (FetchedEvents::default(), max_bytes);
         for (lane, offsets) in lanes {
             match self.manager.read_offsets(lane, offsets, remaining_bytes).await {
                 Ok((read_events, deferred)) => {
-                    remaining_bytes =
-                        remaining_bytes.saturating_sub(read_events.values().map(EventContent::bytes).sum());
+                    remaining_bytes = remaining_bytes
+                        .saturating_sub(read_events.values().map(EventContent::memory_bytes).sum());
                     fetched
                         .deferred_positions
                         .extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
@@ -107,8 +107,8 @@ impl QueueHandle {
 impl GroupManager {
     /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
-        let read_lane = || read_in_region(self.reads(), lane, from, LANE_READ_BYTES);
-        read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read_lane).await
+        let read_lane = || read_in_region(self.reads(), lane, from, BYTES_PER_LANE_READ);
+        read_with_permit(&self.gateway().budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane).await
     }
 
     /// Reads the events at `offsets` until they total `max_bytes`. Returns those events and the offsets still unread.
@@ -125,7 +125,8 @@ impl GroupManager {
             let (batches, _, _permit) = self.read_batches(lane, from).await?;
             let next_offset = batches.last().map_or(from, LaneBatch::next_offset);
             if next_offset <= from && !self.reads().has_live_origin(lane) {
-                // The lane ended when its region was restored or removed. Only another region can have more of it.
+                // The lane ended when its origin was restored or removed, so no more events will arrive here. Only
+                // another region can have the remaining offsets.
                 pending_offsets.clear();
                 break;
             }
@@ -134,11 +135,11 @@ impl GroupManager {
                 return Err(ApiError::new(Reason::NotReady, message));
             }
             let later_offsets = pending_offsets.split_off(&next_offset);
-            let decoded = self
+            let decoded_events = self
                 .decode_batches(lane, batches, std::mem::replace(&mut pending_offsets, later_offsets))
                 .await?;
-            bytes += decoded.iter().map(|(_, content)| content.bytes()).sum::<usize>();
-            events_by_offset.extend(decoded);
+            bytes += decoded_events.iter().map(|(_, content)| content.memory_bytes()).sum::<usize>();
+            events_by_offset.extend(decoded_events);
         }
         let is_missing =
             |offset: &Offset| !events_by_offset.contains_key(offset) && !pending_offsets.contains(offset);
@@ -188,13 +189,15 @@ impl GroupManager {
         lane: Lane,
         from: Offset,
     ) -> Result<Vec<LaneBatch>, PeerError> {
-        let read_lane = || self.reads().peers().read_lane(node, lane, from, LANE_READ_BYTES as u64);
-        Ok(read_with_permit(&self.gateway().budgets().delivery, LANE_READ_BYTES, read_lane).await?.0)
+        let read_lane = || self.reads().peers().read_lane(node, lane, from, BYTES_PER_LANE_READ as u64);
+        Ok(read_with_permit(&self.gateway().budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane)
+            .await?
+            .0)
     }
 
     fn is_any_region_unreachable(&self) -> bool {
-        let state = self.catalog().state();
-        state.nodes().any(|node| {
+        let catalog_state = self.catalog().state();
+        catalog_state.nodes().any(|node| {
             self.reads().is_remote_node(node.id) && self.reads().unreachable_nodes().contains(node.id)
         })
     }
@@ -206,9 +209,10 @@ impl GroupManager {
         batches: Vec<LaneBatch>,
         offsets: BTreeSet<Offset>,
     ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
-        let _permit = self.gateway().budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
-        let extracted = tokio::task::spawn_blocking(move || extract_events(lane, batches, &offsets)).await;
-        extracted.map_err(|_| self.not_ready_error())?
+        let _permit = self.gateway().budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
+        let extracted_events =
+            tokio::task::spawn_blocking(move || extract_events(lane, batches, &offsets)).await;
+        extracted_events.map_err(|_| self.not_ready_error())?
     }
 }
 
@@ -217,34 +221,34 @@ fn extract_events(
     batches: Vec<LaneBatch>,
     offsets: &BTreeSet<Offset>,
 ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
-    let mut extracted = Vec::new();
+    let mut extracted_events = Vec::new();
     for batch in batches {
         let (base, hlc) = (batch.base_offset, Hlc(batch.hlc));
-        if offsets.range(base..batch.next_offset()).next().is_none() || batch.is_hidden() {
+        if offsets.range(base..batch.next_offset()).next().is_none() || batch.is_marker_or_aborted() {
             continue;
         }
-        let records = decode(clear_transactional_flag(batch.batch), &Limits::STORED)
+        let records = decode(clear_transactional_flag(batch.batch), &Limits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (index, record) in (0..).zip(records) {
             let offset = base.plus(index);
             if offsets.contains(&offset) {
                 let mut event = stored_event(offset, record.event);
                 detach_buffers(&mut event);
-                extracted.push((offset, EventContent { hlc, event }));
+                extracted_events.push((offset, EventContent { hlc, event }));
             }
         }
     }
-    Ok(extracted)
+    Ok(extracted_events)
 }
 
 fn stored_event(offset: Offset, event: meridian_batch::Event) -> v1::StoredEvent {
-    let header = |header: meridian_batch::Header| v1::Header { key: header.key, value: header.value };
+    let to_wire_header = |header: meridian_batch::Header| v1::Header { key: header.key, value: header.value };
     v1::StoredEvent {
         offset: offset.0,
         timestamp_ms: event.timestamp.0,
         key: event.key,
         value: event.value,
-        headers: event.headers.into_iter().map(header).collect(),
+        headers: event.headers.into_iter().map(to_wire_header).collect(),
     }
 }
 
@@ -273,8 +277,8 @@ mod tests {
         };
         let batches = vec![batch(10, &["a", "b", "c"]), LaneBatch::gap_before(Offset(20)), batch(20, &["d"])];
         let offsets = BTreeSet::from([11, 12, 15, 20, 21].map(Offset));
-        let extracted = extract_events(Lane::default(), batches, &offsets).unwrap();
-        let actual: Vec<_> = extracted
+        let extracted_events = extract_events(Lane::default(), batches, &offsets).unwrap();
+        let actual: Vec<_> = extracted_events
             .iter()
             .map(|(offset, content)| (offset.0, content.hlc.0, content.event.value.as_deref().unwrap()))
             .collect();

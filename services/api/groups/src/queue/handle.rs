@@ -6,17 +6,17 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _};
 use meridian_coordination::group::Now;
 use meridian_coordination::queue::jobs::EventPosition;
-use meridian_coordination::queue::{LeaseLost, Outcome};
-use meridian_coordination::queue_settings::{check_delay, check_lease};
+use meridian_coordination::queue::{JobOutcome, LeaseLost};
+use meridian_coordination::queue_settings::{check_delay, check_lease_duration};
 use meridian_coordination::stored::GroupId;
 use meridian_types::{Lane, Offset, Origin, StreamId, Timestamp, murmur2};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as WireOutcome;
 
-use super::super::errors::{group_not_found, invalid, not_leader, not_persisted};
+use super::super::errors::{commit_error_to_api, group_not_found, invalid_argument, not_leader_error};
 use crate::manager::GroupManager;
-use crate::queue::transactions::withheld_by_transaction;
+use crate::queue::transactions::describe_if_transaction_withholds;
 use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
 use crate::runtime::row_writer::WriteTicket;
 
@@ -27,7 +27,8 @@ const LEASE_TOKEN_BYTES: usize = 36;
 /// A handle to a queue, valid for one term: until the queue is reset, deleted or taken over by another region.
 #[derive(Clone)]
 pub struct QueueHandle {
-    /// Acts as the node itself. Permissions were checked on the node that received the request.
+    /// A manager that acts with the node's own authority, not the client's. The client's permissions were already
+    /// checked on the node that received the request.
     pub manager: GroupManager,
     pub coordinator: Arc<Coordinator>,
     pub group_cell: Arc<GroupCell>,
@@ -38,7 +39,8 @@ pub struct QueueHandle {
 }
 
 impl QueueHandle {
-    /// Runs a closure on the queue and writes any changes to the log. The ticket tells when they are persisted.
+    /// Runs `change` on the queue and writes any changes to the log. Pass the returned ticket to `wait_persisted` to
+    /// wait until the changes are durable.
     ///
     /// # Errors
     /// NOT_LEADER if this node is no longer the coordinator. GROUP_NOT_FOUND if the queue was deleted or reset.
@@ -46,7 +48,7 @@ impl QueueHandle {
         &self,
         change: impl FnOnce(&mut QueueState, Now) -> T,
     ) -> Result<(T, WriteTicket), ApiError> {
-        let mut guard = self.group_cell.lock().ok_or_else(not_leader)?;
+        let mut guard = self.group_cell.lock().ok_or_else(not_leader_error)?;
         let (state, now) = (&mut *guard, self.manager.now());
         let queue_state =
             state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.ownership_term);
@@ -56,7 +58,7 @@ impl QueueHandle {
     }
 
     pub async fn wait_persisted(&self, ticket: WriteTicket) -> Result<(), ApiError> {
-        self.coordinator.row_writer.wait_committed(ticket).await.map_err(not_persisted)
+        self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)
     }
 
     /// Applies a worker's settlements and persists them in one frame.
@@ -86,7 +88,8 @@ impl QueueHandle {
         &self,
         request: &v1::GetQueuedEventRequest,
     ) -> Result<v1::GetQueuedEventResponse, ApiError> {
-        let lane = request.lane.as_ref().ok_or_else(|| invalid("the request does not specify a lane"))?;
+        let lane =
+            request.lane.as_ref().ok_or_else(|| invalid_argument("the request does not specify a lane"))?;
         let position = EventPosition {
             lane: Lane { stream: self.id.stream, ..Lane::try_from(lane)? },
             offset: Offset(request.offset),
@@ -102,12 +105,12 @@ impl QueueHandle {
         })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_start(position, response);
-        // The queue reports an offset that a transaction hides as waiting, and later as done, so check whether a
-        // transaction is the real cause.
+        // The queue reports an event that is withheld by a transaction as waiting, and later as done. Check whether
+        // that is the real reason for this state.
         if matches!(response.state(), State::Waiting | State::Done)
             && response.tries == 0
             && response.reason.is_empty()
-            && let Some(withheld) = Box::pin(withheld_by_transaction(&self.manager, position)).await
+            && let Some(withheld) = Box::pin(describe_if_transaction_withholds(&self.manager, position)).await
         {
             return Ok(withheld);
         }
@@ -121,7 +124,8 @@ impl QueueHandle {
                 }),
                 None => Ok(response),
             },
-            // The event was never delivered, so the queue may not be tracking it.
+            // The queue may not track an event that was never delivered, so look in the log to see whether the event
+            // exists and is delayed.
             State::Waiting if response.tries == 0 && !is_redriven => {
                 let Some((_, hlc)) =
                     self.manager.gateway().find_frame(position.lane, position.offset).await?
@@ -130,7 +134,7 @@ impl QueueHandle {
                         "offset {} of the requested lane has no event in this region",
                         position.offset
                     );
-                    return Err(invalid(message));
+                    return Err(invalid_argument(message));
                 };
                 let (delayed_until, _) =
                     self.update(|queue_state, now| queue_state.queue.delayed_until(position, hlc, now))?;
@@ -145,15 +149,15 @@ impl QueueHandle {
         }
     }
 
-    /// Adds a reason if the event precedes the queue's start. Such an event counts as settled although it was never
-    /// processed.
+    /// Adds an explanation to `response` if the event precedes the queue's start position. Such an event is reported as
+    /// done although it was never processed.
     fn explain_if_before_start(
         &self,
         position: EventPosition,
         response: v1::GetQueuedEventResponse,
     ) -> v1::GetQueuedEventResponse {
         let start_offset = self.group_cell.lock().and_then(|state| {
-            let start = &state.group.as_ref()?.start;
+            let start = &state.group.as_ref()?.start_cursor;
             Some(start.next(position.lane.origin, position.lane.partition))
         });
         if response.state() != State::Done
@@ -174,17 +178,17 @@ pub(crate) fn lease_lost_error() -> ApiError {
     ApiError::new(Reason::LeaseLost, message)
 }
 
-/// Encodes the token that a worker presents to settle an event.
+/// Encodes the lease token, which a worker presents to report the outcome of a leased event.
 pub(super) fn encode_lease(queue: &GroupId, position: EventPosition, lease_id: u64) -> Vec<u8> {
     let EventPosition { lane, offset } = position;
-    let mut lease = Vec::with_capacity(LEASE_TOKEN_BYTES);
-    lease.put_u32(murmur2(queue.name.as_bytes()));
-    lease.put_u64(lane.stream.0);
-    lease.put_u32(lane.partition.0);
-    lease.put_u32(lane.origin.to_u32());
-    lease.put_u64(offset.0);
-    lease.put_u64(lease_id);
-    lease
+    let mut lease_token = Vec::with_capacity(LEASE_TOKEN_BYTES);
+    lease_token.put_u32(murmur2(queue.name.as_bytes()));
+    lease_token.put_u64(lane.stream.0);
+    lease_token.put_u32(lane.partition.0);
+    lease_token.put_u32(lane.origin.to_u32());
+    lease_token.put_u64(offset.0);
+    lease_token.put_u64(lease_id);
+    lease_token
 }
 
 /// Decodes a lease into the hash of the queue's name, the event's position and the lease number.
@@ -204,33 +208,33 @@ fn parse_settlement(
     queue: &GroupId,
     settlement: &v1::Settlement,
     is_deleted: impl Fn(StreamId) -> bool,
-) -> Result<(EventPosition, u64, Outcome), ApiError> {
+) -> Result<(EventPosition, u64, JobOutcome), ApiError> {
     let (queue_name_hash, position, lease_id) = decode_lease(&settlement.lease)
-        .ok_or_else(|| invalid("invalid `lease`: use the value that Receive returned"))?;
+        .ok_or_else(|| invalid_argument("invalid `lease`: use the value that Receive returned"))?;
     let stream = position.lane.stream;
     if queue_name_hash != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
-        return Err(invalid(
+        return Err(invalid_argument(
             "`lease` belongs to another queue or stream; send the request to the queue that delivered the event",
         ));
     }
     let outcome = match settlement.outcome.as_ref() {
-        Some(WireOutcome::Done(true)) => Outcome::Done,
+        Some(WireOutcome::Done(true)) => JobOutcome::Done,
         None | Some(WireOutcome::Done(false)) => {
-            return Err(invalid(
+            return Err(invalid_argument(
                 "the Settle request does not specify an outcome for an event: set done, extend_ms, give_back \
              or reject",
             ));
         }
         Some(WireOutcome::ExtendMs(time)) => {
-            check_lease(*time, "extend_ms").map_err(invalid)?;
-            Outcome::Extend(Duration::from_millis(*time))
+            check_lease_duration(*time, "extend_ms").map_err(invalid_argument)?;
+            JobOutcome::Extend(Duration::from_millis(*time))
         }
         Some(WireOutcome::GiveBack(v1::GiveBack { delay_ms, reason, untried })) => {
-            check_delay(delay_ms.unwrap_or(0), "give_back.delay_ms").map_err(invalid)?;
+            check_delay(delay_ms.unwrap_or(0), "give_back.delay_ms").map_err(invalid_argument)?;
             let delay = delay_ms.map(Duration::from_millis);
-            Outcome::Retry { delay, reason: reason.clone(), untried: *untried }
+            JobOutcome::Retry { delay, reason: reason.clone(), untried: *untried }
         }
-        Some(WireOutcome::Reject(reason)) => Outcome::Reject(reason.clone()),
+        Some(WireOutcome::Reject(reason)) => JobOutcome::Reject(reason.clone()),
     };
     Ok((position, lease_id, outcome))
 }
@@ -255,10 +259,13 @@ mod tests {
                 v1::Settlement { lease: lease.to_vec().into(), outcome: Some(WireOutcome::Done(true)) };
             parse_settlement(&queue, &settlement, |_| is_deleted).map_err(|error| error.message)
         };
-        assert_eq!(parse_one_settlement(queue("mails", 5), &lease, false), Ok((position, 9, Outcome::Done)));
+        assert_eq!(
+            parse_one_settlement(queue("mails", 5), &lease, false),
+            Ok((position, 9, JobOutcome::Done))
+        );
         assert_eq!(
             parse_one_settlement(queue("mails", 6), &lease, true),
-            Ok((position, 9, Outcome::Done)),
+            Ok((position, 9, JobOutcome::Done)),
             "it is lost there"
         );
         for other in [queue("bills", 5), queue("mails", 6)] {
@@ -282,10 +289,10 @@ mod tests {
             parse_settlement(&queue, &v1::Settlement { lease, outcome }, |_| false)
                 .map(|(_, _, outcome)| outcome)
         };
-        assert_eq!(parse_one_settlement(Some(WireOutcome::Done(true))), Ok(Outcome::Done));
+        assert_eq!(parse_one_settlement(Some(WireOutcome::Done(true))), Ok(JobOutcome::Done));
         assert_eq!(
             parse_one_settlement(Some(WireOutcome::ExtendMs(5_000))),
-            Ok(Outcome::Extend(Duration::from_secs(5)))
+            Ok(JobOutcome::Extend(Duration::from_secs(5)))
         );
         for invalid_outcome in [None, Some(WireOutcome::Done(false)), Some(WireOutcome::ExtendMs(10))] {
             assert_eq!(parse_one_settlement(invalid_outcome).unwrap_err().reason, Reason::InvalidArgument);

@@ -1,4 +1,5 @@
-//! Restores queues from their stored rows, page by page. A large queue may not fit into memory twice, or at all.
+//! Loads queues from their stored rows. Rows are read page by page, because memory may be too small for both a large
+//! queue and all its rows, or even for the queue alone.
 
 use std::sync::Arc;
 
@@ -14,9 +15,10 @@ use crate::manager::GroupManager;
 use crate::runtime::memory::{GroupMemory, MemoryReservation};
 use meridian_reads::state_rows::StateRowQuery;
 
-/// Rows per page. This many rows of a queue always fit into one message.
+/// Number of a queue's state rows that are loaded per page. This many rows always fit into one message.
 const ROWS_PER_PAGE: usize = 100;
-/// A queue with less in-flight state than this is loaded under the same memory limit as a consumer group.
+/// Loading a queue fails for lack of memory only if its state exceeds this size. A smaller queue is subject to the same
+/// memory limit as a consumer group.
 const SMALL_QUEUE_BYTES: usize = 64 << 10;
 
 /// Pages through the rows of a shard whose keys share a prefix.
@@ -77,7 +79,7 @@ pub(crate) async fn restore_queue(
             page.iter().for_each(|row| loader.load_row(row));
             reservation.resize(loader.memory_bytes());
             if loader.memory_bytes() > SMALL_QUEUE_BYTES && !reservation.can_grow() {
-                return Err(memory.full_error());
+                return Err(memory.memory_limit_error());
             }
         }
     }

@@ -11,29 +11,30 @@ use super::reader::run_reader;
 
 /// Maximum interval between checks of the queue's timers.
 const TIMER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive failures to publish dead letters before a warning is logged. It is more than a leader election causes.
-const WARN_AFTER_FAILURES: u32 = 10;
+/// The number of consecutive failures to publish dead letters after which a warning is logged. It is high enough that a
+/// routine leader election does not cause a warning.
+const FAILURES_BEFORE_WARNING: u32 = 10;
 
 impl QueueHandle {
     /// Starts the background tasks that are needed and not yet running. `has_worker` is true if a worker is requesting
     /// events.
     pub fn start_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
-        let ((starts_maintenance, starts_reader), _) = self.update(|queue_state, now| {
-            let starts_maintenance = !queue_state.queue.is_idle()
+        let ((should_start_maintenance, should_start_reader), _) = self.update(|queue_state, now| {
+            let should_start_maintenance = !queue_state.queue.is_idle()
                 && !std::mem::replace(&mut queue_state.has_maintenance_task, true);
             if !has_worker {
-                return (starts_maintenance, false);
+                return (should_start_maintenance, false);
             }
             queue_state.last_request_at = now.instant;
-            let starts_reader = !std::mem::replace(&mut queue_state.is_reading, true);
-            // Until the new reader has caught up, the queue cannot be reported as empty.
-            queue_state.has_caught_up &= !starts_reader;
-            (starts_maintenance, starts_reader)
+            let should_start_reader = !std::mem::replace(&mut queue_state.has_reader_task, true);
+            // If a new reader starts, the queue must not be reported as empty until that reader has caught up.
+            queue_state.has_caught_up &= !should_start_reader;
+            (should_start_maintenance, should_start_reader)
         })?;
-        if starts_maintenance {
+        if should_start_maintenance {
             self.spawn_until_drain(run_maintenance(self.clone()));
         }
-        if starts_reader {
+        if should_start_reader {
             self.spawn_until_drain(run_reader(self.clone()));
             let queue = self.clone();
             self.spawn_until_drain(async move { Box::pin(queue.recount_dead_letters()).await });
@@ -48,7 +49,7 @@ impl QueueHandle {
         let manager = self.manager.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = manager.until_draining() => {}
+                () = manager.wait_until_draining() => {}
                 () = task => {}
             }
         });
@@ -58,7 +59,8 @@ impl QueueHandle {
 async fn run_maintenance(queue: QueueHandle) {
     let mut consecutive_failures = 0_u32;
     loop {
-        // A deleted stream cannot be read. In-flight events wait in case the stream is undeleted.
+        // Stop maintenance if the stream is deleted, because its events cannot be read. Keep the in-flight events, in
+        // case the stream is undeleted.
         let stream_exists = queue.manager.catalog().state().stream(queue.id.stream).is_some();
         let tick_result = queue.update(|queue_state, now| {
             let has_expired = queue_state.queue.tick(now);
@@ -67,7 +69,7 @@ async fn run_maintenance(queue: QueueHandle) {
                 has_expired,
                 queue_state.has_maintenance_task,
                 queue_state.queue.has_failed_jobs(),
-                queue_state.queue.next_timer(),
+                queue_state.queue.next_deadline(),
             )
         });
         // The queue was deleted or reset.
@@ -87,11 +89,12 @@ async fn run_maintenance(queue: QueueHandle) {
                 }
                 Err(error) => {
                     consecutive_failures = consecutive_failures.saturating_add(1);
-                    if consecutive_failures == WARN_AFTER_FAILURES {
+                    if consecutive_failures == FAILURES_BEFORE_WARNING {
                         tracing::warn!(queue = %queue.id.name, %error, "cannot publish dead letters; the queue retains them and will retry");
                     }
                     tracing::debug!(queue = %queue.id.name, %error, "failed to publish dead letters; will retry");
-                    // Newly rejected events do not shorten the backoff.
+                    // Sleep without listening for notifications, so that newly rejected events do not shorten the
+                    // backoff.
                     tokio::time::sleep_until(wake_at).await;
                     continue;
                 }

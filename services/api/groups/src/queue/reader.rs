@@ -1,5 +1,5 @@
-//! Reads a queue's stream while workers request events. It uses an ordinary subscription, which handles new lanes,
-//! remote nodes, gaps and repairs.
+//! Reads a queue's stream for as long as workers request events. The reader uses an ordinary subscription, which
+//! already handles new lanes, remote nodes, gaps and repairs.
 
 use std::time::Duration;
 
@@ -26,21 +26,23 @@ const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const DEMAND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
 const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
-/// Minimum credit per lane for a key-ordered queue, whose lanes share the credit because it needs the next events of
-/// all of them.
+/// The minimum flow-control credit per lane in a key-ordered queue. Such a queue needs the next events of every lane,
+/// so it divides its credit among the lanes.
 const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
 
-/// The last two lookups of the lanes' end offsets. Lanes are not looked up atomically, so `latest` is only known to
-/// cover everything stored before the events in `previous`.
+/// The results of the last two lookups of the lanes' end offsets. A lookup reads the lanes at different moments, so
+/// `latest` is only guaranteed to include an event that was stored before some event in `previous`.
 struct LaneEndSnapshots {
-    previous: Cursor,
+    previous_ends: Cursor,
     latest: Cursor,
 }
 
 /// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
 pub(super) async fn run_reader(queue: QueueHandle) {
-    let mut lane_ends =
-        LaneEndSnapshots { previous: Cursor::start(queue.id.stream), latest: Cursor::start(queue.id.stream) };
+    let mut lane_ends = LaneEndSnapshots {
+        previous_ends: Cursor::start(queue.id.stream),
+        latest: Cursor::start(queue.id.stream),
+    };
     while let Some(from) = queue.wait_for_demand().await {
         if let Err(error) = Box::pin(queue.run_subscription(from, &mut lane_ends)).await {
             tracing::debug!(queue = %queue.id.name, %error, "failed to read a queue's stream; restarting the read");
@@ -57,13 +59,13 @@ impl QueueHandle {
         loop {
             let next_read = self.update(|queue_state, now| {
                 let idle_time = now.instant.saturating_duration_since(queue_state.last_request_at);
-                queue_state.is_reading = idle_time < READER_IDLE_TIMEOUT;
-                if !queue_state.is_reading {
+                queue_state.has_reader_task = idle_time < READER_IDLE_TIMEOUT;
+                if !queue_state.has_reader_task {
                     queue_state.queue.clear_buffers();
                     return None;
                 }
                 Some(
-                    (self.demand(queue_state, now) != ReadAction::Pause)
+                    (self.next_read_action(queue_state, now) != ReadAction::Pause)
                         .then(|| queue_state.queue.read_cursor()),
                 )
             });
@@ -75,9 +77,13 @@ impl QueueHandle {
         }
     }
 
-    /// Returns the queue's demand for events, which is none while the node's memory budget is exhausted.
-    fn demand(&self, queue_state: &mut QueueState, now: Now) -> ReadAction {
-        if self.coordinator.memory.is_full() { ReadAction::Pause } else { queue_state.queue.read_action(now) }
+    /// Returns what the queue's reader should do next. The reader pauses while the node's memory budget is exhausted.
+    fn next_read_action(&self, queue_state: &mut QueueState, now: Now) -> ReadAction {
+        if self.coordinator.memory_budget.is_full() {
+            ReadAction::Pause
+        } else {
+            queue_state.queue.next_read_action(now)
+        }
     }
 
     async fn wait_for_lease(&self, timeout: Duration) {
@@ -104,7 +110,8 @@ impl QueueHandle {
         loop {
             let ((demand, is_ordered), _) = self.update(|queue_state, now| {
                 let idle_time = now.instant.saturating_duration_since(queue_state.last_request_at);
-                let demand = (idle_time < READER_IDLE_TIMEOUT).then(|| self.demand(queue_state, now));
+                let demand =
+                    (idle_time < READER_IDLE_TIMEOUT).then(|| self.next_read_action(queue_state, now));
                 (demand, queue_state.queue.settings.ordered_by_key)
             })?;
             match demand {
@@ -122,16 +129,17 @@ impl QueueHandle {
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response,
-                // Check the demand again: a key-ordered queue may now need a paused lane, or the workers may have
-                // left.
+                // Check again which lanes must be read: a key-ordered queue may now need events from a paused lane, or
+                // the workers may have left.
                 () = self.wait_for_lease(DEMAND_POLL_INTERVAL) => continue,
             };
             let Some((framed, _permit)) = response else {
                 let status = final_status.next().await;
-                let ended_error = || ApiError::new(Reason::NotReady, "the subscription has ended");
+                let subscription_ended_error =
+                    || ApiError::new(Reason::NotReady, "the subscription has ended");
                 return Err(status
                     .and_then(|status| ApiError::from_status(&status))
-                    .unwrap_or_else(ended_error));
+                    .unwrap_or_else(subscription_ended_error));
             };
             let messages = decode_messages(framed)?;
             if is_ordered {
@@ -141,8 +149,8 @@ impl QueueHandle {
         }
     }
 
-    /// Refreshes the lane end offsets that a key-ordered queue knows, unless they already cover every event stored
-    /// before the `received` ones.
+    /// Refreshes a key-ordered queue's snapshot of the lanes' end offsets. Does nothing if the known end offsets
+    /// already cover every event that was stored before the events in `received`.
     async fn refresh_lane_ends(
         &self,
         received: &[v1::SubscribeResponse],
@@ -154,7 +162,7 @@ impl QueueHandle {
                 return false;
             };
             let known_end_offset = Lane::try_from(lane)
-                .map_or(0, |lane| known_ends.previous.next(lane.origin, lane.partition).0);
+                .map_or(0, |lane| known_ends.previous_ends.next(lane.origin, lane.partition).0);
             events.last().is_some_and(|last| last.offset >= known_end_offset)
         };
         if !received.iter().any(has_newer_events) {
@@ -162,7 +170,8 @@ impl QueueHandle {
         }
         let mut lane_ends = Cursor::start(self.id.stream);
         for extent in self.manager.queue_extents(self.id.stream).await? {
-            let known_end_offset = self.manager.reads().blocked_at(&extent).unwrap_or(extent.end_offset);
+            let known_end_offset =
+                self.manager.reads().transaction_blocking_offset(&extent).unwrap_or(extent.end_offset);
             lane_ends.set(extent.lane.origin, extent.lane.partition, known_end_offset);
         }
         let has_added_partitions =
@@ -170,7 +179,7 @@ impl QueueHandle {
         self.update(|queue_state, _| {
             queue_state.queue.set_end_offsets(lane_ends.lanes(), has_added_partitions)
         })?;
-        known_ends.previous = std::mem::replace(&mut known_ends.latest, lane_ends);
+        known_ends.previous_ends = std::mem::replace(&mut known_ends.latest, lane_ends);
         Ok(())
     }
 
@@ -251,16 +260,16 @@ mod tests {
         let mark_response = |cursor: &'static [u8]| v1::SubscribeResponse {
             response: Some(ResponseKind::Mark(v1::Mark { cursor: cursor.into(), ..v1::Mark::default() })),
         };
-        let mut framed = Vec::new();
+        let mut grpc_frames = Vec::new();
         for cursor in [&b"one"[..], b"", b"three"] {
-            meridian_wire::append_grpc_frame(&mark_response(cursor), &mut framed);
+            meridian_wire::append_grpc_frame(&mark_response(cursor), &mut grpc_frames);
         }
-        let framed = Bytes::from(framed);
+        let grpc_frames = Bytes::from(grpc_frames);
         assert_eq!(
-            decode_messages(framed.clone()).unwrap(),
+            decode_messages(grpc_frames.clone()).unwrap(),
             [mark_response(b"one"), mark_response(b""), mark_response(b"three")]
         );
-        assert!(decode_messages(framed.slice(..framed.len() - 1)).is_err());
+        assert!(decode_messages(grpc_frames.slice(..grpc_frames.len() - 1)).is_err());
         assert_eq!(decode_messages(Bytes::new()).unwrap(), []);
     }
 }

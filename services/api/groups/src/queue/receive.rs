@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::lanes::LaneFilter;
-use meridian_coordination::queue::{LeaseRequest, LeasedEvent, Outcome, worker_key};
-use meridian_coordination::queue_settings::millis;
+use meridian_coordination::queue::{JobOutcome, LeaseRequest, LeasedEvent, worker_key};
+use meridian_coordination::queue_settings::saturating_millis;
 use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::super::errors::{RETRY_AFTER, not_leader};
+use super::super::errors::{CLIENT_RETRY_DELAY, not_leader_error};
 use super::fetch::FetchedEvents;
 use super::handle::{QueueHandle, encode_lease};
 use crate::runtime::coordinator::GroupCell;
@@ -24,10 +24,11 @@ use crate::runtime::row_writer::WriteTicket;
 const TARGET_RESPONSE_BYTES: usize = 2 << 20;
 /// Maximum size of a response with more than one event. It is below gRPC's default limit of 4 MiB.
 const MAX_RESPONSE_BYTES: usize = 7 << 19;
-/// Minimum wait for events while the reader has not caught up, even if the worker did not ask to wait.
-const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// While the queue has not yet read to the end of its stream, a receive request waits at least this long for events,
+/// even if the worker did not ask to wait.
+const MIN_CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 /// Delay before an event that could not be read is retried.
-const UNREADABLE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const UNREADABLE_EVENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks that the stream still exists.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -59,13 +60,15 @@ impl Drop for LeaseGuard<'_> {
     fn drop(&mut self) {
         if !self.leases.is_empty() {
             // Ignore a failure, which means that another coordinator now owns the leases.
-            let _ = self.queue.release_untried(std::mem::take(&mut self.leases), Duration::ZERO);
+            let _ =
+                self.queue.release_without_counting_attempt(std::mem::take(&mut self.leases), Duration::ZERO);
         }
     }
 }
 
 impl QueueHandle {
-    /// Returns events for a worker, or none once its wait time has elapsed. The service has validated the request.
+    /// Leases events to a worker. The response is empty if no event becomes available within the request's `wait_ms`.
+    /// The caller must have validated the request.
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
         let _waiter = WaiterGuard::new(&self.group_cell);
         let started_at = Instant::now();
@@ -79,9 +82,9 @@ impl QueueHandle {
         };
         let mut was_isolating = false;
         loop {
-            // Only a worker that accepts any event waits for the single wake-up. Any other might take the wake-up and
-            // leave the event unclaimed.
-            let notified =
+            // A new event wakes only one of the workers that accept any event. A worker that accepts only some events
+            // must not compete for that wake-up, because it could consume the wake-up and leave the event unclaimed.
+            let event_notification =
                 self.group_cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
             self.start_tasks(true)?;
             let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
@@ -92,16 +95,16 @@ impl QueueHandle {
                         next_event_at,
                         queue_state.has_caught_up,
                         queue_state.stalled_transactions.clone(),
-                        queue_state.queue.is_isolating(),
+                        queue_state.queue.is_isolating_crash_suspects(),
                     )
                 })?;
-            // Wake the reader even if nothing was leased, because events may have left the buffer to wait behind
-            // others with the same key.
+            // Wake the reader even if nothing was leased, because its prefetch buffer may have space again: an event
+            // also leaves the buffer when it is blocked by an earlier event with the same key.
             self.group_cell.prefetch_consumed.notify_one();
             if !leased.is_empty() {
                 // Wake the next worker now, so that it need not wait for this delivery.
                 self.group_cell.event_available.notify_next();
-                let events = self.deliver(leased, ticket).await?;
+                let events = self.deliver_leased_events(leased, ticket).await?;
                 if !events.is_empty() {
                     return Ok(v1::ReceiveResponse { events, stalled, ..Default::default() });
                 }
@@ -110,12 +113,13 @@ impl QueueHandle {
                 self.group_cell.event_available.notify_next();
                 continue;
             }
-            // The reader pauses when memory is full, so the queue cannot be reported as empty.
-            if self.coordinator.memory.is_full() {
-                return Err(self.coordinator.memory.full_error());
+            // Return an error instead of an empty response. The queue stops reading its stream while memory is full,
+            // so unread events may remain.
+            if self.coordinator.memory_budget.is_full() {
+                return Err(self.coordinator.memory_budget.memory_limit_error());
             }
             let deadline =
-                if has_caught_up { deadline } else { deadline.max(started_at + INITIAL_READ_TIMEOUT) };
+                if has_caught_up { deadline } else { deadline.max(started_at + MIN_CATCH_UP_WAIT) };
             if self.manager.is_draining() {
                 return Err(self.manager.not_ready_error());
             }
@@ -126,47 +130,49 @@ impl QueueHandle {
                 .map_or(deadline, |at| deadline.min(at.into()))
                 .min(Instant::now() + STREAM_CHECK_INTERVAL);
             tokio::select! {
-                () = notified => {}
+                () = event_notification => {}
                 () = tokio::time::sleep_until(wake_at) => {}
-                () = self.manager.until_draining() => {}
+                () = self.manager.wait_until_draining() => {}
             }
             if self.coordinator.is_stale() {
-                return Err(not_leader());
+                return Err(not_leader_error());
             }
             if self.manager.catalog().state().stream(self.id.stream).is_none() {
-                // The stream may have been recreated, in which case a retry receives its events.
+                // Suggest a retry, because the stream may have been recreated and the worker can then receive the new
+                // stream's events.
                 let message = "the stream was deleted while the worker waited for its events";
-                return Err(ApiError::new(Reason::StreamNotFound, message).retry_after(RETRY_AFTER));
+                return Err(ApiError::new(Reason::StreamNotFound, message).retry_after(CLIENT_RETRY_DELAY));
             }
         }
     }
 
-    /// Returns the contents of leased events once their leases are persisted.
-    async fn deliver(
+    /// Waits until the leases are persisted, and then returns the leased events with their contents.
+    async fn deliver_leased_events(
         &self,
         mut leased: Vec<LeasedEvent>,
         ticket: WriteTicket,
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
         let leases = leased.iter().map(|leased| (leased.position, leased.lease_id)).collect();
         let mut lease_guard = LeaseGuard { queue: self, leases };
-        // The maintenance task must run to expire these leases.
+        // Start the maintenance task if it is not running, because that task expires the leases that were just
+        // granted.
         self.start_tasks(true)?;
         let mut first_untrimmed_offsets = BTreeMap::new();
         for LeasedEvent { position, content, .. } in &mut leased {
-            // The event may have been prefetched before it was trimmed.
+            // Discard the prefetched content if the event has been trimmed since it was prefetched.
             if position.offset
                 < *first_untrimmed_offsets
                     .entry(position.lane)
-                    .or_insert_with(|| self.manager.reads().first_untrimmed(position.lane))
+                    .or_insert_with(|| self.manager.reads().first_untrimmed_offset(position.lane))
             {
                 *content = None;
             }
         }
-        let unread_positions: Vec<EventPosition> =
+        let positions_to_fetch: Vec<EventPosition> =
             leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
         let (persisted, fetched) = tokio::join!(
             self.wait_persisted(ticket),
-            self.fetch_events(unread_positions, TARGET_RESPONSE_BYTES)
+            self.fetch_events(positions_to_fetch, TARGET_RESPONSE_BYTES)
         );
         persisted?;
         let FetchedEvents { mut contents, unavailable_lanes, deferred_positions } = fetched;
@@ -187,12 +193,13 @@ impl QueueHandle {
                 }
                 continue;
             };
-            if !fits_in_response(response_bytes, content.bytes()) {
-                // Mark the response as full, so that no later event overtakes this one.
+            if !fits_in_response(response_bytes, content.memory_bytes()) {
+                // This event does not fit. Treat the response as full, so that a later, smaller event cannot overtake
+                // this event.
                 response_bytes = TARGET_RESPONSE_BYTES;
                 continue;
             }
-            response_bytes += content.bytes();
+            response_bytes += content.memory_bytes();
             lease_guard.leases.remove(&position);
             events.push(v1::LeasedEvent {
                 lease: encode_lease(&self.id, position, lease_id).into(),
@@ -200,11 +207,11 @@ impl QueueHandle {
                 hlc: content.hlc.0,
                 event: Some(content.event),
                 tries,
-                lease_ms: millis(expires_at.saturating_duration_since(now)),
+                lease_ms: saturating_millis(expires_at.saturating_duration_since(now)),
             });
         }
         if !delayed_leases.is_empty() {
-            self.release_untried(delayed_leases, UNREADABLE_RETRY_DELAY)?;
+            self.release_without_counting_attempt(delayed_leases, UNREADABLE_EVENT_RETRY_DELAY)?;
         }
         if !lost_events.is_empty() {
             tracing::warn!(queue = %self.id.name, events = lost_events.len(), "a queue lost events: the stream deleted them before a worker processed them");
@@ -218,11 +225,15 @@ impl QueueHandle {
     }
 
     /// Releases leases without counting them as delivery attempts.
-    fn release_untried(&self, leases: BTreeMap<EventPosition, u64>, delay: Duration) -> Result<(), ApiError> {
+    fn release_without_counting_attempt(
+        &self,
+        leases: BTreeMap<EventPosition, u64>,
+        delay: Duration,
+    ) -> Result<(), ApiError> {
         self.update(|queue_state, now| {
             for (position, lease_id) in leases {
-                let outcome = Outcome::Retry { delay: Some(delay), reason: String::new(), untried: true };
-                // The lease may have expired already.
+                let outcome = JobOutcome::Retry { delay: Some(delay), reason: String::new(), untried: true };
+                // Ignore errors, because the lease may have expired already.
                 let _ = queue_state.queue.settle(position, lease_id, outcome, now);
             }
         })?;

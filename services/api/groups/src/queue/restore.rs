@@ -7,7 +7,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::handle::QueueHandle;
-use crate::errors::invalid;
+use crate::errors::invalid_argument;
 
 impl QueueHandle {
     /// Applies a RestoreQueue request at the queue's coordinator.
@@ -15,8 +15,8 @@ impl QueueHandle {
         &self,
         request: &v1::RestoreQueueRequest,
     ) -> Result<v1::RestoreQueueResponse, ApiError> {
-        if self.coordinator.memory.is_full() {
-            return Err(self.coordinator.memory.full_error());
+        if self.coordinator.memory_budget.is_full() {
+            return Err(self.coordinator.memory_budget.memory_limit_error());
         }
         let mut done_ranges: Vec<(Lane, Range<u64>)> = Vec::new();
         for range in &request.done {
@@ -30,11 +30,11 @@ impl QueueHandle {
                 job.clone(),
             ));
         }
-        let (repeated, ticket) = self.update(|queue_state, now| {
-            let is_unused = !queue_state.is_reading && queue_state.queue.workers().is_empty();
+        let (repeated_count, ticket) = self.update(|queue_state, now| {
+            let is_unused = !queue_state.has_reader_task && queue_state.queue.lease_holders().is_empty();
             is_unused.then(|| queue_state.queue.restore(&done_ranges, &jobs, now))
         })?;
-        let repeated = repeated.ok_or_else(|| {
+        let repeated_count = repeated_count.ok_or_else(|| {
             let message =
                 format!("queue {} has active workers: stop them before you restore the queue", self.id.name);
             ApiError::new(Reason::GroupInUse, message)
@@ -42,17 +42,18 @@ impl QueueHandle {
         self.start_tasks(false)?;
         self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
-        Ok(v1::RestoreQueueResponse { repeated })
+        Ok(v1::RestoreQueueResponse { repeated: repeated_count })
     }
 
     fn validate_lane(&self, lane: &v1::Lane) -> Result<Lane, ApiError> {
         let (lane, state) = (Lane::try_from(lane)?, self.manager.catalog().state());
         let has_partition =
             state.stream(self.id.stream).is_some_and(|row| lane.partition.0 < row.settings.partitions);
-        let has_origin = state.regions().any(|region| region.origins().any(|origin| origin == lane.origin));
-        if lane.stream == self.id.stream && has_partition && has_origin {
+        let is_origin_known =
+            state.regions().any(|region| region.origins().any(|origin| origin == lane.origin));
+        if lane.stream == self.id.stream && has_partition && is_origin_known {
             return Ok(lane);
         }
-        Err(invalid(format!("lane {lane} does not belong to the stream of queue {}", self.id.name)))
+        Err(invalid_argument(format!("lane {lane} does not belong to the stream of queue {}", self.id.name)))
     }
 }

@@ -1,5 +1,5 @@
-//! Resumes queues as soon as this node leads their shards, without waiting for a request: leases and delays expire, dead letters are published, and
-//! metrics report queues that have no workers.
+//! Resumes queues as soon as this node leads their shards, without waiting for a request. Even in a queue without
+//! workers, leases and delays then expire, dead letters are published and metrics are reported.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 use v1::ask_group_request::Ask;
 
-use super::super::errors::not_leader;
+use super::super::errors::not_leader_error;
 use super::super::lookup::wait_applied;
 use super::super::routing::group_request;
 use crate::manager::GroupManager;
 
 /// Interval between checks for newly led shards.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for resuming one shard's queues, so that a shard without a majority cannot delay other shards.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+const SHARD_RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resumes the queues of each shard that this node starts to lead. Never returns.
 pub async fn run_queue_resumer(manager: GroupManager) {
     let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    let mut ticker = tokio::time::interval(LEADERSHIP_POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
@@ -35,8 +35,8 @@ pub async fn run_queue_resumer(manager: GroupManager) {
             else {
                 continue;
             };
-            let resume = Box::pin(resume_queues(&manager, shard.id));
-            match tokio::time::timeout(RESUME_TIMEOUT, resume).await {
+            let resume_future = Box::pin(resume_queues(&manager, shard.id));
+            match tokio::time::timeout(SHARD_RESUME_TIMEOUT, resume_future).await {
                 Ok(Ok(())) => {
                     resumed_epochs.insert(shard.id, epoch);
                 }
@@ -52,10 +52,10 @@ pub async fn run_queue_resumer(manager: GroupManager) {
 
 /// Loads each queue of a shard.
 async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader()) };
+    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader_error()) };
     wait_applied(&leader).await?;
     let mut overload_error = None;
-    for row in manager.scan_prefix(all_groups_prefix(), shard).await? {
+    for row in manager.scan_state_rows(all_groups_prefix(), shard).await? {
         let is_queue = decode_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
         let Some(id) = GroupId::from_group_key(&row.key).filter(|_| is_queue) else { continue };
         if manager.shard_of_group(&id) != shard {
@@ -66,9 +66,10 @@ async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), Api
             Err(error) if matches!(error.reason, Reason::NotLeader | Reason::NotReady) => {
                 return Err(error);
             }
-            // There may still be enough memory for the other queues.
+            // Continue with the remaining queues, which may still fit in memory.
             Err(error) if error.reason == Reason::Overloaded => overload_error = Some(error),
-            // Any other error most likely means that the stream was deleted, so no worker is waiting.
+            // Ignore other errors. They most likely mean that the stream was deleted, in which case no worker is
+            // waiting for the queue.
             _ => {}
         }
     }

@@ -18,11 +18,11 @@ impl GroupManager {
         needed_from: &Cursor,
     ) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed_from.stream).await?;
-        let incomplete_extents = extents.iter().filter(|extent| {
+        let extents_missing_needed_events = extents.iter().filter(|extent| {
             extent.start_offset > needed_from.next(extent.lane.origin, extent.lane.partition)
         });
         let shards: BTreeSet<ShardId> =
-            incomplete_extents.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
+            extents_missing_needed_events.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
         let remote_ranges = match shards.is_empty() {
             true => BTreeMap::new(),
             false => self.reads().remote_ranges(needed_from.stream, &shards, None).await,
@@ -32,7 +32,9 @@ impl GroupManager {
                 remote_ranges.get(&extent.lane).into_iter().flatten().map(|range| range.start_offset);
             (
                 extent.lane,
-                starts.fold(extent.start_offset, Offset::min).max(self.reads().first_untrimmed(extent.lane)),
+                starts
+                    .fold(extent.start_offset, Offset::min)
+                    .max(self.reads().first_untrimmed_offset(extent.lane)),
             )
         };
         Ok(extents.iter().map(lane_start).collect())
@@ -46,7 +48,7 @@ impl GroupManager {
 
     /// Returns a queue's start cursor. Lanes missing from `start` begin at their first retained event, so that earlier
     /// events do not count as lost.
-    pub(crate) async fn queue_start(&self, start: &Cursor) -> Result<Cursor, ApiError> {
+    pub(crate) async fn resolve_queue_start(&self, start: &Cursor) -> Result<Cursor, ApiError> {
         let mut start = start.clone();
         for (lane, first_offset) in self.first_retained_offsets(&start).await? {
             if first_offset > Offset::ZERO && !start.has(lane.origin, lane.partition) {
@@ -63,7 +65,7 @@ impl GroupManager {
             state
                 .queue_state
                 .as_ref()
-                .filter(|queue_state| !queue_state.is_reading)
+                .filter(|queue_state| !queue_state.has_reader_task)
                 .map(|queue_state| queue_state.queue.read_cursor())
         });
         let Some(read_cursor) = read_cursor.filter(|_| self.gateway().transactions_enabled()) else { return };
@@ -95,7 +97,11 @@ impl GroupManager {
         for (lane, first_offset) in
             retained.into_iter().filter(|(_, first_offset)| *first_offset > Offset::ZERO)
         {
-            queue_state.queue.set_retained(lane, first_offset, self.reads().first_untrimmed(lane));
+            queue_state.queue.set_first_retained_offsets(
+                lane,
+                first_offset,
+                self.reads().first_untrimmed_offset(lane),
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Explains how transactions affect an offset that is looked up in a queue. The queue itself only sees committed
-//! events.
+//! Reports why a transaction withholds an event from workers, when a user looks up the event's offset in a queue. The
+//! queue cannot report this itself, because it sees only committed events.
 
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_storage::index::TransactionStatus;
@@ -11,7 +11,7 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// Returns why a transaction withholds the event at `position` from workers. `None` if no transaction does, or if the
 /// lane cannot be read.
-pub(super) async fn withheld_by_transaction(
+pub(super) async fn describe_if_transaction_withholds(
     manager: &GroupManager,
     position: EventPosition,
 ) -> Option<v1::GetQueuedEventResponse> {
@@ -25,21 +25,23 @@ pub(super) async fn withheld_by_transaction(
     );
     drop((batches, permit));
     if let Some(reason) = hidden_reason {
-        let (state, reason) = (State::NoEvent.into(), reason.to_owned());
-        return Some(v1::GetQueuedEventResponse { state, reason, ..Default::default() });
+        let (event_state, reason) = (State::NoEvent.into(), reason.to_owned());
+        return Some(v1::GetQueuedEventResponse { state: event_state, reason, ..Default::default() });
     }
     let extents = manager.reads().extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
-    let blocked_offset = manager.reads().blocked_at(extents.iter().find(|extent| extent.lane == lane)?)?;
-    let state = State::BehindTransaction.into();
-    (blocked_offset <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
+    let blocked_offset =
+        manager.reads().transaction_blocking_offset(extents.iter().find(|extent| extent.lane == lane)?)?;
+    let event_state = State::BehindTransaction.into();
+    (blocked_offset <= offset)
+        .then(|| v1::GetQueuedEventResponse { state: event_state, ..Default::default() })
 }
 
-/// Returns why a batch is never delivered, or `None` if it can be.
+/// Returns the reason why a work queue never delivers `batch`, or `None` if the batch can be delivered.
 fn undeliverable_reason(batch: &LaneBatch) -> Option<&'static str> {
     match batch.transaction_status {
         TransactionStatus::Aborted => Some("its transaction was aborted"),
         TransactionStatus::Unknown => Some("the outcome of its transaction is unknown in this region"),
-        TransactionStatus::Committed if batch.is_hidden() => {
+        TransactionStatus::Committed if batch.is_marker_or_aborted() => {
             Some("this offset holds a transaction marker, not an event")
         }
         TransactionStatus::Committed | TransactionStatus::Open => None,
@@ -66,7 +68,7 @@ mod tests {
             transaction_number: 1,
             fences_previous_epoch: false,
         };
-        let reason_for = |batch, transaction_status| {
+        let undeliverable_reason_for = |batch, transaction_status| {
             undeliverable_reason(&LaneBatch {
                 base_offset: Offset(0),
                 event_count: 1,
@@ -76,16 +78,22 @@ mod tests {
             })
         };
         assert!(
-            reason_for(marker.to_batch(Timestamp(1)).unwrap(), TransactionStatus::Committed)
+            undeliverable_reason_for(marker.to_batch(Timestamp(1)).unwrap(), TransactionStatus::Committed)
                 .unwrap()
                 .contains("transaction marker")
         );
-        assert!(reason_for(events.clone(), TransactionStatus::Aborted).unwrap().contains("aborted"));
-        assert!(reason_for(events.clone(), TransactionStatus::Unknown).unwrap().contains("is unknown"));
+        assert!(
+            undeliverable_reason_for(events.clone(), TransactionStatus::Aborted).unwrap().contains("aborted")
+        );
+        assert!(
+            undeliverable_reason_for(events.clone(), TransactionStatus::Unknown)
+                .unwrap()
+                .contains("is unknown")
+        );
         assert_eq!(
             (
-                reason_for(events.clone(), TransactionStatus::Committed),
-                reason_for(events, TransactionStatus::Open)
+                undeliverable_reason_for(events.clone(), TransactionStatus::Committed),
+                undeliverable_reason_for(events, TransactionStatus::Open)
             ),
             (None, None)
         );

@@ -7,8 +7,8 @@ use meridian_coordination::stored::GroupId;
 use parking_lot::Mutex;
 
 /// Lag samples older than this are discarded.
-const SAMPLE_WINDOW: Duration = Duration::from_secs(300);
-/// Samples that are closer together than this do not give a useful rate.
+const LAG_SAMPLE_WINDOW: Duration = Duration::from_secs(300);
+/// Minimum time between two lag samples. Closer samples do not give a useful catch-up rate.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of tracked groups. Exceeding it clears all samples.
 const MAX_TRACKED_GROUPS: usize = 4096;
@@ -20,14 +20,14 @@ pub struct CatchUpEstimator(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
 impl CatchUpEstimator {
     /// Records a group's lag in events, and returns the estimated milliseconds until it reaches zero. Returns `None` if
     /// that is unknown or the lag is not shrinking.
-    pub fn observe(&self, id: &GroupId, lag_events: u64, now: Instant) -> Option<u64> {
+    pub fn observe_lag(&self, id: &GroupId, lag_events: u64, now: Instant) -> Option<u64> {
         let mut samples_by_group = self.0.lock();
         if samples_by_group.len() >= MAX_TRACKED_GROUPS && !samples_by_group.contains_key(id) {
             samples_by_group.clear();
         }
         let samples = samples_by_group.entry(id.clone()).or_default();
         while samples
-            .pop_front_if(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > SAMPLE_WINDOW)
+            .pop_front_if(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > LAG_SAMPLE_WINDOW)
             .is_some()
         {}
         let oldest_sample = samples.front().copied();
@@ -59,12 +59,13 @@ mod tests {
     fn estimates_catch_up_only_for_shrinking_lag() {
         let (estimator, start) = (CatchUpEstimator::default(), Instant::now());
         let id = GroupId { tenant: TenantId(1), name: "billing".into(), stream: StreamId(1) };
-        let observe = |lag, seconds| estimator.observe(&id, lag, start + Duration::from_secs(seconds));
-        assert_eq!(observe(1000, 0), None);
-        assert_eq!(observe(900, 1), None, "too soon to say");
-        assert_eq!(observe(500, 10), Some(10_000));
-        assert_eq!(observe(1200, 20), None, "it grows");
-        assert_eq!(observe(0, 30), None);
-        assert_eq!(observe(100, 1000), None, "all that was seen is old");
+        let observe_lag =
+            |lag, seconds| estimator.observe_lag(&id, lag, start + Duration::from_secs(seconds));
+        assert_eq!(observe_lag(1000, 0), None);
+        assert_eq!(observe_lag(900, 1), None, "too soon to say");
+        assert_eq!(observe_lag(500, 10), Some(10_000));
+        assert_eq!(observe_lag(1200, 20), None, "it grows");
+        assert_eq!(observe_lag(0, 30), None);
+        assert_eq!(observe_lag(100, 1000), None, "all that was seen is old");
     }
 }

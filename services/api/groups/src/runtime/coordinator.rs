@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use meridian_coordination::departed::DepartedMembers;
-use meridian_coordination::group::{Group, LogTime, Now};
+use meridian_coordination::group::{Group, GroupClocks, Now};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::Transactions;
@@ -25,7 +25,7 @@ use super::waiters::WaitingWorkers;
 /// Interval between checks for expired sessions.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// A group without members is evicted from memory after this long without a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The region whose members currently consume for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct QueueState {
     /// Time of the last request from a worker.
     pub last_request_at: Instant,
     /// Whether a task is reading the stream for this queue.
-    pub is_reading: bool,
+    pub has_reader_task: bool,
     /// Whether the reader has caught up with this region's events at least once since it started.
     pub has_caught_up: bool,
     /// The stalled transactions that the queue's subscription last reported.
@@ -57,7 +57,7 @@ impl QueueState {
         Self {
             queue,
             last_request_at,
-            is_reading: false,
+            has_reader_task: false,
             has_caught_up: false,
             stalled_transactions: Vec::new(),
             has_maintenance_task: false,
@@ -71,12 +71,12 @@ pub struct GroupState {
     pub group: Option<Group>,
     /// Set if the group is a work queue.
     pub queue_state: Option<QueueState>,
-    /// Members that have left, including while the group was active in another region.
+    /// Members that have left the group, including those that left while the group was active in another region.
     pub departed_members: DepartedMembers,
     /// The highest term (ownership generation) seen for this group.
     pub term: u64,
     pub active_region: ActiveRegion,
-    /// When the rows mirrored from other regions were last checked.
+    /// When the group's state rows that are mirrored from other regions were last checked.
     pub mirrors_checked_at: Instant,
     /// When the other regions were last asked where the group is active.
     pub regions_queried_at: Instant,
@@ -148,23 +148,23 @@ impl GroupCell {
 
 /// Coordinates the groups of one shard for one leader epoch.
 pub struct Coordinator {
-    pub leader: ShardHandle,
+    pub shard_leader: ShardHandle,
     epoch: LeaderEpoch,
     pub row_writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
-    pub memory: Arc<GroupMemory>,
+    pub memory_budget: Arc<GroupMemory>,
     pub latest_hlcs: Arc<LatestHlcs>,
     group_cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
     /// The shard's transactions, loaded on first use.
     pub transactions: OnceCell<Mutex<Transactions>>,
     /// Notified when a transaction has ended on all its participants.
     pub transaction_ended: watch::Sender<()>,
-    /// Locked between reading the version of a Kafka membership row and queueing its replacement.
-    pub kafka_write_lock: tokio::sync::Mutex<()>,
+    /// Makes updates of Kafka membership rows atomic: held from reading a row's version until the new row is queued.
+    pub kafka_membership_write_lock: tokio::sync::Mutex<()>,
 }
 
 impl Coordinator {
-    /// Returns the group's in-memory state holder, creating an empty one if necessary.
+    /// Returns the cell that holds the group's in-memory state, creating an empty cell if necessary.
     pub fn group_cell(&self, id: &GroupId) -> Arc<GroupCell> {
         self.group_cells.lock().entry(id.clone()).or_default().clone()
     }
@@ -174,11 +174,11 @@ impl Coordinator {
         self.group_cells.lock().iter().map(|(id, cell)| (id.clone(), cell.clone())).collect()
     }
 
-    /// Queues the group's row and its queue's changed rows for the log.
+    /// Queues a write to the shard's log of the group's row and, for a work queue, of the queue rows that have changed.
     pub fn persist_group(&self, id: &GroupId, state: &mut GroupState, cell: &GroupCell) {
         if let Some(group) = &state.group {
             state.term = group.effective_term();
-            let mut rows = vec![group.row(id)];
+            let mut rows = vec![group.encode_row(id)];
             // Write the group and queue rows together, because queue rows are ignored if their term (ownership
             // generation) differs from the group's.
             rows.extend(state.queue_state.iter_mut().flat_map(|queue_state| queue_state.queue.take_rows(id)));
@@ -205,14 +205,15 @@ impl Coordinator {
         let total_bytes = estimate_group_bytes(state.group.as_ref()) + queue_bytes;
         state
             .memory_reservation
-            .get_or_insert_with(|| MemoryReservation::new(&self.memory))
+            .get_or_insert_with(|| MemoryReservation::new(&self.memory_budget))
             .resize(total_bytes);
     }
 
-    /// Waits until a majority confirms, after this call began, that this node still leads the shard. A partitioned
-    /// leader is unaware of its successor, which reassigns partitions once the members' sessions expire there.
+    /// Waits until a majority confirms, after this call began, that this node still leads the shard. A leader that is
+    /// cut off from the network may not know that it was replaced. The new leader reassigns the group's partitions once
+    /// the members' sessions have expired on that leader.
     pub async fn confirm_leadership(&self) -> Result<(), CommitError> {
-        match tokio::time::timeout(COMMIT_TIMEOUT, self.leader.read_committed_mark()).await {
+        match tokio::time::timeout(COMMIT_TIMEOUT, self.shard_leader.read_committed_mark()).await {
             Ok(Ok(_)) if !self.is_stale() => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
@@ -221,15 +222,15 @@ impl Coordinator {
 
     /// Whether this coordinator has lost its leadership or failed to write to the log.
     pub fn is_stale(&self) -> bool {
-        self.row_writer.has_failed() || self.leader.progress().leader_epoch != Some(self.epoch)
+        self.row_writer.has_failed() || self.shard_leader.progress().leader_epoch != Some(self.epoch)
     }
 
     /// Expires sessions and evicts idle groups. Returns `false` if nothing remains in memory.
     fn tick(&self, now: Now) -> bool {
         for (id, cell) in self.group_cells() {
             let Some(state) = cell.state.get() else {
-                // The group is still loading, or loading failed and no request is waiting for it.
-                self.remove_unused(&id, &cell);
+                // The group is still loading, or failed to load. Remove its entry unless a request is using it.
+                self.evict_group_if_unused(&id, &cell);
                 continue;
             };
             let mut state = state.lock();
@@ -238,16 +239,16 @@ impl Coordinator {
             if let Some(group) = &mut state.group
                 && !group.members.is_empty()
             {
-                let last_hlc = |partition| self.latest_hlcs.get(id.stream, partition);
-                if group.tick(partitions, LogTime { now, last_hlc: &last_hlc }) {
+                let lookup_last_hlc = |partition| self.latest_hlcs.get(id.stream, partition);
+                if group.tick(partitions, GroupClocks { now, last_hlc: &lookup_last_hlc }) {
                     self.persist_group(&id, &mut state, &cell);
                 }
                 continue;
             }
-            let is_idle = now.instant.saturating_duration_since(state.last_used_at) > IDLE_TIMEOUT;
+            let is_idle = now.instant.saturating_duration_since(state.last_used_at) > IDLE_EVICTION_TIMEOUT;
             if is_idle && self.row_writer.is_committed(state.last_write_ticket) {
                 drop(state);
-                self.remove_unused(&id, &cell);
+                self.evict_group_if_unused(&id, &cell);
             }
         }
         self.has_loaded_state()
@@ -260,7 +261,7 @@ impl Coordinator {
     }
 
     /// Evicts a group from memory if only the caller and the coordinator's map refer to it.
-    fn remove_unused(&self, id: &GroupId, cell: &Arc<GroupCell>) {
+    fn evict_group_if_unused(&self, id: &GroupId, cell: &Arc<GroupCell>) {
         let mut cells = self.group_cells.lock();
         // Do not evict the group while its last change is still uncommitted.
         let is_persisted = || {
@@ -281,7 +282,7 @@ pub struct Coordinators {
 }
 
 impl Coordinators {
-    /// `memory_bytes` is the approximate memory limit for all groups and queues.
+    /// Creates an empty set of coordinators. `memory_bytes` is the approximate memory limit for all groups and queues.
     pub fn new(clock: Arc<dyn Clock>, latest_hlcs: LatestHlcs, memory_bytes: u64) -> Self {
         let memory = GroupMemory::new(memory_bytes);
         Self { clock, memory, latest_hlcs: Arc::new(latest_hlcs), by_shard: Arc::default() }
@@ -297,26 +298,27 @@ impl Coordinators {
     /// Returns the shard's coordinator, or `None` if this node does not lead the shard.
     pub fn for_shard(&self, leader: &ShardHandle) -> Option<Arc<Coordinator>> {
         let epoch = leader.progress().leader_epoch?;
-        let mut by_shard = self.by_shard.lock();
-        if let Some(existing) =
-            by_shard.get(&leader.id).filter(|existing| existing.epoch == epoch && !existing.is_stale())
+        let mut coordinators_by_shard = self.by_shard.lock();
+        if let Some(existing) = coordinators_by_shard
+            .get(&leader.id)
+            .filter(|existing| existing.epoch == epoch && !existing.is_stale())
         {
             return Some(existing.clone());
         }
-        let memory = self.memory.clone();
-        let row_writer = RowWriter::new(leader.clone(), epoch, memory.clone());
+        let memory_budget = self.memory.clone();
+        let row_writer = RowWriter::new(leader.clone(), epoch, memory_budget.clone());
         let coordinator = Arc::new(Coordinator {
-            leader: leader.clone(),
+            shard_leader: leader.clone(),
             epoch,
             row_writer,
-            memory,
+            memory_budget,
             latest_hlcs: self.latest_hlcs.clone(),
             group_cells: Mutex::default(),
             transactions: OnceCell::new(),
             transaction_ended: watch::Sender::new(()),
-            kafka_write_lock: tokio::sync::Mutex::default(),
+            kafka_membership_write_lock: tokio::sync::Mutex::default(),
         });
-        by_shard.insert(leader.id, coordinator.clone());
+        coordinators_by_shard.insert(leader.id, coordinator.clone());
         tokio::spawn(run_ticker(
             Arc::downgrade(&coordinator),
             self.clock.clone(),
@@ -326,32 +328,34 @@ impl Coordinators {
     }
 }
 
-/// Ticks a coordinator until its leadership ends or it has no groups in memory, so an idle shard has no timer.
+/// Ticks a coordinator periodically. Stops when the node no longer leads the shard or the coordinator has no groups in
+/// memory, so that an idle shard needs no timer.
 async fn run_ticker(
     coordinator: Weak<Coordinator>,
     clock: Arc<dyn Clock>,
-    by_shard: Weak<Mutex<HashMap<ShardId, Arc<Coordinator>>>>,
+    coordinators_by_shard: Weak<Mutex<HashMap<ShardId, Arc<Coordinator>>>>,
 ) {
     let mut idle_since = Instant::now();
     loop {
         tokio::time::sleep(TICK_INTERVAL).await;
         let Some(coordinator) = coordinator.upgrade() else { return };
-        let now = Now { instant: Instant::now(), time: clock.now() };
+        let now = Now { instant: Instant::now(), wall_time: clock.now() };
         if coordinator.tick(now) {
             idle_since = now.instant;
         }
-        if coordinator.is_stale() || now.instant.saturating_duration_since(idle_since) > IDLE_TIMEOUT {
-            let Some(by_shard) = by_shard.upgrade() else { return };
-            let mut by_shard = by_shard.lock();
-            // Keep a coordinator that a request still references (beyond this task and the map), because two
-            // coordinators would lease the same events.
-            let is_used = Arc::strong_count(&coordinator) > 2 || coordinator.has_loaded_state();
-            if is_used && !coordinator.is_stale() {
+        if coordinator.is_stale() || now.instant.saturating_duration_since(idle_since) > IDLE_EVICTION_TIMEOUT
+        {
+            let Some(coordinators_by_shard) = coordinators_by_shard.upgrade() else { return };
+            let mut coordinators_by_shard = coordinators_by_shard.lock();
+            // Keep the coordinator while a request still references it. Otherwise a second coordinator could be
+            // created, and both would lease the same events. This task and the map account for two references.
+            let is_in_use = Arc::strong_count(&coordinator) > 2 || coordinator.has_loaded_state();
+            if is_in_use && !coordinator.is_stale() {
                 continue;
             }
-            let shard = coordinator.leader.id;
-            if by_shard.get(&shard).is_some_and(|existing| Arc::ptr_eq(existing, &coordinator)) {
-                by_shard.remove(&shard);
+            let shard = coordinator.shard_leader.id;
+            if coordinators_by_shard.get(&shard).is_some_and(|existing| Arc::ptr_eq(existing, &coordinator)) {
+                coordinators_by_shard.remove(&shard);
             }
             return;
         }

@@ -1,7 +1,7 @@
 //! Tracks and limits the estimated memory of the groups and queues that this node coordinates.
 //!
-//! At the limit, queues stop reading and no further queue is loaded. Consumer groups are small, so they get some
-//! headroom above it.
+//! At the limit, queues stop reading and no further queue is loaded. Consumer groups are small, so they may exceed the
+//! limit by `GROUP_OVER_LIMIT_BYTES`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,27 +10,29 @@ use std::time::Duration;
 use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
-/// Memory that consumer groups may use above the limit.
-const GROUP_HEADROOM_BYTES: u64 = 32 << 20;
-/// Maximum memory use above the limit: the headroom for groups plus rows waiting to be written.
-pub const MAX_GROUP_OVERSHOOT_BYTES: u64 = GROUP_HEADROOM_BYTES + (64 << 20);
+/// Extra memory that consumer groups may use once the memory limit for groups and queues is reached.
+const GROUP_OVER_LIMIT_BYTES: u64 = 32 << 20;
+/// How far the groups' memory use can exceed the memory limit: `GROUP_OVER_LIMIT_BYTES`, plus an allowance for rows that
+/// are waiting to be written.
+pub const MAX_GROUP_OVERSHOOT_BYTES: u64 = GROUP_OVER_LIMIT_BYTES + (64 << 20);
 
 /// Fixed cost of a group in memory, including its tasks.
 const GROUP_OVERHEAD_BYTES: usize = 2 << 10;
 /// Estimated size of a member with names of maximum length.
 const MEMBER_ESTIMATE_BYTES: usize = 1 << 10;
-/// Estimated size of a partition's positions and start offsets, for a few regions.
-const PARTITION_ESTIMATE_BYTES: usize = 512;
+/// Estimated memory for a group's positions and start offsets in one partition, assuming that the cluster has only a
+/// few regions.
+const ESTIMATED_BYTES_PER_PARTITION: usize = 512;
 
 /// Retry delay suggested to clients when memory is full.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const MEMORY_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Estimates a group's memory, excluding the events of its queue.
 pub(super) fn estimate_group_bytes(group: Option<&Group>) -> usize {
     GROUP_OVERHEAD_BYTES
         + group.map_or(0, |group| {
             group.members.len() * MEMBER_ESTIMATE_BYTES
-                + group.ownership.len() * PARTITION_ESTIMATE_BYTES
+                + group.ownership.len() * ESTIMATED_BYTES_PER_PARTITION
                 + group.offset_metadata_bytes
         })
 }
@@ -51,28 +53,31 @@ impl GroupMemory {
         self.used_bytes.load(Ordering::Relaxed) >= self.limit_bytes
     }
 
-    /// Whether the headroom for consumer groups is used up too.
+    /// Whether memory use has reached the limit plus `GROUP_OVER_LIMIT_BYTES`, the extra memory that consumer groups may
+    /// use.
     pub fn is_exhausted(&self) -> bool {
-        self.used_bytes.load(Ordering::Relaxed) >= self.limit_bytes.saturating_add(GROUP_HEADROOM_BYTES)
+        self.used_bytes.load(Ordering::Relaxed) >= self.limit_bytes.saturating_add(GROUP_OVER_LIMIT_BYTES)
     }
 
     /// Checks that there is memory for another group or member.
     ///
     /// # Errors
-    /// OVERLOADED.
+    /// OVERLOADED if the node's memory limit for groups has been reached.
     pub fn check_group_capacity(&self) -> Result<(), ApiError> {
-        if self.is_exhausted() { Err(self.full_error()) } else { Ok(()) }
+        if self.is_exhausted() { Err(self.memory_limit_error()) } else { Ok(()) }
     }
 
     /// Returns the OVERLOADED error for a request that needs more memory.
-    pub fn full_error(&self) -> ApiError {
+    pub fn memory_limit_error(&self) -> ApiError {
         let limit_bytes = self.limit_bytes;
         let message = format!(
             "this node has reached its memory limit of {limit_bytes} bytes for consumer groups and work \
              queues; try again, reduce the number of leased and delayed events, or raise \
              limits.group_bytes"
         );
-        ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit_bytes).retry_after(RETRY_AFTER)
+        ApiError::new(Reason::Overloaded, message)
+            .with("limit_bytes", limit_bytes)
+            .retry_after(MEMORY_FULL_RETRY_DELAY)
     }
 }
 
@@ -93,8 +98,8 @@ impl MemoryReservation {
         self.memory.used_bytes.fetch_add(self.reserved_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
     }
 
-    /// Whether this reservation may grow. If it is the only reservation, it may exceed the limit, because a lowered
-    /// limit would otherwise block its queue permanently.
+    /// Returns whether this reservation may grow. A reservation that holds all the used memory may exceed the limit,
+    /// because lowering the limit could otherwise block the reservation's queue permanently.
     pub fn can_grow(&self) -> bool {
         !self.memory.is_full() || self.memory.used_bytes.load(Ordering::Relaxed) <= self.reserved_bytes
     }
@@ -111,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_total_of_all_reservations() {
+    fn memory_limit_applies_to_sum_of_reservations() {
         let memory = GroupMemory::new(1000);
         let (mut first, mut second) = (MemoryReservation::new(&memory), MemoryReservation::new(&memory));
         first.resize(900);
@@ -121,10 +126,10 @@ mod tests {
         second.resize(10);
         assert!(!first.can_grow() && !second.can_grow());
         assert!(memory.check_group_capacity().is_ok(), "they take little");
-        assert!(memory.full_error().message.contains("limits.group_bytes"));
+        assert!(memory.memory_limit_error().message.contains("limits.group_bytes"));
         first.resize(50);
         assert!(second.can_grow() && !memory.is_full());
-        first.resize(usize::try_from(GROUP_HEADROOM_BYTES).unwrap() + 1000);
+        first.resize(usize::try_from(GROUP_OVER_LIMIT_BYTES).unwrap() + 1000);
         assert_eq!(memory.check_group_capacity().unwrap_err().reason, Reason::Overloaded);
         drop(first);
         assert!(memory.check_group_capacity().is_ok());

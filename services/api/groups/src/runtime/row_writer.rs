@@ -68,22 +68,24 @@ impl PendingRows {
         if let Some(changed_keys) = &mut self.changed_keys {
             changed_keys.extend(rows.iter().map(|row| row.key.clone()));
         }
-        self.backlog.add(rows);
+        self.backlog.add_state_change(rows);
         self.update_reservation();
         self.last_ticket
     }
 
-    /// Adds rows read back from the log, except those changed since the rewrite began.
-    fn add_rewritten(&mut self, mut rows: Vec<StateRow>) -> WriteTicket {
+    /// Queues the rows that compaction read back from the log, so that they are written again. Skips rows whose keys
+    /// have changed since the rewrite began.
+    fn add_rewritten_rows(&mut self, mut rows: Vec<StateRow>) -> WriteTicket {
         let changed_keys = self.changed_keys.take().unwrap_or_default();
         rows.retain(|row| !changed_keys.contains(&row.key));
         self.add(rows)
     }
 
-    /// Takes the backlog as frames. The rows are in memory twice until [`PendingRows::finish_write`].
+    /// Takes the pending rows, split into frames. The rows count twice against the memory reservation until
+    /// [`PendingRows::finish_write`] is called.
     fn take_frames(&mut self) -> (WriteTicket, Vec<Vec<StateRow>>) {
         self.in_flight_bytes = 2 * self.backlog.bytes();
-        let frames = self.backlog.take();
+        let frames = self.backlog.take_rows();
         self.update_reservation();
         (self.last_ticket, frames)
     }
@@ -104,7 +106,7 @@ impl PendingRows {
 pub struct RowWriter {
     pending_rows: Arc<Mutex<PendingRows>>,
     /// Wakes the writer task, which exits when this sender is dropped.
-    wake_tx: mpsc::Sender<()>,
+    wake_writer_task: mpsc::Sender<()>,
     progress: watch::Receiver<CommitProgress>,
     memory: Arc<GroupMemory>,
 }
@@ -113,22 +115,22 @@ impl RowWriter {
     /// Starts a writer for a shard that this node leads in `epoch`.
     pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory: Arc<GroupMemory>) -> Self {
         let pending_rows = Arc::new(Mutex::new(PendingRows::new(Some(MemoryReservation::new(&memory)))));
-        let (wake_tx, wake_rx) = mpsc::channel(1);
+        let (wake_writer_task, wake_rx) = mpsc::channel(1);
         let (progress_tx, progress) = watch::channel(CommitProgress::CommittedThrough(WriteTicket(0)));
         tokio::spawn(run_writer((leader, epoch), pending_rows.clone(), wake_rx, progress_tx));
-        Self { pending_rows, wake_tx, progress, memory }
+        Self { pending_rows, wake_writer_task, progress, memory }
     }
 
     /// Queues the state rows of one change for the shard log. They are committed atomically if they fit in one log
     /// frame, and always in queue order.
     pub fn enqueue(&self, rows: Vec<StateRow>) -> WriteTicket {
         let ticket = self.pending_rows.lock().add(rows);
-        self.wake_tx();
+        self.wake_writer_task();
         ticket
     }
 
-    /// Returns the ticket of the most recently queued change.
-    pub fn last_ticket(&self) -> WriteTicket {
+    /// Returns the ticket of the most recently queued change, which can be passed to `wait_committed`.
+    pub fn last_queued_ticket(&self) -> WriteTicket {
         self.pending_rows.lock().last_ticket
     }
 
@@ -139,22 +141,22 @@ impl RowWriter {
         RowRewrite { writer: self, start_ticket: pending.last_ticket }
     }
 
-    fn wake_tx(&self) {
-        // Errors are harmless: a pending wakeup also covers these rows, and waiters are notified if the task has
-        // exited.
-        let _ = self.wake_tx.try_send(());
+    fn wake_writer_task(&self) {
+        // Ignore errors. If the channel is full, the pending wakeup makes the writer task write these rows too. If the
+        // task has exited, callers that wait for the commit are notified of the failure.
+        let _ = self.wake_writer_task.try_send(());
     }
 
     /// Waits until the change with this ticket, and all earlier ones, are committed.
     pub async fn wait_committed(&self, ticket: WriteTicket) -> Result<(), CommitError> {
-        let mut progress = self.progress.clone();
-        let is_committed_or_failed = |progress: &CommitProgress| match progress {
+        let mut progress_rx = self.progress.clone();
+        let is_committed_or_failed = |progress_rx: &CommitProgress| match progress_rx {
             CommitProgress::CommittedThrough(committed_ticket) => *committed_ticket >= ticket,
             CommitProgress::Failed => true,
         };
-        let commit_wait = progress.wait_for(is_committed_or_failed);
+        let commit_wait = progress_rx.wait_for(is_committed_or_failed);
         match tokio::time::timeout(COMMIT_TIMEOUT, commit_wait).await {
-            Ok(Ok(progress)) if matches!(*progress, CommitProgress::CommittedThrough(_)) => Ok(()),
+            Ok(Ok(progress_rx)) if matches!(*progress_rx, CommitProgress::CommittedThrough(_)) => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
         }
@@ -173,7 +175,7 @@ impl RowWriter {
     /// Whether a write failed, in which case the in-memory state may be ahead of the log.
     pub fn has_failed(&self) -> bool {
         // The writer task exits early only on failure.
-        *self.progress.borrow() == CommitProgress::Failed || self.wake_tx.is_closed()
+        *self.progress.borrow() == CommitProgress::Failed || self.wake_writer_task.is_closed()
     }
 }
 
@@ -184,16 +186,16 @@ pub struct RowRewrite<'a> {
 }
 
 impl RowRewrite<'_> {
-    /// Waits until all changes queued before the rewrite are committed. The caller must also wait for them to be
-    /// applied before it reads the state rows.
-    pub async fn until_readable(&self) -> Result<(), CommitError> {
+    /// Waits until all changes queued before the rewrite are committed. Before reading the state rows, the caller must
+    /// also wait until these changes are applied.
+    pub async fn wait_until_readable(&self) -> Result<(), CommitError> {
         self.writer.wait_committed(self.start_ticket).await
     }
 
     /// Queues the state rows that were read back from the shard log for writing again, and ends the rewrite.
     pub fn enqueue(self, rows: Vec<StateRow>) -> WriteTicket {
-        let ticket = self.writer.pending_rows.lock().add_rewritten(rows);
-        self.writer.wake_tx();
+        let ticket = self.writer.pending_rows.lock().add_rewritten_rows(rows);
+        self.writer.wake_writer_task();
         ticket
     }
 }
@@ -229,16 +231,16 @@ async fn run_writer(
 mod tests {
     use super::*;
 
-    fn row(key: u32, len: usize) -> StateRow {
+    fn state_row(key: u32, len: usize) -> StateRow {
         StateRow { key: Bytes::copy_from_slice(&key.to_be_bytes()), value: vec![1; len].into() }
     }
 
     #[test]
     fn assigns_consecutive_tickets_even_without_rows() {
         let mut pending = PendingRows::new(None);
-        assert_eq!(pending.add(vec![row(9, 3), row(5, 1)]), WriteTicket(1));
-        assert_eq!(pending.add(vec![row(9, 2)]), WriteTicket(2));
-        assert_eq!(pending.take_frames(), (WriteTicket(2), vec![vec![row(5, 1), row(9, 2)]]));
+        assert_eq!(pending.add(vec![state_row(9, 3), state_row(5, 1)]), WriteTicket(1));
+        assert_eq!(pending.add(vec![state_row(9, 2)]), WriteTicket(2));
+        assert_eq!(pending.take_frames(), (WriteTicket(2), vec![vec![state_row(5, 1), state_row(9, 2)]]));
         assert_eq!(pending.add(Vec::new()), WriteTicket(3));
         assert_eq!(pending.take_frames(), (WriteTicket(3), Vec::new()));
     }
@@ -246,11 +248,15 @@ mod tests {
     #[test]
     fn rewrite_skips_concurrently_changed_rows() {
         let mut pending = PendingRows { changed_keys: Some(BTreeSet::new()), ..PendingRows::new(None) };
-        pending.add(vec![row(1, 5)]);
-        assert_eq!(pending.take_frames().1, [[row(1, 5)]], "on its way, and no more among those that wait");
-        pending.add_rewritten(vec![row(1, 2), row(2, 2)]);
-        assert_eq!(pending.take_frames().1, [[row(2, 2)]]);
-        pending.add_rewritten(vec![row(1, 5)]);
-        assert_eq!(pending.take_frames().1, [[row(1, 5)]], "what changed before that counts no more");
+        pending.add(vec![state_row(1, 5)]);
+        assert_eq!(
+            pending.take_frames().1,
+            [[state_row(1, 5)]],
+            "on its way, and no more among those that wait"
+        );
+        pending.add_rewritten_rows(vec![state_row(1, 2), state_row(2, 2)]);
+        assert_eq!(pending.take_frames().1, [[state_row(2, 2)]]);
+        pending.add_rewritten_rows(vec![state_row(1, 5)]);
+        assert_eq!(pending.take_frames().1, [[state_row(1, 5)]], "what changed before that counts no more");
     }
 }

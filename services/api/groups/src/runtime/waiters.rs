@@ -6,9 +6,11 @@ use tokio::sync::futures::Notified;
 /// The workers waiting on one queue.
 #[derive(Default)]
 pub struct WaitingWorkers {
-    /// Workers that accept any event. Only one worker is woken, and it wakes the next.
+    /// Wakes the workers that accept events from any lane. A new event wakes only one of these workers, which wakes the
+    /// next if events remain.
     any_lane_workers: Notify,
-    /// Workers that accept only some lanes. All are woken, because the first may not want the new event.
+    /// Wakes the workers that accept only some lanes. A new event wakes all of these workers, because any single one
+    /// may not accept the event's lane.
     lane_filtered_workers: Notify,
 }
 

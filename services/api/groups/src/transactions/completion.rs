@@ -22,14 +22,15 @@ use meridian_gateway::publish::batch::AckPolicy;
 
 /// Maximum number of lanes and groups that are updated concurrently.
 const MAX_CONCURRENT_WRITES: usize = 256;
-const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+const MARKER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
-/// Failed attempts to complete a transaction before a warning is logged. It is more than a leader election causes.
-const WARN_AFTER_ATTEMPTS: u32 = 25;
+/// The number of failed attempts to complete a transaction after which a warning is logged. The number is high enough
+/// that a leader election causes no warning.
+const ATTEMPTS_BEFORE_WARNING: u32 = 25;
 
 impl GroupManager {
-    /// Completes a decided transaction. If leadership is lost, the next coordinator continues. `key` is `None` if no
-    /// transactional id owns the transaction.
+    /// Completes a transaction whose outcome (commit or abort) is decided. If this node loses leadership, the next
+    /// coordinator continues the work. `key` is `None` if no transactional id owns the transaction.
     pub(super) fn complete_transaction(
         self,
         coordinator: Arc<Coordinator>,
@@ -38,7 +39,7 @@ impl GroupManager {
     ) -> BoxFuture<'static, ()> {
         async move {
             let result = tokio::select! {
-                () = self.until_draining() => return,
+                () = self.wait_until_draining() => return,
                 result = self.apply_outcome(&coordinator, key.as_ref().map(|key| key.0), &transaction) => result,
             };
             if let (Ok(()), Some(key), Some(table)) = (result, key, coordinator.transactions.get()) {
@@ -57,7 +58,7 @@ impl GroupManager {
     ) -> Result<(), CommitError> {
         // Wait until the commit or abort decision is persisted, because until then a new coordinator could decide
         // differently.
-        let decision_ticket = coordinator.row_writer.last_ticket();
+        let decision_ticket = coordinator.row_writer.last_queued_ticket();
         while let Err(error) = coordinator.row_writer.wait_committed(decision_ticket).await {
             if error == CommitError::NotLeader {
                 return Err(error);
@@ -73,9 +74,9 @@ impl GroupManager {
         };
         let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
         for lane in &transaction.lanes {
-            let write =
+            let write_lane_marker =
                 move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
-            writes.push(retry_until_done(coordinator, &transaction.id, write).boxed());
+            writes.push(retry_until_done(coordinator, &transaction.id, write_lane_marker).boxed());
         }
         if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
             for positions in &transaction.positions {
@@ -100,18 +101,22 @@ impl GroupManager {
     ) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
-        let ack_policy =
-            AckPolicy { min_regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
-        let queued_marker =
-            self.gateway().enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?).await?;
+        let ack_policy = AckPolicy {
+            min_regions: row.settings.min_regions,
+            deadline: Instant::now() + MARKER_WRITE_TIMEOUT,
+        };
+        let queued_marker = self
+            .gateway()
+            .enqueue(self.gateway().check_transaction_marker(row, partition, marker, ack_policy)?)
+            .await?;
         match self.gateway().finish_publish(queued_marker).await {
-            // The lane already has this producer epoch or a later one, so end its open transaction with a marker that
-            // does not fence.
+            // The lane already has this producer epoch or a later one, so it rejected the marker that fences the
+            // previous epoch. End the lane's open transaction with a non-fencing marker instead.
             Err(error)
                 if marker.fences_previous_epoch
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let non_fencing_marker = self.gateway().check_marker(
+                let non_fencing_marker = self.gateway().check_transaction_marker(
                     row,
                     partition,
                     TransactionMarker { fences_previous_epoch: false, ..marker },
@@ -152,8 +157,10 @@ impl GroupManager {
         self.call_coordinator(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
     }
 
-    /// Handles a stream that is missing from this node's catalog. Succeeds if the stream was deleted, and otherwise
-    /// returns a not-ready error, because the stream may be new.
+    /// Decides whether a stream that is missing from this node's catalog can be ignored.
+    ///
+    /// # Errors
+    /// NOT_READY unless the stream is known to be deleted, because this node may not have applied its creation yet.
     fn ok_if_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
         if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready_error()) }
     }
@@ -169,7 +176,7 @@ async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(
             break;
         }
         let Err(error) = write().await else { return Ok(()) };
-        if attempt == WARN_AFTER_ATTEMPTS {
+        if attempt == ATTEMPTS_BEFORE_WARNING {
             tracing::warn!(transactional_id = id, %error, "failed to end a transaction; readers are blocked until a retry succeeds");
         }
         sleep(RETRY_BACKOFF).await;

@@ -1,7 +1,8 @@
 //! The transaction coordinator, which runs on the leader of the shard that stores a tenant's transactions.
 //!
-//! A response is sent only after the state that it reports is persisted. A transaction is decided by its stored row:
-//! from then on, whichever node leads the shard applies the outcome to its lanes and groups.
+//! A response is sent only after the state that it reports is persisted. A transaction's outcome is final once its
+//! state row records the outcome. From then on, whichever node leads the shard applies the outcome to the transaction's
+//! lanes and groups.
 
 mod completion;
 pub mod monitor;
@@ -20,15 +21,15 @@ use v1::ask_group_response::Answer;
 use v1::transaction_request::Ask as Operation;
 use v1::transaction_response::Refusal;
 
-use super::errors::not_persisted;
-use super::group_service::unexpected_response;
+use super::errors::commit_error_to_api;
+use super::group_service::unexpected_response_error;
 use super::lookup::wait_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::WriteTicket;
 
-/// Maximum time that a response waits for a transaction to complete everywhere. The producer can then read its own
-/// events and start the next transaction immediately.
+/// Maximum time that a response waits for a transaction to complete in all lanes and groups. Waiting lets the producer
+/// read its own events and start the next transaction as soon as the response arrives.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl GroupManager {
@@ -41,7 +42,7 @@ impl GroupManager {
         let id = GroupId { tenant, name: COORDINATOR_GROUP.to_owned(), stream: StreamId(0) };
         match self.call_coordinator(&id, Vec::new(), Ask::Transaction(request)).await? {
             Answer::Transaction(response) => Ok(response),
-            other => Err(unexpected_response(&other)),
+            other => Err(unexpected_response_error(&other)),
         }
     }
 
@@ -65,28 +66,28 @@ impl GroupManager {
         };
         let mut completions = coordinator.transaction_ended.subscribe();
         let (mut response, mut write_ticket) = apply_request();
-        let is_decided =
+        let is_commit_accepted =
             matches!(request.ask, Some(Operation::Commit(_))) && response.refusal() == Refusal::Unspecified;
-        if is_decided || response.refusal() == Refusal::Ending {
+        if is_commit_accepted || response.refusal() == Refusal::Ending {
             let completion = completions.wait_for(|()| !transactions.lock().is_ending(&key));
             let _ = tokio::time::timeout(COMPLETION_TIMEOUT, completion).await;
-            if !is_decided {
+            if !is_commit_accepted {
                 (response, write_ticket) = apply_request();
             }
         }
         match write_ticket {
             Some(write_ticket) => {
-                coordinator.row_writer.wait_committed(write_ticket).await.map_err(not_persisted)?
+                coordinator.row_writer.wait_committed(write_ticket).await.map_err(commit_error_to_api)?
             }
             // Even without a write, wait for earlier writes and confirm leadership, because the response may reflect
             // uncommitted or stale state.
             None => {
                 coordinator
                     .row_writer
-                    .wait_committed(coordinator.row_writer.last_ticket())
+                    .wait_committed(coordinator.row_writer.last_queued_ticket())
                     .await
-                    .map_err(not_persisted)?;
-                coordinator.confirm_leadership().await.map_err(not_persisted)?;
+                    .map_err(commit_error_to_api)?;
+                coordinator.confirm_leadership().await.map_err(commit_error_to_api)?;
             }
         }
         Ok(response)
@@ -98,10 +99,12 @@ impl GroupManager {
         coordinator: &'a Coordinator,
     ) -> Result<&'a Mutex<Transactions>, ApiError> {
         let load_from_log = || async {
-            wait_applied(&coordinator.leader).await?;
+            wait_applied(&coordinator.shard_leader).await?;
             let (mut transactions, now) = (Transactions::default(), self.now());
-            for row in self.scan_prefix(TRANSACTION_KEY_PREFIX.to_vec(), coordinator.leader.id).await? {
-                transactions.restore(&row, now);
+            for row in
+                self.scan_state_rows(TRANSACTION_KEY_PREFIX.to_vec(), coordinator.shard_leader.id).await?
+            {
+                transactions.restore_row(&row, now);
             }
             Ok(Mutex::new(transactions))
         };
@@ -120,10 +123,10 @@ impl GroupManager {
         let result = change(&mut transactions, self.now());
         let rows = transactions.take_rows();
         let write_ticket = (!rows.is_empty()).then(|| coordinator.row_writer.enqueue(rows));
-        for fenced in transactions.take_fenced() {
-            self.transaction_log().log_fenced(&fenced);
+        for fenced in transactions.take_fenced_producers() {
+            self.transaction_log().log_fenced_producer(&fenced);
         }
-        for (key, decided) in transactions.take_decided() {
+        for (key, decided) in transactions.take_decided_transactions() {
             let manager = self.with_node_identity();
             tokio::spawn(manager.complete_transaction(coordinator.clone(), key, decided));
         }

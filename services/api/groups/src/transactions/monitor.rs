@@ -1,5 +1,5 @@
-//! Ensures that no transaction stays open. A new coordinator resumes the transactions in its log, timeouts are
-//! enforced, and lane leaders report lingering transactions.
+//! Ensures that no transaction stays open indefinitely. A new coordinator resumes the transactions in its log, timeouts
+//! are enforced, and lane leaders report transactions that have been open for a long time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,15 +11,16 @@ use meridian_wire::{ApiError, v1};
 use tokio::time::{MissedTickBehavior, interval};
 use v1::transaction_request::{Ask, Lingering};
 
-use super::super::errors::not_leader;
+use super::super::errors::not_leader_error;
 use super::super::lookup::wait_applied;
 use crate::manager::GroupManager;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A transaction that has been open in a lane for this long is reported, and then again at this interval.
-const LINGER_THRESHOLD: Duration = Duration::from_secs(15);
+/// How long a transaction may stay open in a lane before it is reported as lingering. Also the interval at which the
+/// report repeats.
+const LONG_TRANSACTION_THRESHOLD: Duration = Duration::from_secs(15);
 
 impl GroupManager {
     /// Monitors timeouts, lingering transactions and stalls. Never returns.
@@ -46,7 +47,8 @@ impl GroupManager {
                 else {
                     continue;
                 };
-                // A shard without a majority must not delay the timeouts of the others.
+                // Limit the wait, so that a shard without a majority does not delay transaction timeouts in other
+                // shards.
                 if let Ok(Ok(())) =
                     tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await
                 {
@@ -78,32 +80,32 @@ impl GroupManager {
         {
             return Ok(());
         }
-        let coordinator = self.coordinators().for_shard(leader).ok_or_else(not_leader)?;
+        let coordinator = self.coordinators().for_shard(leader).ok_or_else(not_leader_error)?;
         self.load_transactions(&coordinator).await.map(drop)
     }
 
     async fn watch_lingering_transactions(&self) {
-        let mut ticker = interval(LINGER_THRESHOLD);
+        let mut ticker = interval(LONG_TRANSACTION_THRESHOLD);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
             if self.gateway().transactions_enabled()
-                && let Err(error) = Box::pin(self.report_lingering()).await
+                && let Err(error) = Box::pin(self.report_lingering_transactions()).await
             {
                 tracing::debug!(%error, "failed to check for long-running transactions; will retry");
             }
         }
     }
 
-    async fn report_lingering(&self) -> Result<(), ApiError> {
+    async fn report_lingering_transactions(&self) -> Result<(), ApiError> {
         let (reader, local_origin, now) =
             (self.host().reader(), self.host().local_origin(), self.clock().now());
         for (lane, open_transaction) in run_blocking(move || reader.open_transactions()).await? {
             let is_leader =
                 |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
-            // Use the absolute difference, because a clock may have been ahead.
+            // Use the absolute difference, because the start time can be in the future if a clock was ahead.
             let is_recent = u128::from(now.0.abs_diff(open_transaction.started_at.time().0))
-                < LINGER_THRESHOLD.as_millis();
+                < LONG_TRANSACTION_THRESHOLD.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) = tenant.filter(|_| {
                 lane.origin == local_origin

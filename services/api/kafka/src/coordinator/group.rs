@@ -1,7 +1,7 @@
-//! A Kafka consumer group on its coordinator: its members, their pending requests, and one proxy member in the native
-//! group of each stream that they read.
+//! A Kafka consumer group on its coordinator. Holds the group's members and their pending requests. For each stream
+//! that the members read, one proxy member represents them all in that stream's native Meridian group.
 //!
-//! Each native heartbeat is sent with the credentials of a member that is allowed to read the stream.
+//! A proxy member sends each heartbeat with the credentials of a Kafka member that is allowed to read the stream.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::MEMBER_OVERHEAD_BYTES;
 use meridian_coordination::kafka::assignors::TopicPartition;
-use meridian_coordination::kafka::claims::{Claim, Claims, are_connected};
+use meridian_coordination::kafka::claims::{Claim, Claims, are_linked_by_claims};
 use meridian_coordination::kafka::classic::{
     ClassicGroup, GroupRequest, GroupResponse, JoinRequest, MemberIds,
 };
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use v1::stored_kafka_group::Protocol as StoredProtocol;
 
 use super::proxy_member::{MemberSession, ProxyMember, ProxyStatus};
-use super::{GroupName, MAX_GROUPS_BYTES};
+use super::{GROUPS_MEMORY_LIMIT_BYTES, GroupName};
 use crate::backend::Caller;
 use crate::error_codes;
 
@@ -32,18 +32,19 @@ use crate::error_codes;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client that was told to retry still counts as joining.
 const PENDING_JOIN_TTL: Duration = Duration::from_secs(10);
-/// Backoff after a transient backend error. Other errors use `REJECTION_BACKOFF`.
-const RETRY_BACKOFF: Duration = Duration::from_millis(500);
-const REJECTION_BACKOFF: Duration = Duration::from_secs(10);
-/// Delay after each heartbeat response, because the backend may respond immediately.
+/// Backoff after a transient backend error. Other errors use `PERMANENT_ERROR_BACKOFF`.
+const TRANSIENT_ERROR_BACKOFF: Duration = Duration::from_millis(500);
+const PERMANENT_ERROR_BACKOFF: Duration = Duration::from_secs(10);
+/// Minimum delay between a heartbeat response and the next heartbeat. The delay prevents a busy loop when the backend
+/// responds immediately.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time between checks for expired members.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of member hosts shown in the native group.
+/// Maximum number of Kafka members' hosts that are listed in the Meridian group that represents their Kafka group.
 const MAX_LISTED_HOSTS: usize = 5;
-/// Start of 2025 in Unix seconds. Generations start at the seconds elapsed since then, so they keep increasing when
-/// another node takes over a group.
-const GENERATION_BASE_SECS: u64 = 1_735_689_600;
+/// The start of 2025 in Unix seconds. A group's first generation number is the number of seconds since this time, so
+/// generation numbers keep increasing when another node takes over the group.
+const GENERATION_START_UNIX_SECS: u64 = 1_735_689_600;
 
 /// State shared by all groups that use the same Kafka group ID.
 #[derive(Default)]
@@ -52,15 +53,16 @@ pub(super) struct SharedGroupState {
     pub used_bytes: Arc<AtomicUsize>,
     /// Increases whenever the stored form of a group may have changed.
     pub revision: AtomicU64,
-    /// Cancelled when the groups in memory are no longer authoritative.
+    /// Cancelled when the groups are unloaded because their state in memory is no longer authoritative. Stops the
+    /// groups' tasks.
     pub unload_token: CancellationToken,
 }
 
 impl SharedGroupState {
-    /// Runs a task until the groups are unloaded.
+    /// Spawns a task that is cancelled when the coordinator unloads its groups.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let unloaded = self.unload_token.clone();
-        tokio::spawn(async move { unloaded.run_until_cancelled(task).await });
+        let unload_token = self.unload_token.clone();
+        tokio::spawn(async move { unload_token.run_until_cancelled(task).await });
     }
 
     fn mark_changed(&self) {
@@ -74,7 +76,7 @@ pub(crate) struct MemberContext<C> {
     /// The credentials with which the group calls the backend for this member. They are not stored, so a restored
     /// member has `None` until its next request.
     pub caller: Option<C>,
-    pub host: Arc<str>,
+    pub client_host: Arc<str>,
     /// Streams that the member reads.
     pub streams: BTreeMap<StreamId, StreamName>,
     pub claims: Claims,
@@ -83,15 +85,16 @@ pub(crate) struct MemberContext<C> {
 impl<C> MemberContext<C> {
     fn to_stored(&self) -> v1::StoredKafkaClient {
         let streams = self.streams.iter().map(|(id, name)| (id.0, name.to_string())).collect();
-        let mut stored = v1::StoredKafkaClient { host: self.host.to_string(), streams, ..Default::default() };
+        let mut stored_client =
+            v1::StoredKafkaClient { host: self.client_host.to_string(), streams, ..Default::default() };
         for claim in &self.claims {
             match claim {
-                Claim::Principal(principal) => stored.principal.clone_from(principal),
-                Claim::Protocol(protocol) => stored.protocol_type = Some(protocol.to_string()),
+                Claim::Principal(principal) => stored_client.principal.clone_from(principal),
+                Claim::Protocol(protocol) => stored_client.protocol_type = Some(protocol.to_string()),
                 Claim::Stream(_) => {}
             }
         }
-        stored
+        stored_client
     }
 
     fn from_stored(stored: v1::StoredKafkaClient) -> Self {
@@ -100,17 +103,17 @@ impl<C> MemberContext<C> {
         let mut claims: Claims = streams.keys().copied().map(Claim::Stream).collect();
         claims.insert(Claim::Principal(stored.principal));
         claims.extend(stored.protocol_type.map(|protocol| Claim::Protocol(protocol.into())));
-        Self { caller: None, host: stored.host.into(), streams, claims }
+        Self { caller: None, client_host: stored.host.into(), streams, claims }
     }
 }
 
 /// A group's membership state under one of Kafka's two group protocols.
-pub(crate) enum Members {
+pub(crate) enum ProtocolMembership {
     Classic(ClassicGroup<oneshot::Sender<GroupResponse>>),
     Modern(ConsumerGroup),
 }
 
-impl Members {
+impl ProtocolMembership {
     fn contains(&self, id: &Arc<str>) -> bool {
         match self {
             Self::Classic(classic) => classic.members().contains_key(id),
@@ -125,10 +128,10 @@ impl Members {
         }
     }
 
-    fn disband(&mut self, reason: ResponseError) {
+    fn remove_all_members(&mut self, reason: ResponseError) {
         match self {
-            Self::Classic(classic) => send_responses(classic.disband(reason)),
-            Self::Modern(modern) => modern.disband(),
+            Self::Classic(classic) => send_responses(classic.remove_all_members(reason)),
+            Self::Modern(modern) => modern.remove_all_members(),
         }
     }
 
@@ -141,22 +144,24 @@ impl Members {
 }
 
 struct GroupState<C> {
-    members: Members,
+    members: ProtocolMembership,
     /// Each member's credentials and subscriptions, keyed by member id.
     member_contexts: BTreeMap<Arc<str>, MemberContext<C>>,
     /// The client that is waiting to become the first member, and the time of its last attempt.
     pending_join: Option<(Instant, MemberContext<C>)>,
     /// The time at which a joining client last reserved each claim (a principal, stream or protocol). A reservation
-    /// keeps the group available until the client becomes a member.
+    /// keeps the group claimed for that client until the client becomes a member.
     reserved_claims: BTreeMap<Claim, Instant>,
-    /// Proxy members that have joined, or are joining, a native group.
+    /// For each stream, the single member that represents this Kafka group in the stream's Meridian consumer group.
+    /// Includes members that are still joining.
     proxies: BTreeMap<StreamId, Arc<ProxyMember>>,
     /// Memory charged for this group, in bytes.
     charged_bytes: usize,
 }
 
 impl<C> GroupState<C> {
-    /// Returns the members, and any joining client, whose credentials may be used for backend calls.
+    /// Returns the contexts whose credentials may be used for backend calls: those of the members, and of any client
+    /// that is joining.
     fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
         let pending_join =
             self.pending_join.iter().filter(|(recorded_at, _)| recorded_at.elapsed() < PENDING_JOIN_TTL);
@@ -170,9 +175,9 @@ impl<C> GroupState<C> {
         self.reserved_claims.retain(|_, recorded_at| recorded_at.elapsed() < PENDING_JOIN_TTL);
     }
 
-    /// Removes all members. Each must rejoin, and is then matched to a group again.
+    /// Removes all members, so that each must join again and have its group looked up afresh.
     fn dissolve(&mut self) {
-        self.members.disband(ResponseError::UnknownMemberId);
+        self.members.remove_all_members(ResponseError::UnknownMemberId);
         self.member_contexts.clear();
         self.reserved_claims.clear();
         self.pending_join = None;
@@ -189,17 +194,17 @@ pub(crate) struct Group<C: Caller> {
     state: Mutex<GroupState<C>>,
     /// Notified when the next deadline may have moved earlier.
     pub(super) deadline_changed: Arc<Notify>,
-    shared: Arc<SharedGroupState>,
+    shared_state: Arc<SharedGroupState>,
 }
 
 impl<C: Caller> Drop for Group<C> {
     fn drop(&mut self) {
-        self.shared.used_bytes.fetch_sub(self.state.get_mut().charged_bytes, Ordering::Relaxed);
+        self.shared_state.used_bytes.fetch_sub(self.state.get_mut().charged_bytes, Ordering::Relaxed);
     }
 }
 
 fn first_generation() -> i32 {
-    i32::try_from((SystemClock.now().0 / 1000).saturating_sub(GENERATION_BASE_SECS)).unwrap_or(0)
+    i32::try_from((SystemClock.now().0 / 1000).saturating_sub(GENERATION_START_UNIX_SECS)).unwrap_or(0)
 }
 
 fn send_responses(responses: Vec<(oneshot::Sender<GroupResponse>, GroupResponse)>) {
@@ -210,8 +215,8 @@ fn send_responses(responses: Vec<(oneshot::Sender<GroupResponse>, GroupResponse)
 }
 
 impl<C: Caller> Group<C> {
-    pub(super) fn new(name: GroupName, shared: Arc<SharedGroupState>) -> Self {
-        let members = Members::Classic(ClassicGroup::new(first_generation()));
+    pub(super) fn new(name: GroupName, shared_state: Arc<SharedGroupState>) -> Self {
+        let members = ProtocolMembership::Classic(ClassicGroup::new(first_generation()));
         let (member_contexts, reserved_claims, proxies) = Default::default();
         let state = GroupState {
             members,
@@ -221,7 +226,7 @@ impl<C: Caller> Group<C> {
             proxies,
             charged_bytes: 0,
         };
-        Self { name, state: Mutex::new(state), deadline_changed: Arc::default(), shared }
+        Self { name, state: Mutex::new(state), deadline_changed: Arc::default(), shared_state }
     }
 
     /// The stored form of the group, or `None` if it has no members.
@@ -229,22 +234,24 @@ impl<C: Caller> Group<C> {
         let state = self.state.lock();
         let protocol = match &state.members {
             members if members.is_empty() => return None,
-            Members::Classic(classic) => StoredProtocol::Classic(classic.to_stored()),
-            Members::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
+            ProtocolMembership::Classic(classic) => StoredProtocol::Classic(classic.to_stored()),
+            ProtocolMembership::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
         };
         let clients =
             state.member_contexts.iter().map(|(id, context)| (id.to_string(), context.to_stored())).collect();
         Some(v1::StoredKafkaGroup { protocol: Some(protocol), clients })
     }
 
-    /// Fills a new group with its stored members.
+    /// Restores the stored members into this newly created group.
     pub(super) fn restore(self: &Arc<Self>, stored: v1::StoredKafkaGroup) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.members = match stored.protocol {
             Some(StoredProtocol::Classic(classic)) => {
-                Members::Classic(ClassicGroup::from_stored(classic, now))
+                ProtocolMembership::Classic(ClassicGroup::from_stored(classic, now))
             }
-            Some(StoredProtocol::Modern(modern)) => Members::Modern(ConsumerGroup::from_stored(modern, now)),
+            Some(StoredProtocol::Modern(modern)) => {
+                ProtocolMembership::Modern(ConsumerGroup::from_stored(modern, now))
+            }
             None => return,
         };
         let clients = stored.clients.into_iter();
@@ -256,7 +263,7 @@ impl<C: Caller> Group<C> {
 
     /// Whether this copy of the group is outdated, so that clients must look up the coordinator again.
     pub fn is_unloaded(&self) -> bool {
-        self.shared.unload_token.is_cancelled()
+        self.shared_state.unload_token.is_cancelled()
     }
 
     /// Adds a classic-protocol member and waits for its generation to start.
@@ -267,8 +274,8 @@ impl<C: Caller> Group<C> {
         }
         {
             let mut state = self.state.lock();
-            if matches!(&state.members, Members::Modern(modern) if modern.members().is_empty()) {
-                state.members = Members::Classic(ClassicGroup::new(first_generation()));
+            if matches!(&state.members, ProtocolMembership::Modern(modern) if modern.members().is_empty()) {
+                state.members = ProtocolMembership::Classic(ClassicGroup::new(first_generation()));
             }
             state.member_contexts.insert(id.clone(), context);
         }
@@ -281,7 +288,7 @@ impl<C: Caller> Group<C> {
         let (waiter, response) = oneshot::channel();
         {
             let mut state = self.state.lock();
-            let Members::Classic(classic) = &mut state.members else {
+            let ProtocolMembership::Classic(classic) = &mut state.members else {
                 let is_join = matches!(request, GroupRequest::JoinRequest(_));
                 self.reconcile_proxies(&mut state);
                 return GroupResponse::Rejected(if is_join {
@@ -296,10 +303,10 @@ impl<C: Caller> Group<C> {
                 self.deadline_changed.notify_one();
             }
         }
-        let response = self.shared.unload_token.run_until_cancelled(response).await;
+        let response = self.shared_state.unload_token.run_until_cancelled(response).await;
         if !is_heartbeat {
             // Mark the group as changed here, because the code that produced the response may not have marked it yet.
-            self.shared.mark_changed();
+            self.shared_state.mark_changed();
         }
         // The sender is dropped if the listener has shut down.
         response.and_then(Result::ok).unwrap_or(GroupResponse::Rejected(ResponseError::NotCoordinator))
@@ -319,19 +326,20 @@ impl<C: Caller> Group<C> {
             self.admit_first_member(&context, &heartbeat.member).await?;
         }
         let mut state = self.state.lock();
-        if is_join && matches!(&state.members, Members::Classic(classic) if classic.is_unused()) {
-            state.members = Members::Modern(ConsumerGroup::new(first_generation()));
+        if is_join && matches!(&state.members, ProtocolMembership::Classic(classic) if classic.is_unused()) {
+            state.members = ProtocolMembership::Modern(ConsumerGroup::new(first_generation()));
         }
-        let Members::Modern(modern) = &mut state.members else {
+        let ProtocolMembership::Modern(modern) = &mut state.members else {
             let error = if is_join { ResponseError::GroupIdNotFound } else { ResponseError::UnknownMemberId };
             return Err(error);
         };
         let id = heartbeat.member.clone();
         let member_before = modern.members().get(&id).map(Member::to_stored);
         let response = modern.handle_heartbeat(heartbeat, Instant::now())?;
-        // Compare only the member that sent the heartbeat: other members change only if the sender changes too.
+        // To detect a change to the stored group, it is enough to compare the member that sent the heartbeat: a
+        // heartbeat never changes other members without also changing its sender.
         if member_before != modern.members().get(&id).map(Member::to_stored) {
-            self.shared.mark_changed();
+            self.shared_state.mark_changed();
         }
         let has_same_claims = |previous_context: &MemberContext<C>| {
             previous_context.caller.is_some() && previous_context.claims == context.claims
@@ -344,14 +352,16 @@ impl<C: Caller> Group<C> {
         Ok(response)
     }
 
-    /// Removes a consumer-protocol member.
+    /// Removes a member that uses Kafka's new consumer group protocol (KIP-848).
     ///
     /// # Errors
-    /// The Kafka error to return to the client.
+    /// Returns the Kafka error to send to the client.
     pub fn leave(self: &Arc<Self>, identity: &MemberIds, is_temporary: bool) -> Result<(), ResponseError> {
         let mut state = self.state.lock();
-        let Members::Modern(modern) = &mut state.members else { return Err(ResponseError::UnknownMemberId) };
-        modern.leave(&identity.member, identity.instance.as_ref(), is_temporary)?;
+        let ProtocolMembership::Modern(modern) = &mut state.members else {
+            return Err(ResponseError::UnknownMemberId);
+        };
+        modern.leave(&identity.member, identity.instance_id.as_ref(), is_temporary)?;
         self.reconcile_proxies(&mut state);
         Ok(())
     }
@@ -367,20 +377,24 @@ impl<C: Caller> Group<C> {
         partitions: &[TopicPartition],
     ) -> Result<(), ResponseError> {
         match &mut self.state.lock().members {
-            Members::Classic(classic) => classic.check_commit(identity, generation, Instant::now()),
-            Members::Modern(modern) => {
+            ProtocolMembership::Classic(classic) => {
+                classic.check_commit(identity, generation, Instant::now())
+            }
+            ProtocolMembership::Modern(modern) => {
                 modern.check_commit(&identity.member, generation, partitions, Instant::now())
             }
         }
     }
 
     /// Calls `inspect` with the members, under the group's lock.
-    pub fn with_members<T>(&self, inspect: impl FnOnce(&Members) -> T) -> T {
+    pub fn with_members<T>(&self, inspect: impl FnOnce(&ProtocolMembership) -> T) -> T {
         inspect(&self.state.lock().members)
     }
 
-    /// Returns whether the group has this member. If the member was restored and `caller` has its principal, the group
-    /// uses `caller` from now on to run the proxy members for its streams.
+    /// Returns whether the group has this member.
+    ///
+    /// A member restored from stored state has no caller. If `caller` has the same principal as such a member, the
+    /// group uses `caller` from now on to run the proxy members for the member's streams.
     pub(super) fn attach_caller(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
         let Some(context) = state.member_contexts.get_mut(member) else { return false };
@@ -393,7 +407,8 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Whether a member or joining client has one of these claims (principals, streams or protocols).
+    /// Whether a member or a joining client shares any of `claims`. Claims are the principals, streams and protocols
+    /// that decide which clients belong to the same group.
     pub(super) fn has_any_claim(&self, claims: &Claims) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
@@ -401,7 +416,7 @@ impl<C: Caller> Group<C> {
             || state.member_contexts.values().any(|context| !context.claims.is_disjoint(claims))
     }
 
-    /// Whether any client may reuse the group.
+    /// Returns whether the group has no members and no reservations, so that any client may reuse it.
     pub(super) fn is_unclaimed(&self) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
@@ -409,13 +424,13 @@ impl<C: Caller> Group<C> {
     }
 
     /// Reserves the group for a client that is about to join.
-    pub(super) fn reserve(&self, claims: &Claims) {
+    pub(super) fn reserve_for_join(&self, claims: &Claims) {
         let now = Instant::now();
         self.state.lock().reserved_claims.extend(claims.iter().map(|claim| (claim.clone(), now)));
     }
 
-    /// Makes all members join again, because they belong to another group under the same id.
-    pub(super) fn dissolve(self: &Arc<Self>) {
+    /// Makes all members rejoin, so that they merge into an older group that has the same group ID.
+    pub(super) fn force_members_to_rejoin(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.dissolve();
         self.reconcile_proxies(&mut state);
@@ -439,12 +454,13 @@ impl<C: Caller> Group<C> {
         streams.into_values().cloned().collect()
     }
 
-    /// Returns the proxy member in a stream's native group, if there is one.
+    /// Returns the member that represents this Kafka group in the Meridian consumer group of `stream`, if there is one.
     pub fn proxy(&self, stream: StreamId) -> Option<Arc<ProxyMember>> {
         self.state.lock().proxies.get(&stream).cloned()
     }
 
-    /// Waits until unneeded proxy members have left their native groups, so that admin tools can modify those groups.
+    /// Waits until the proxy member of each stream that no Kafka member subscribes to has left its native (Meridian)
+    /// group. Admin tools can then modify those groups.
     pub async fn wait_for_released_proxies(&self) {
         let proxies: Vec<Arc<ProxyMember>> = self.state.lock().proxies.values().cloned().collect();
         for proxy in proxies.into_iter().filter(|proxy| !self.state.lock().is_subscribed(proxy.stream)) {
@@ -456,11 +472,11 @@ impl<C: Caller> Group<C> {
     pub(super) fn tick(self: &Arc<Self>) -> Option<Instant> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let next_deadline = match &mut state.members {
-            Members::Classic(classic) => {
+            ProtocolMembership::Classic(classic) => {
                 send_responses(classic.tick(now));
                 classic.next_deadline(now)
             }
-            Members::Modern(modern) => {
+            ProtocolMembership::Modern(modern) => {
                 modern.tick(now);
                 modern.next_deadline()
             }
@@ -473,14 +489,14 @@ impl<C: Caller> Group<C> {
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state.lock();
         let is_empty = match &state.members {
-            Members::Classic(classic) => classic.is_unused(),
-            Members::Modern(modern) => modern.members().is_empty(),
+            ProtocolMembership::Classic(classic) => classic.is_unused(),
+            ProtocolMembership::Modern(modern) => modern.members().is_empty(),
         };
         is_empty && state.proxies.is_empty()
     }
 
-    /// Checks that the group may run here before its first member joins. The native group may be active in another
-    /// region.
+    /// Checks, before the Kafka group's first member joins, that the group may run in this region. The underlying
+    /// native (Meridian) group may be active in another region.
     async fn admit_first_member(
         self: &Arc<Self>,
         context: &MemberContext<C>,
@@ -488,13 +504,13 @@ impl<C: Caller> Group<C> {
     ) -> Result<(), ResponseError> {
         let proxy = {
             let mut state = self.state.lock();
-            if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES
+            if self.shared_state.used_bytes.load(Ordering::Relaxed) >= GROUPS_MEMORY_LIMIT_BYTES
                 && !state.members.contains(id)
             {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            // All regions compete for the group's first stream only. Otherwise each region could acquire some streams
-            // and deadlock waiting for the others.
+            // To avoid a deadlock, regions compete only for the group's first stream. If they competed for every
+            // stream, each region could acquire some streams and wait forever for the rest.
             let Some((&stream, name)) = context.streams.first_key_value() else { return Ok(()) };
             if !state.members.is_empty() {
                 return Ok(());
@@ -502,12 +518,13 @@ impl<C: Caller> Group<C> {
             state.pending_join = Some((Instant::now(), context.clone()));
             self.ensure_proxy(&mut state, stream, name)
         };
-        let is_decided =
+        let is_admission_decided =
             |status: &ProxyStatus| !matches!(status, ProxyStatus::Pending | ProxyStatus::Standby);
-        match proxy.wait_for(is_decided, ADMISSION_TIMEOUT).await.1 {
+        match proxy.wait_for(is_admission_decided, ADMISSION_TIMEOUT).await.1 {
             ProxyStatus::Joined { epochs, partitions } if epochs.len() >= partitions as usize => Ok(()),
             ProxyStatus::Joined { .. } => {
-                // Native members own some partitions, so events would be consumed twice.
+                // Refuse the join: members that use the native API own some of the partitions, so admitting the Kafka
+                // member would consume their events twice.
                 self.state.lock().pending_join = None;
                 proxy.wakeup.notify_one();
                 Err(ResponseError::InconsistentGroupProtocol)
@@ -530,27 +547,28 @@ impl<C: Caller> Group<C> {
         }
         let proxy = Arc::new(ProxyMember::new(stream, name.clone(), self.name.name.to_string()));
         state.proxies.insert(stream, proxy.clone());
-        self.shared.spawn(run_proxy(Arc::downgrade(self), proxy.clone()));
+        self.shared_state.spawn(run_proxy(Arc::downgrade(self), proxy.clone()));
         proxy
     }
 
-    /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting.
+    /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting. A proxy member
+    /// represents the Kafka members in the stream's Meridian consumer group.
     fn reconcile_proxies(self: &Arc<Self>, state: &mut GroupState<C>) {
         let members = &state.members;
         state.member_contexts.retain(|id, _| members.contains(id));
         // Split the group if the only member that linked two unrelated sets of clients has left. This matters only in
         // the classic protocol, where one member assigns the partitions of others.
-        if matches!(members, Members::Classic(_))
-            && !are_connected(state.member_contexts.values().map(|context| &context.claims))
+        if matches!(members, ProtocolMembership::Classic(_))
+            && !are_linked_by_claims(state.member_contexts.values().map(|context| &context.claims))
         {
             state.dissolve();
         }
         if !state.member_contexts.is_empty() {
             state.pending_join = None;
         }
-        let attached_context = state.member_contexts.values().filter(|context| context.caller.is_some());
+        let contexts_with_caller = state.member_contexts.values().filter(|context| context.caller.is_some());
         let subscribed_streams: BTreeMap<_, _> =
-            attached_context.flat_map(|context| &context.streams).collect();
+            contexts_with_caller.flat_map(|context| &context.streams).collect();
         let new_streams =
             subscribed_streams.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
         let new_streams: Vec<(StreamId, StreamName)> =
@@ -563,19 +581,22 @@ impl<C: Caller> Group<C> {
         }
         let previous_bytes =
             std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.memory_bytes());
-        // The wrapping addition subtracts if usage has shrunk.
-        self.shared.used_bytes.fetch_add(state.charged_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
-        self.shared.mark_changed();
+        // Add the change in memory usage. If usage has shrunk, the difference wraps around, so adding it has the
+        // effect of a subtraction.
+        self.shared_state
+            .used_bytes
+            .fetch_add(state.charged_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
+        self.shared_state.mark_changed();
     }
 
-    /// Returns the caller and the host list for a proxy member's next heartbeat, or `None` if no member reads its
-    /// stream any more.
+    /// Returns the caller on whose behalf a proxy member sends its next heartbeat, and the hosts of the Kafka members
+    /// that read the proxy's stream. Returns `None` if no member reads that stream any more.
     fn heartbeat_context(&self, proxy: &ProxyMember, attempt: usize) -> Option<(C, String)> {
         let state = self.state.lock();
         let contexts: Vec<&MemberContext<C>> =
             state.active_contexts().filter(|context| context.streams.contains_key(&proxy.stream)).collect();
         let caller = contexts.get(attempt % contexts.len().max(1))?.caller.clone()?;
-        let mut hosts: Vec<&str> = contexts.iter().map(|context| &*context.host).collect();
+        let mut hosts: Vec<&str> = contexts.iter().map(|context| &*context.client_host).collect();
         hosts.sort_unstable();
         hosts.dedup();
         let ellipsis = if hosts.len() > MAX_LISTED_HOSTS { ", …" } else { "" };
@@ -583,7 +604,8 @@ impl<C: Caller> Group<C> {
         Some((caller, format!("{}{ellipsis}", hosts.join(", "))))
     }
 
-    /// Removes a proxy member that has left its native group. Returns `false` if it is needed again.
+    /// Removes a proxy member that has left its native group. Keeps the proxy member and returns `false` if the Kafka
+    /// group has subscribed to the stream again.
     fn remove_proxy(&self, proxy: &ProxyMember, session: &MemberSession) -> bool {
         let mut state = self.state.lock();
         if state.is_subscribed(proxy.stream) {
@@ -594,8 +616,8 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Removes the local members because the group is active in another region. One member's credentials are kept as
-    /// the pending join.
+    /// Removes this region's members, because the group is active in another region. One member's credentials are kept
+    /// in `pending_join`, as a client that is waiting to join.
     fn enter_standby(self: &Arc<Self>, proxy: &ProxyMember) {
         let mut state = self.state.lock();
         let deciding_stream =
@@ -604,21 +626,23 @@ impl<C: Caller> Group<C> {
             let attached_context =
                 state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
             state.pending_join = attached_context.map(|context| (Instant::now(), context));
-            state.members.disband(ResponseError::UnknownMemberId);
+            state.members.remove_all_members(ResponseError::UnknownMemberId);
             self.reconcile_proxies(&mut state);
         }
     }
 }
 
-/// Keeps a proxy member in its native group for as long as a Kafka member reads the stream.
+/// Keeps a proxy member joined to the stream's Meridian consumer group for as long as any Kafka member reads the
+/// stream.
 async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
     let (mut session, mut attempt, mut last_caller) = (MemberSession::new(), 0, None);
     proxy.set_status(&session, ProxyStatus::Pending);
     loop {
-        // After the listener shuts down, another node takes over or the native session times out.
+        // The group is gone if the listener has shut down. Just return: either another node takes over the group, or
+        // the proxy member's session times out.
         let Some(live_group) = group.upgrade() else { return };
         let Some((caller, hosts)) = live_group.heartbeat_context(&proxy, attempt) else {
-            // Commits wait until the proxy member has left.
+            // Set the status to `Pending`, so that offset commits wait until the proxy member has left the group.
             proxy.set_status(&session, ProxyStatus::Pending);
             if let Some(caller) = last_caller.take() {
                 proxy.leave::<C>(&caller, &session).await;
@@ -646,28 +670,32 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
                 tokio::time::sleep(MIN_HEARTBEAT_INTERVAL).await;
             }
             Err(error) if error.reason == Reason::GroupMemberFenced => {
-                // Unload the group only if it still subscribes to the stream. If it does not, the fencing may have
-                // come from another local group with the same ID.
+                // Unload the group only if it still subscribes to the stream. Otherwise, this proxy may have been
+                // fenced by another group with the same ID on this node, rather than by another node.
                 if live_group.state.lock().is_subscribed(proxy.stream) {
                     tracing::debug!(group = %live_group.name.name, "another node now coordinates this Kafka consumer group");
-                    return live_group.shared.unload_token.cancel();
+                    return live_group.shared_state.unload_token.cancel();
                 }
             }
             Err(error) => {
                 drop(live_group);
                 tracing::debug!(stream = %proxy.stream_name, %error, "failed to register a Kafka consumer group with the stream's group coordinator");
                 let reason = match error.reason {
-                    // The native group of this name is a work queue.
+                    // `InvalidArgument` means that the native group with this name is a work queue, not a consumer
+                    // group.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,
-                    _ => error_codes::group_error(&error),
+                    _ => error_codes::to_kafka_group_error(&error),
                 };
-                // A proxy member that has joined keeps its partitions until its session times out.
+                // Record the rejection only if the proxy has not joined. A joined proxy keeps its partitions until its
+                // session times out.
                 if !matches!(proxy.status(), ProxyStatus::Joined { .. }) {
                     proxy.set_status(&session, ProxyStatus::Rejected(reason));
                 }
-                // Try the next member's credentials, because this one may have lost its permission.
+                // Use the next member's credentials for the retry, because the current member may have lost its
+                // permission.
                 attempt += 1;
-                let backoff = if error.reason.is_passing() { RETRY_BACKOFF } else { REJECTION_BACKOFF };
+                let backoff =
+                    if error.reason.is_passing() { TRANSIENT_ERROR_BACKOFF } else { PERMANENT_ERROR_BACKOFF };
                 let _ = tokio::time::timeout(backoff, proxy.wakeup.notified()).await;
             }
         }

@@ -1,7 +1,8 @@
-//! Loads the groups under one Kafka group ID from the shard log, and saves their changes to it.
+//! Loads the groups that share one Kafka group ID from the shard log, and saves their changes to that log.
 //!
-//! A response that carries a new generation or assignment must wait for [`Membership::save`]. Memory is only a cache of the log: it is
-//! unloaded when another node coordinates the ID or has changed the stored row, and the next request loads it again.
+//! A response that carries a new generation or assignment must wait for [`Membership::save`]. The in-memory state is
+//! only a cache of the log. The cache is dropped when another node coordinates the group ID or has changed the stored
+//! row, and is reloaded by the next request.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,25 +16,28 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::group::{Group, SharedGroupState};
-use super::{GroupName, MAX_GROUPS_BYTES};
+use super::{GROUPS_MEMORY_LIMIT_BYTES, GroupName};
 use crate::backend::Caller;
 use crate::error_codes;
 
 /// A group without members is dropped from memory after this time.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const EMPTY_GROUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The groups that use one Kafka group ID.
+/// The consumer groups that share one Kafka group ID. There is more than one group only if unrelated clients use the
+/// same ID.
 pub(crate) struct Membership<C: Caller> {
     name: GroupName,
     shared: Arc<SharedGroupState>,
-    /// The groups, oldest first. There are several if unrelated clients use the same group ID: see [`Claims`].
+    /// The groups with this group ID, oldest first. Unrelated clients that use the same ID get separate groups, which
+    /// are told apart by their [`Claims`].
     groups: Mutex<Vec<Arc<Group<C>>>>,
-    /// The version of the membership in the shard log, once loaded. It is locked during a write, so that concurrent
-    /// changes are batched into the next write.
+    /// The version of the membership that is stored in the shard log, once loaded. The mutex is held during a write, so
+    /// that concurrent changes are batched into the next write.
     stored_version: OnceCell<tokio::sync::Mutex<u64>>,
     /// The highest revision of the groups' shared state that has been saved to the log.
     saved_revision: AtomicU64,
-    /// The client of the latest request. Changes without a request, such as a session timeout, are saved on its behalf.
+    /// The client that sent the latest request. A change that no request caused, such as a session timeout, is saved on
+    /// behalf of this client.
     last_caller: Mutex<C>,
 }
 
@@ -49,31 +53,33 @@ impl<C: Caller> Membership<C> {
         }
     }
 
-    /// Restores the stored groups, unless that is already done. The sessions of their members start again.
+    /// Restores the stored groups, unless they are already loaded. Their members' session timeouts restart.
     pub(super) async fn load(self: &Arc<Self>, caller: &C) -> Result<(), ResponseError> {
         *self.last_caller.lock() = caller.clone();
-        let load = || async {
+        let load_membership = || async {
             let request = v1::KafkaMembershipRequest::default();
-            let stored_membership = caller.membership(self.name.name.as_str(), request).await;
-            let stored_membership = stored_membership.map_err(|error| error_codes::group_error(&error))?;
+            let stored_membership = caller.read_or_replace_membership(self.name.name.as_str(), request).await;
+            let stored_membership =
+                stored_membership.map_err(|error| error_codes::to_kafka_group_error(&error))?;
             for group in stored_membership.groups {
                 self.add_group(&mut self.groups.lock()).restore(group);
             }
             Ok::<_, ResponseError>(tokio::sync::Mutex::new(stored_membership.version))
         };
-        self.stored_version.get_or_try_init(load).await.map(drop)
+        self.stored_version.get_or_try_init(load_membership).await.map(drop)
     }
 
-    /// Waits until all changes so far are stored. Stores nothing while a node runs 0.2.0.
+    /// Waits until all membership changes so far are stored. Stores nothing while any node still runs release 0.2.0.
     ///
     /// # Errors
-    /// NOT_COORDINATOR if the log is unavailable or the groups were unloaded. The client then retries with its member ID.
+    /// NOT_COORDINATOR if the log is unavailable or the groups were unloaded. The client then retries with its member
+    /// ID.
     pub async fn save(&self, caller: &C) -> Result<(), ResponseError> {
         let revision = self.shared.revision.load(Ordering::SeqCst);
         let is_saved = || self.saved_revision.load(Ordering::SeqCst) >= revision;
         if !is_saved()
             && let Some(version) = self.stored_version.get()
-            && caller.stores_membership()
+            && caller.supports_stored_membership()
         {
             let mut version = version.lock().await;
             if !is_saved() && !self.is_unloaded() {
@@ -97,23 +103,24 @@ impl<C: Caller> Membership<C> {
         let version = membership.version;
         if version != expected_version {
             let request = v1::KafkaMembershipRequest { replacement: Some(membership), expected_version };
-            match caller.membership(self.name.name.as_str(), request).await {
+            match caller.read_or_replace_membership(self.name.name.as_str(), request).await {
                 Ok(_) => {}
                 Err(error) if error.reason == Reason::VersionConflict => {
                     self.shared.unload_token.cancel();
                     return Err(ResponseError::NotCoordinator);
                 }
-                Err(error) => return Err(error_codes::group_error(&error)),
+                Err(error) => return Err(error_codes::to_kafka_group_error(&error)),
             }
         }
         self.saved_revision.store(revision, Ordering::SeqCst);
         Ok(version)
     }
 
-    /// Unloads the groups if another node coordinates them. Otherwise saves the changes that no request has saved.
-    pub(super) async fn maintain(&self) {
+    /// Unloads the groups if another node now coordinates them. Otherwise, saves any membership changes that are still
+    /// unsaved.
+    pub(super) async fn save_or_unload(&self) {
         let caller = self.last_caller.lock().clone();
-        if self.name.has_moved(&caller) {
+        if self.name.has_coordinator_moved(&caller) {
             self.shared.unload_token.cancel();
         } else if let Err(error) = self.save(&caller).await {
             tracing::debug!(group = %self.name.name, %error, "failed to store the members of a Kafka consumer group");
@@ -138,17 +145,17 @@ impl<C: Caller> Membership<C> {
         let mut groups = self.groups.lock();
         let related_groups: Vec<_> =
             groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
-        related_groups.iter().skip(1).for_each(|group| group.dissolve());
+        related_groups.iter().skip(1).for_each(|group| group.force_members_to_rejoin());
         let existing_group =
             related_groups.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
         let group = match existing_group {
             Some(group) => group,
-            None if self.shared.used_bytes.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES => {
+            None if self.shared.used_bytes.load(Ordering::Relaxed) >= GROUPS_MEMORY_LIMIT_BYTES => {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             None => self.add_group(&mut groups),
         };
-        group.reserve(claims);
+        group.reserve_for_join(claims);
         Ok(group)
     }
 
@@ -160,11 +167,12 @@ impl<C: Caller> Membership<C> {
         group
     }
 
-    /// Drops a group from memory. Returns false if it is still in use.
+    /// Drops a group from memory unless the group is still in use. Returns whether the group is now gone.
     fn remove_unused(&self, group: &Weak<Group<C>>) -> bool {
         let mut groups = self.groups.lock();
         let Some(group) = group.upgrade() else { return true };
-        // The list and this function hold two references. Any other holder may be about to join.
+        // `groups` and this function each hold one reference. A further reference may belong to a member that is about
+        // to join.
         if Arc::strong_count(&group) > 2 || !group.is_unused() {
             return false;
         }
@@ -180,7 +188,7 @@ async fn run_timers<C: Caller>(membership: Weak<Membership<C>>, group: Weak<Grou
             Some(group) => (group.deadline_changed.clone(), group.tick()),
             None => return,
         };
-        let wake_at = next_deadline.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT);
+        let wake_at = next_deadline.unwrap_or_else(|| Instant::now() + EMPTY_GROUP_TIMEOUT);
         let was_notified = tokio::time::timeout_at(wake_at.into(), deadline_changed.notified()).await.is_ok();
         let is_idle = next_deadline.is_none() && !was_notified;
         if is_idle && membership.upgrade().is_none_or(|membership| membership.remove_unused(&group)) {

@@ -23,18 +23,19 @@ use parking_lot::Mutex;
 
 use crate::backend::Caller;
 use crate::{error_codes, group_ids};
-use group::{Group, Members};
+use group::{Group, ProtocolMembership};
 use membership::Membership;
 use patterns::PatternCache;
 use share::ShareGroups;
 use share::budget::MemoryBudget;
 
 /// Memory limit for all groups on a node. Beyond it, new joins are rejected.
-const MAX_GROUPS_BYTES: usize = 64 << 20;
+const GROUPS_MEMORY_LIMIT_BYTES: usize = 64 << 20;
 /// Memory limit for share groups, including their events. It is below the overall limit, so that some memory remains
 /// for consumer groups.
-const MAX_SHARE_GROUPS_BYTES: usize = MAX_GROUPS_BYTES / 4 * 3;
-/// How often a loaded group ID is checked for a new coordinator and for unsaved changes.
+const MAX_SHARE_GROUPS_BYTES: usize = GROUPS_MEMORY_LIMIT_BYTES / 4 * 3;
+/// How often this node checks, for each loaded group ID, whether another node has become the coordinator and whether
+/// there are unsaved changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a group. Groups are scoped to a tenant, regardless of the streams they read.
@@ -51,16 +52,16 @@ impl GroupName {
     /// # Errors
     /// Returns the Kafka error code for the client.
     pub fn resolve<C: Caller>(caller: &C, id: &str) -> Result<Self, ResponseError> {
-        let name = group_ids::name_of(id).map_err(|_| ResponseError::InvalidGroupId)?;
+        let name = group_ids::parse_group_name(id).map_err(|_| ResponseError::InvalidGroupId)?;
         if caller.coordinator(name.as_str()) != Some(caller.cluster_info().local_node) {
             return Err(ResponseError::NotCoordinator);
         }
-        let tenant = caller.tenant().map_err(|error| error_codes::group_error(&error))?;
+        let tenant = caller.tenant().map_err(|error| error_codes::to_kafka_group_error(&error))?;
         Ok(Self { tenant, name })
     }
 
     /// Whether another node coordinates the group now. False during an election.
-    pub fn has_moved<C: Caller>(&self, caller: &C) -> bool {
+    pub fn has_coordinator_moved<C: Caller>(&self, caller: &C) -> bool {
         caller.coordinator(self.name.as_str()).is_some_and(|node| node != caller.cluster_info().local_node)
     }
 }
@@ -90,8 +91,8 @@ impl<C: Caller> Default for GroupRegistry<C> {
 }
 
 impl<C: Caller> GroupRegistry<C> {
-    /// Loads the stored members of a group ID, unless they are in memory already. The other methods see only loaded
-    /// groups.
+    /// Loads the stored members of the group `name`, unless they are already in memory. Call this first, because the
+    /// registry's other methods see only loaded groups.
     ///
     /// # Errors
     /// NOT_COORDINATOR if the log is unavailable.
@@ -101,13 +102,17 @@ impl<C: Caller> GroupRegistry<C> {
         name: &GroupName,
     ) -> Result<Arc<Membership<C>>, ResponseError> {
         let membership = {
-            let mut by_name = self.memberships_by_name.lock();
-            let loaded = by_name.get(name).filter(|existing| !existing.is_unloaded()).cloned();
-            loaded.unwrap_or_else(|| {
+            let mut memberships = self.memberships_by_name.lock();
+            let loaded_membership = memberships.get(name).filter(|existing| !existing.is_unloaded()).cloned();
+            loaded_membership.unwrap_or_else(|| {
                 let new_membership =
                     Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
-                by_name.insert(name.clone(), new_membership.clone());
-                tokio::spawn(maintain(Arc::downgrade(self), name.clone(), Arc::downgrade(&new_membership)));
+                memberships.insert(name.clone(), new_membership.clone());
+                tokio::spawn(run_membership_maintenance(
+                    Arc::downgrade(self),
+                    name.clone(),
+                    Arc::downgrade(&new_membership),
+                ));
                 new_membership
             })
         };
@@ -122,7 +127,10 @@ impl<C: Caller> GroupRegistry<C> {
 
     /// Returns the groups with this name that have members.
     pub fn active_groups(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
-        self.groups_named(name).into_iter().filter(|group| !group.with_members(Members::is_empty)).collect()
+        self.groups_named(name)
+            .into_iter()
+            .filter(|group| !group.with_members(ProtocolMembership::is_empty))
+            .collect()
     }
 
     /// Returns the group that contains `member`, or else the group of the caller's principal. A member that was
@@ -138,25 +146,25 @@ impl<C: Caller> GroupRegistry<C> {
 
     /// Returns all of a tenant's groups on this node.
     pub fn tenant_groups(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
-        let by_name = self.memberships_by_name.lock();
-        let tenant_memberships = by_name.iter().filter(|(name, _)| name.tenant == *tenant);
+        let memberships_by_name = self.memberships_by_name.lock();
+        let tenant_memberships = memberships_by_name.iter().filter(|(name, _)| name.tenant == *tenant);
         tenant_memberships.flat_map(|(_, membership)| membership.groups()).collect()
     }
 
     /// Drops a group ID from memory if it has no groups and no request uses it.
-    fn remove_unused(&self, name: &GroupName) {
-        let mut by_name = self.memberships_by_name.lock();
-        if by_name
+    fn remove_if_unused(&self, name: &GroupName) {
+        let mut memberships = self.memberships_by_name.lock();
+        if memberships
             .get(name)
             .is_some_and(|existing| Arc::strong_count(existing) == 1 && existing.groups().is_empty())
         {
-            by_name.remove(name);
+            memberships.remove(name);
         }
     }
 }
 
 /// Calls [`Membership::maintain`] periodically, until the membership is dropped from memory.
-async fn maintain<C: Caller>(
+async fn run_membership_maintenance<C: Caller>(
     groups: Weak<GroupRegistry<C>>,
     name: GroupName,
     membership: Weak<Membership<C>>,
@@ -164,10 +172,10 @@ async fn maintain<C: Caller>(
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         match membership.upgrade() {
-            Some(membership) => membership.maintain().await,
+            Some(membership) => membership.save_or_unload().await,
             None => return,
         }
         let Some(groups) = groups.upgrade() else { return };
-        groups.remove_unused(&name);
+        groups.remove_if_unused(&name);
     }
 }

@@ -1,7 +1,7 @@
-//! Represents a Kafka group in the native group of one stream, as a single member that owns all partitions. Offsets are
-//! committed as this member.
+//! The proxy member, which represents a whole Kafka group in the native consumer group of one stream. The proxy member
+//! owns all partitions, and commits the Kafka group's offsets.
 //!
-//! Only one node runs it at a time: joining with the same instance id fences the previous node.
+//! Only one node runs the proxy member at a time: joining with the same instance ID fences the previous node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,17 +14,19 @@ use uuid::Uuid;
 
 use crate::backend::Caller;
 
-/// All nodes use this instance id, so a new coordinator takes over from the old one.
+/// The instance ID of the proxy member in its native group. All nodes use the same ID, so that a new coordinator's
+/// proxy member replaces the old coordinator's.
 pub(crate) const PROXY_INSTANCE_ID: &str = "kafka";
-/// How long the native group waits for a failed node if no other node takes over.
+/// Session timeout of the proxy member. If its node fails and no other node takes over, the Meridian consumer group
+/// removes the member after this time.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the backend may delay a heartbeat response while nothing changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Status of a proxy member in its native group.
+/// The status of a proxy member, which represents a Kafka consumer group in the corresponding native Meridian group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProxyStatus {
-    /// Joining or leaving.
+    /// The proxy member is joining or leaving the native group.
     Pending,
     /// A member of the group. `epochs` has the ownership epoch of each assigned partition.
     Joined { epochs: BTreeMap<u32, u64>, partitions: u32 },
@@ -32,17 +34,18 @@ pub(crate) enum ProxyStatus {
     Standby,
     /// The last attempt to join failed.
     Rejected(ResponseError),
-    /// No longer needed, because no Kafka member reads the stream.
+    /// The proxy member is no longer needed, because no Kafka member reads the stream.
     Released,
 }
 
-/// One membership in the native group, from joining to leaving.
+/// The proxy member's state in the native (Meridian) consumer group, from when it joins until it leaves.
 #[derive(Debug)]
 pub(super) struct MemberSession {
     member_id: String,
     generation: u64,
     held_partitions: Vec<v1::HeldPartition>,
-    /// Set once native members have asked for partitions, so that the warning is logged once.
+    /// Whether native (non-Kafka) members of the group have asked for partitions. Ensures that the warning about mixing
+    /// Kafka and Meridian clients is logged only once.
     has_native_members: bool,
 }
 
@@ -119,17 +122,22 @@ impl ProxyMember {
             wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
             ..self.heartbeat_request(session)
         };
-        let response = caller.call(request).await?;
-        let assigned = &response.partitions;
-        if !session.has_native_members && assigned.iter().any(|assigned| assigned.give_up) {
+        let response = caller.call_rpc(request).await?;
+        let assigned_partitions = &response.partitions;
+        if !session.has_native_members
+            && assigned_partitions.iter().any(|assigned_partitions| assigned_partitions.give_up)
+        {
             session.has_native_members = true;
             let (group, stream) = (&self.group, &self.stream_name);
             tracing::warn!(%group, %stream, "a consumer group has both Kafka clients and Meridian clients: the Meridian clients get no \
              partitions until all Kafka clients have left the group");
         }
-        // Keep even the partitions that native members want, because the Kafka members read all partitions.
-        let partition_epochs: BTreeMap<u32, u64> =
-            assigned.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
+        // Keep every assigned partition, even one that a member using Meridian's own protocol wants, because the Kafka
+        // members read all partitions.
+        let partition_epochs: BTreeMap<u32, u64> = assigned_partitions
+            .iter()
+            .map(|assigned_partitions| (assigned_partitions.partition, assigned_partitions.epoch))
+            .collect();
         session.generation = response.generation;
         session.held_partitions = partition_epochs
             .iter()
@@ -147,7 +155,7 @@ impl ProxyMember {
     /// Leaves the native group. If the request fails, the session times out instead.
     pub(super) async fn leave<C: Caller>(&self, caller: &C, session: &MemberSession) {
         let request = v1::HeartbeatRequest { leaves: true, ..self.heartbeat_request(session) };
-        let result = caller.call(request).await;
+        let result = caller.call_rpc(request).await;
         if let Err(error) = result {
             tracing::debug!(group = %self.group, stream = %self.stream_name, %error, "failed to report that a Kafka consumer group is empty");
         }
@@ -167,7 +175,8 @@ impl ProxyMember {
 }
 
 impl ProxyStatus {
-    /// Whether these partitions can be committed now: the proxy member owns them all, or has been released.
+    /// Whether offsets of these partitions can be committed now: either the proxy member owns all the partitions, or
+    /// the proxy member is no longer needed (`Released`).
     pub fn allows_commit(&self, partitions: &BTreeSet<u32>) -> bool {
         match self {
             Self::Released => true,

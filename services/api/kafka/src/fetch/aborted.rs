@@ -1,8 +1,8 @@
 //! Builds the list of aborted transactions in a `read_committed` fetch response.
 //!
-//! A client skips a producer's batches from the listed first offset up to that producer's next abort marker, and resets
-//! this state for each response. So each such range is listed once, and the response ends before a batch that the
-//! client would wrongly skip.
+//! A Kafka client skips a producer's batches from the listed first offset up to that producer's next abort marker. The
+//! client forgets what it is skipping after each response. Each response therefore lists every such range once, and
+//! ends before any batch that the client would wrongly skip.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub(super) struct AbortedTransactions {
 impl AbortedTransactions {
     /// Records the response's next batch. Returns `false` if the batch must wait for the next response, because the
     /// previous transaction's abort marker is missing.
-    pub fn admit(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
+    pub fn admit_batch(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
         let producer = batch.producer_id().0;
         match TransactionMarker::from_batch(batch) {
             Some(marker) if marker.is_committed => {}
@@ -46,12 +46,13 @@ mod tests {
 
     use super::*;
 
-    /// Admits one producer's batches, one per character: `a` aborted events, `c` committed events, `A` abort marker,
-    /// `C` commit marker. Returns the first offsets of the listed transactions and the number of batches accepted.
+    /// Offers one producer's batches to a fetch response. Each character of `batches` is one batch: `a` aborted events,
+    /// `c` committed events, `A` abort marker, `C` commit marker. Returns the first offsets of the aborted transactions
+    /// that the response lists, and the number of batches accepted.
     fn build_response(batches: &str) -> (Vec<i64>, usize) {
         let (mut aborted, producer, epoch) =
             (AbortedTransactions::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
-        let admit = |(offset, kind): &(u64, char)| {
+        let admit_batch = |(offset, kind): &(u64, char)| {
             let batch = if kind.is_uppercase() {
                 let marker = TransactionMarker {
                     producer,
@@ -62,16 +63,21 @@ mod tests {
                 };
                 marker.to_batch(Timestamp(1)).unwrap()
             } else {
-                let identity = Producer { id: producer, epoch, sequence: Sequence::ZERO };
-                let mut batch = BatchBuilder::new(Codec::None).with_producer(identity);
+                let producer_identity = Producer { id: producer, epoch, sequence: Sequence::ZERO };
+                let mut batch = BatchBuilder::new(Codec::None).with_producer(producer_identity);
                 batch.push(&Event::default()).unwrap();
                 set_transactional_flag(batch.build().unwrap())
             };
-            aborted
-                .admit(&BatchView::new(&stamped(batch, Offset(*offset), LogEpoch(1))).unwrap(), *kind == 'a')
+            aborted.admit_batch(
+                &BatchView::new(&stamped(batch, Offset(*offset), LogEpoch(1))).unwrap(),
+                *kind == 'a',
+            )
         };
-        let accepted_batches = (0..).zip(batches.chars()).take_while(admit).count();
-        (aborted.transactions.iter().map(|transaction| transaction.first_offset).collect(), accepted_batches)
+        let accepted_batch_count = (0..).zip(batches.chars()).take_while(admit_batch).count();
+        (
+            aborted.transactions.iter().map(|transaction| transaction.first_offset).collect(),
+            accepted_batch_count,
+        )
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub(crate) struct FetchCollector {
     partitions: Vec<Result<PartitionRead, ResponseError>>,
     /// For each read in progress: the index into `partitions`, and whether the read requests batches or only offsets.
     in_flight_reads: Vec<(usize, bool)>,
-    budget: ByteBudget,
+    budget: FetchByteBudget,
     memory_permits: MemoryPermits,
     /// Lanes whose requested offset is missing, each with its next available offset.
     gaps: Vec<(Lane, Offset)>,
@@ -41,7 +41,7 @@ pub(crate) struct PartitionRead {
     /// The first offset after `batches`.
     next_offset: Offset,
     batches: Vec<Bytes>,
-    budget: ByteBudget,
+    budget: FetchByteBudget,
     log_start_offset: Offset,
     high_watermark: Offset,
     last_stable_offset: Offset,
@@ -50,7 +50,7 @@ pub(crate) struct PartitionRead {
     /// Stalled or skipped transactions that the reads reported.
     stalled_transactions: Vec<(State, Offset)>,
     /// Whether the response has no space for more batches of this partition.
-    is_full: bool,
+    is_out_of_space: bool,
     /// Whether the last read returned no batches although the partition has more data.
     has_unreadable_data: bool,
     /// Whether the requested offset has been checked against the end of the partition.
@@ -66,16 +66,17 @@ pub(crate) struct OffsetPastEnd {
     pub fetch_offset: Offset,
 }
 
-/// A byte limit. As in Kafka, the first batch may exceed it, or the consumer could never get past that batch.
+/// A limit on the bytes to fetch. As in Kafka, the first batch may exceed the limit, because otherwise the consumer
+/// could never get past a large batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ByteBudget {
+struct FetchByteBudget {
     remaining_bytes: usize,
     used_bytes: usize,
 }
 
-impl ByteBudget {
+impl FetchByteBudget {
     fn new(bytes: usize) -> Self {
-        // A limit of 0 would request no batches.
+        // Allow at least one byte, because a read with a limit of 0 returns no batches.
         Self { remaining_bytes: bytes.max(1), used_bytes: 0 }
     }
 
@@ -92,8 +93,8 @@ impl ByteBudget {
 impl PartitionRead {
     /// Starts reading up to `bytes` of a lane at the client's fetch offset.
     pub fn new(topic: Topic, lane: Lane, fetch_offset: Offset, bytes: usize) -> Self {
-        let (is_full, has_unreadable_data, is_offset_checked) = (false, false, false);
-        let (batches, budget) = (Vec::new(), ByteBudget::new(bytes));
+        let (is_out_of_space, has_unreadable_data, is_offset_checked) = (false, false, false);
+        let (batches, budget) = (Vec::new(), FetchByteBudget::new(bytes));
         let (next_offset, log_start_offset, high_watermark, last_stable_offset) =
             (fetch_offset, fetch_offset, fetch_offset, fetch_offset);
         Self {
@@ -108,7 +109,7 @@ impl PartitionRead {
             last_stable_offset,
             aborted_transactions: None,
             stalled_transactions: Vec::new(),
-            is_full,
+            is_out_of_space,
             has_unreadable_data,
             is_offset_checked,
         }
@@ -129,7 +130,7 @@ impl PartitionRead {
     }
 
     fn has_more(&self) -> bool {
-        !self.is_full && !self.has_unreadable_data && self.readable_end() > self.next_offset
+        !self.is_out_of_space && !self.has_unreadable_data && self.readable_end() > self.next_offset
     }
 
     /// Adds the batches that fit and returns their memory permit, or `None` if none were added.
@@ -137,7 +138,7 @@ impl PartitionRead {
         &mut self,
         result: ReadResult,
         wants_batches: bool,
-        budget: &mut ByteBudget,
+        budget: &mut FetchByteBudget,
     ) -> Result<Option<Box<dyn Any + Send + Sync>>, ResponseError> {
         let ReadResult {
             batches,
@@ -166,13 +167,16 @@ impl PartitionRead {
             let batch_view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
             let batch_end_offset = next_offset(&batch_view).ok_or(ResponseError::KafkaStorageError)?;
             let admit_batch = |list: &mut AbortedTransactions| {
-                list.admit(&batch_view, aborted_offsets.binary_search(&batch_view.base_offset()).is_ok())
+                list.admit_batch(
+                    &batch_view,
+                    aborted_offsets.binary_search(&batch_view.base_offset()).is_ok(),
+                )
             };
             if !self.budget.fits(batch.len())
                 || !budget.fits(batch.len())
                 || !self.aborted_transactions.as_mut().is_none_or(admit_batch)
             {
-                self.is_full = true;
+                self.is_out_of_space = true;
                 break;
             }
             self.budget.consume(batch.len());
@@ -180,7 +184,7 @@ impl PartitionRead {
             self.next_offset = batch_end_offset;
             self.batches.push(batch);
         }
-        self.is_full |= self.budget.remaining_bytes == 0;
+        self.is_out_of_space |= self.budget.remaining_bytes == 0;
         Ok((self.batches.len() > previous_batch_count).then_some(memory_guard))
     }
 
@@ -214,7 +218,7 @@ fn concat_batches(batches: Vec<Bytes>, epoch: i32) -> Bytes {
 }
 
 /// Maps a read error to a code that consumers expect in a fetch response. Any other code makes them stop.
-fn fetch_error(error: &ApiError) -> ResponseError {
+fn to_kafka_fetch_error(error: &ApiError) -> ResponseError {
     match error_codes::error(error) {
         code @ (ResponseError::UnknownTopicOrPartition
         | ResponseError::TopicAuthorizationFailed
@@ -230,7 +234,7 @@ impl FetchCollector {
         Self {
             partitions,
             in_flight_reads: Vec::new(),
-            budget: ByteBudget::new(bytes),
+            budget: FetchByteBudget::new(bytes),
             memory_permits: Vec::new(),
             gaps: Vec::new(),
         }
@@ -244,11 +248,11 @@ impl FetchCollector {
     }
 
     /// Returns the partitions that can take more data, with their indexes.
-    fn open_partitions(&self) -> impl Iterator<Item = (usize, &PartitionRead)> {
+    fn partitions_with_room(&self) -> impl Iterator<Item = (usize, &PartitionRead)> {
         let indexed_partitions = self.partitions.iter().enumerate();
         indexed_partitions
             .filter_map(|(index, partition_read)| Some((index, partition_read.as_ref().ok()?)))
-            .filter(|(_, partition_read)| !partition_read.is_full)
+            .filter(|(_, partition_read)| !partition_read.is_out_of_space)
     }
 
     /// Returns the reads to issue next. If some partitions are known to have more data, only those are read; otherwise
@@ -258,14 +262,14 @@ impl FetchCollector {
         let mut remaining_bytes = self.budget.remaining_bytes;
         let (mut in_flight, mut requests) = (Vec::new(), Vec::new());
         for (index, partition_read) in
-            self.open_partitions().filter(|(_, partition_read)| !has_more || partition_read.has_more())
+            self.partitions_with_room().filter(|(_, partition_read)| !has_more || partition_read.has_more())
         {
-            // Once the byte budget is spent, a read of 0 bytes only fetches the partition's offsets. Partitions found
-            // to have data are read next.
-            let bytes = partition_read.budget.remaining_bytes.min(remaining_bytes);
-            remaining_bytes -= bytes;
-            in_flight.push((index, bytes > 0));
-            requests.push(partition_read.read_request(bytes));
+            // Once the byte budget is spent, request 0 bytes, which returns only the partition's offsets. A partition
+            // that turns out to have data is read in the next round of reads.
+            let read_budget_bytes = partition_read.budget.remaining_bytes.min(remaining_bytes);
+            remaining_bytes -= read_budget_bytes;
+            in_flight.push((index, read_budget_bytes > 0));
+            requests.push(partition_read.read_request(read_budget_bytes));
         }
         self.in_flight_reads = in_flight;
         requests
@@ -277,7 +281,7 @@ impl FetchCollector {
             std::mem::take(&mut self.in_flight_reads).into_iter().zip(result)
         {
             let Ok(partition_read) = &mut self.partitions[index] else { continue };
-            let result = result.map_err(|error| fetch_error(&error));
+            let result = result.map_err(|error| to_kafka_fetch_error(&error));
             let gap = result
                 .as_ref()
                 .ok()
@@ -287,7 +291,7 @@ impl FetchCollector {
             {
                 Ok(permit) => self.memory_permits.extend(permit),
                 // Return the batches already read. The next fetch reports the error.
-                Err(_) if !partition_read.batches.is_empty() => partition_read.is_full = true,
+                Err(_) if !partition_read.batches.is_empty() => partition_read.is_out_of_space = true,
                 Err(error) => {
                     self.gaps.extend(gap);
                     self.partitions[index] = Err(error);
@@ -301,9 +305,13 @@ impl FetchCollector {
         &self.gaps
     }
 
-    /// Reports stalled or skipped transactions as UNKNOWN_SERVER_ERROR on each partition for which `must_report`
-    /// returns `true`. The client keeps its position and gets the events with its next fetch.
-    pub fn report_transactions(&mut self, must_report: impl Fn(Lane, Offset, &[(State, Offset)]) -> bool) {
+    /// Tells the client of stalled or skipped transactions, by failing each affected partition with
+    /// UNKNOWN_SERVER_ERROR if `must_report` returns `true` for it. The client keeps its position, so its next fetch
+    /// returns the events that this response omits.
+    pub fn report_stalled_transactions(
+        &mut self,
+        must_report: impl Fn(Lane, Offset, &[(State, Offset)]) -> bool,
+    ) {
         for slot in &mut self.partitions {
             if let Ok(partition_read) = slot
                 && !partition_read.stalled_transactions.is_empty()
@@ -323,43 +331,43 @@ impl FetchCollector {
         self.budget.used_bytes == 0
     }
 
-    /// Whether `bytes` have been collected or the response is full.
-    pub fn has_enough(&self, min_bytes: usize) -> bool {
+    /// Whether at least `min_bytes` have been collected, or the response is full.
+    pub fn has_enough_bytes(&self, min_bytes: usize) -> bool {
         self.budget.used_bytes >= min_bytes || self.budget.remaining_bytes == 0
     }
 
     /// Whether more data can be read without waiting.
     pub fn has_more(&self) -> bool {
-        self.open_partitions().any(|(_, partition_read)| partition_read.has_more())
+        self.partitions_with_room().any(|(_, partition_read)| partition_read.has_more())
     }
 
-    /// Whether to respond without waiting, because a partition has an error or all are full.
+    /// Whether the fetch can respond without waiting: a partition has an error, or no partition can take more data.
     pub fn is_done(&self) -> bool {
-        self.partitions.iter().any(Result::is_err) || self.open_partitions().next().is_none()
+        self.partitions.iter().any(Result::is_err) || self.partitions_with_room().next().is_none()
     }
 
     /// Whether a partition has data that could not be read.
     pub fn has_unreadable_data(&self) -> bool {
-        self.open_partitions().any(|(_, partition_read)| partition_read.has_unreadable_data)
+        self.partitions_with_room().any(|(_, partition_read)| partition_read.has_unreadable_data)
     }
 
     /// Returns the lane positions at which to wait for new data.
     pub fn pending_reads(&self) -> Vec<ReadRequest> {
-        self.open_partitions()
+        self.partitions_with_room()
             .map(|(_, partition_read)| partition_read.read_request(partition_read.budget.remaining_bytes))
             .collect()
     }
 
-    /// Returns the fetch offsets that lie beyond the end of a locally written lane, each only once. Mirrors are
-    /// skipped, because they may just be lagging.
+    /// Returns the fetch offsets that lie beyond the end of a lane that this region writes, omitting those that an
+    /// earlier call returned. Mirrored lanes are skipped, because a mirror may just be lagging.
     pub fn offsets_past_end(&mut self) -> Vec<OffsetPastEnd> {
         let indexed_partitions = self.partitions.iter_mut().enumerate();
-        let past_end = indexed_partitions.filter_map(|(partition_index, partition_read)| {
+        let offsets_past_end = indexed_partitions.filter_map(|(partition_index, partition_read)| {
             let partition_read = partition_read.as_mut().ok()?;
-            let is_ahead = partition_read.topic.is_local()
+            let is_past_high_watermark = partition_read.topic.is_local()
                 && partition_read.next_offset > partition_read.high_watermark
                 && !partition_read.is_offset_checked;
-            is_ahead.then(|| {
+            is_past_high_watermark.then(|| {
                 partition_read.is_offset_checked = true;
                 OffsetPastEnd {
                     partition_index,
@@ -369,7 +377,7 @@ impl FetchCollector {
                 }
             })
         });
-        past_end.collect()
+        offsets_past_end.collect()
     }
 
     /// Fails the partition with OFFSET_OUT_OF_RANGE.
@@ -389,7 +397,8 @@ impl FetchCollector {
         streams
     }
 
-    /// Returns each partition's response data, without the partition index set.
+    /// Returns each partition's response data, and the memory permits for that data. The caller must set each
+    /// response's partition index.
     pub fn into_responses(self) -> (Vec<PartitionData>, MemoryPermits) {
         let response = |partition_read: Result<PartitionRead, ResponseError>| match partition_read {
             Ok(partition_read) => partition_read.into_response(),
@@ -452,9 +461,9 @@ mod tests {
     /// Returns the number of batches of each partition in the response.
     fn batch_counts(collector: FetchCollector) -> Vec<usize> {
         let (responses, permits) = collector.into_responses();
-        let batches =
+        let count_batches =
             |response: &PartitionData| response.records.as_ref().unwrap().len() / stored_batch(0).len();
-        let batches: Vec<usize> = responses.iter().map(batches).collect();
+        let batches: Vec<usize> = responses.iter().map(count_batches).collect();
         assert_eq!(permits.len(), batches.iter().filter(|batches| **batches > 0).count());
         batches
     }
@@ -467,25 +476,25 @@ mod tests {
         assert!(collector.has_more() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(2, 0, true)]);
         collector.add_results(vec![read_result(0..1, 2)]);
-        assert!(collector.has_enough(1));
+        assert!(collector.has_enough_bytes(1));
         assert_eq!(batch_counts(collector), [0, 0, 1]);
     }
 
     #[test]
     fn only_first_batch_may_exceed_byte_limit() {
-        let bytes = stored_batch(0).len();
-        let mut total_limited = new_collector(&[0, 0], 10 * bytes, 3 * bytes);
-        total_limited.next_reads();
-        total_limited.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
-        assert_eq!(batch_counts(total_limited), [2, 1]);
-        let mut partition_limited = new_collector(&[0, 0], bytes + 1, 10 * bytes);
-        partition_limited.next_reads();
-        partition_limited.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
-        assert_eq!(batch_counts(partition_limited), [1, 1]);
-        let mut tiny_limit = new_collector(&[0, 0], 1, 1);
-        tiny_limit.next_reads();
-        tiny_limit.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
-        assert_eq!(batch_counts(tiny_limit), [1, 0]);
+        let batch_bytes = stored_batch(0).len();
+        let mut total_limited_collector = new_collector(&[0, 0], 10 * batch_bytes, 3 * batch_bytes);
+        total_limited_collector.next_reads();
+        total_limited_collector.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
+        assert_eq!(batch_counts(total_limited_collector), [2, 1]);
+        let mut partition_limited_collector = new_collector(&[0, 0], batch_bytes + 1, 10 * batch_bytes);
+        partition_limited_collector.next_reads();
+        partition_limited_collector.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
+        assert_eq!(batch_counts(partition_limited_collector), [1, 1]);
+        let mut tiny_limit_collector = new_collector(&[0, 0], 1, 1);
+        tiny_limit_collector.next_reads();
+        tiny_limit_collector.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
+        assert_eq!(batch_counts(tiny_limit_collector), [1, 0]);
     }
 
     #[test]
@@ -493,7 +502,7 @@ mod tests {
         let mut collector = new_collector(&[7], 1 << 20, 1 << 20);
         collector.next_reads();
         collector.add_results(vec![read_result(7..9, 9)]);
-        assert!(!collector.has_enough(1 << 19) && !collector.has_more() && !collector.is_done());
+        assert!(!collector.has_enough_bytes(1 << 19) && !collector.has_more() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(0, 9, true)]);
         // An error after some batches were read is reported by the next fetch, not this one.
         collector.add_results(vec![Err(ApiError::new(Reason::NotLeader, ""))]);
@@ -503,19 +512,20 @@ mod tests {
 
     #[test]
     fn events_before_a_gap_are_delivered_before_it_is_reported() {
-        let gap = || read_result(0..0, 30).map(|result| ReadResult { start_offset: Offset(20), ..result });
-        let mut before_gap = new_collector(&[8], 1 << 20, 1 << 20);
-        for read in [read_result(8..10, 30), gap()] {
-            before_gap.next_reads();
-            before_gap.add_results(vec![read]);
+        let read_with_gap =
+            || read_result(0..0, 30).map(|result| ReadResult { start_offset: Offset(20), ..result });
+        let mut collector_before_gap = new_collector(&[8], 1 << 20, 1 << 20);
+        for read in [read_result(8..10, 30), read_with_gap()] {
+            collector_before_gap.next_reads();
+            collector_before_gap.add_results(vec![read]);
         }
-        assert!(before_gap.gaps().is_empty());
-        assert_eq!(batch_counts(before_gap), [2]);
-        let mut at_gap = new_collector(&[10], 1 << 20, 1 << 20);
-        at_gap.next_reads();
-        at_gap.add_results(vec![gap()]);
-        assert_eq!(at_gap.gaps().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(), [20]);
-        assert_eq!(at_gap.into_responses().0[0].error_code, ResponseError::OffsetOutOfRange.code());
+        assert!(collector_before_gap.gaps().is_empty());
+        assert_eq!(batch_counts(collector_before_gap), [2]);
+        let mut collector_at_gap = new_collector(&[10], 1 << 20, 1 << 20);
+        collector_at_gap.next_reads();
+        collector_at_gap.add_results(vec![read_with_gap()]);
+        assert_eq!(collector_at_gap.gaps().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(), [20]);
+        assert_eq!(collector_at_gap.into_responses().0[0].error_code, ResponseError::OffsetOutOfRange.code());
     }
 
     #[test]
@@ -556,7 +566,7 @@ mod tests {
     #[test]
     fn maps_errors_to_codes_that_consumers_survive() {
         let is_recoverable = |reason| {
-            let error = fetch_error(&ApiError::new(reason, ""));
+            let error = to_kafka_fetch_error(&ApiError::new(reason, ""));
             error.is_retriable()
                 || matches!(
                     error,
@@ -565,7 +575,7 @@ mod tests {
         };
         assert!(Reason::ALL.iter().all(|reason| is_recoverable(*reason)));
         assert_eq!(
-            fetch_error(&ApiError::new(Reason::DeadlineExceeded, "")),
+            to_kafka_fetch_error(&ApiError::new(Reason::DeadlineExceeded, "")),
             ResponseError::NotLeaderOrFollower
         );
     }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::{Caller, LaneOffsets, QuotaDirection};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionRead};
-use crate::fetch::request::{FetchOptions, session_request};
+use crate::fetch::request::{FetchOptions, to_session_request};
 use crate::fetch_sessions::{FetchParams, FetchSessions, PartitionKey, PartitionResponses, TopicRef};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
@@ -28,8 +28,8 @@ use crate::topic::{find, internal};
 
 /// Delay before retrying data that exists but could not be read.
 const READ_RETRY_BACKOFF: Duration = Duration::from_millis(50);
-/// First Fetch version that gets an error for a stalled or skipped transaction. kafkajs, which uses version 11 at most,
-/// would stop its consumer on the error.
+/// The first Fetch version in which a stalled or skipped transaction is reported as an error. Older versions get no
+/// error, because kafkajs (version 11 at most) would stop its consumer.
 const TRANSACTION_NOTICES_FROM_VERSION: i16 = 12;
 
 /// Handles Fetch.
@@ -54,14 +54,14 @@ async fn handle_fetch<C: Caller>(
 ) -> (FetchResponse, MemoryPermits) {
     let options = FetchOptions::from_request(&request);
     let deadline = Instant::now() + options.max_wait;
-    let start_result = sessions.lock().start(session_request(version, request));
+    let start_result = sessions.lock().start_fetch(to_session_request(version, request));
     let pending_fetch = match start_result {
         Ok(pending_fetch) => pending_fetch,
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), MemoryPermits::new()),
     };
     // Cap the response at the client's egress limit, because a larger one would be followed by a long throttle.
     let egress_limit_bytes =
-        caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        caller.egress_bytes_per_sec().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let mut collector = FetchCollector::new(
         resolve_partitions(caller, &pending_fetch.fetches),
         options.max_bytes.min(egress_limit_bytes),
@@ -72,7 +72,7 @@ async fn handle_fetch<C: Caller>(
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
     collector.gaps().iter().for_each(|(lane, resume_offset)| gap_notices.record_gap(*lane, *resume_offset));
     if version >= TRANSACTION_NOTICES_FROM_VERSION {
-        collector.report_transactions(|lane, fetch_offset, transactions| {
+        collector.report_stalled_transactions(|lane, fetch_offset, transactions| {
             gap_notices.record_transactions(lane, fetch_offset, transactions)
         });
     }
@@ -111,12 +111,13 @@ fn resolve_partitions<C: Caller>(
     partitions.iter().map(resolve_requested).collect()
 }
 
-/// Looks a topic up in this node's cache only, because the client already found the topic in its metadata.
+/// Resolves a topic using only this node's cache. The cache is enough, because the client has already found the topic
+/// through a Metadata request.
 fn resolve_topic<C: Caller>(caller: &C, topic_ref: &TopicRef) -> Result<Topic, ResponseError> {
     match topic_ref {
         TopicRef::Name(name) => names::resolve(name, |stream| caller.cached_stream(stream))
             .ok_or(ResponseError::UnknownTopicOrPartition),
-        TopicRef::Id(id) => find::by_id(caller, *id).ok_or(ResponseError::UnknownTopicId),
+        TopicRef::Id(id) => find::topic_by_id(caller, *id).ok_or(ResponseError::UnknownTopicId),
     }
 }
 
@@ -129,7 +130,8 @@ fn resolve_partition(
     if params.leader_epoch > topic.leader_epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
     }
-    // FENCED_LEADER_EPOCH makes the client check that its offset is valid in the lane that now backs the topic.
+    // The client's leader epoch is from before a region restore, so the partition is now a different lane.
+    // FENCED_LEADER_EPOCH makes the client check that its offset is valid in the new lane.
     if (0..topic.leader_epoch()).contains(&params.leader_epoch) {
         return Err(ResponseError::FencedLeaderEpoch);
     }
@@ -153,7 +155,7 @@ async fn collect_batches<C: Caller>(
     deadline: Instant,
 ) {
     loop {
-        let read_future = internal::read(caller, collector.next_reads());
+        let read_future = internal::read_including_internal(caller, collector.next_reads());
         let results = if collector.is_empty() {
             read_future.await
         } else {
@@ -163,7 +165,7 @@ async fn collect_batches<C: Caller>(
         };
         collector.add_results(results);
         reject_offsets_past_end(caller, collector).await;
-        if collector.has_enough(min_bytes) {
+        if collector.has_enough_bytes(min_bytes) {
             return;
         }
         if collector.has_more() {
@@ -176,7 +178,7 @@ async fn collect_batches<C: Caller>(
             if collector.has_unreadable_data() {
                 sleep(READ_RETRY_BACKOFF).await;
             } else {
-                caller.wait_for_events(&internal::without_internal(collector.pending_reads())).await;
+                caller.wait_for_events(&internal::without_internal_lane(collector.pending_reads())).await;
             }
         };
         if timeout_at(deadline, wait_for_data).await.is_err() {

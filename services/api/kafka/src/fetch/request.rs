@@ -10,10 +10,11 @@ use crate::fetch_sessions::{FetchParams, PartitionKey, SessionRequest, TopicRef}
 
 /// Maximum size of a fetch response. It bounds memory use, because a response is buffered until sent.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
-/// Limits how long a waiting fetch holds the memory of the batches that it has read.
+/// Upper limit on a fetch's wait time, because a waiting fetch holds the memory of the batches that it has already
+/// read.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(30);
 /// First Fetch version that identifies topics by id.
-const FIRST_TOPIC_ID_VERSION: i16 = 13;
+const TOPIC_IDS_FROM_VERSION: i16 = 13;
 
 /// The size limits, wait time and isolation level of a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,15 +43,15 @@ impl FetchOptions {
 }
 
 /// Extracts the fields of a request that update its fetch session.
-pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionRequest {
-    let uses_topic_ids = version >= FIRST_TOPIC_ID_VERSION;
-    let topic_ref = |name: &TopicName, id: Uuid| {
+pub(crate) fn to_session_request(version: i16, request: FetchRequest) -> SessionRequest {
+    let uses_topic_ids = version >= TOPIC_IDS_FROM_VERSION;
+    let to_topic_ref = |name: &TopicName, id: Uuid| {
         // Copy the name, because a slice would keep the whole request in memory.
         if uses_topic_ids { TopicRef::Id(id) } else { TopicRef::Name(Arc::from(name.as_str())) }
     };
     let mut partition_fetches = Vec::new();
     for topic in request.topics {
-        let topic_ref = topic_ref(&topic.topic, topic.topic_id);
+        let topic_ref = to_topic_ref(&topic.topic, topic.topic_id);
         partition_fetches.extend(topic.partitions.iter().map(|partition| {
             let params = FetchParams {
                 offset: partition.fetch_offset,
@@ -62,7 +63,7 @@ pub(crate) fn session_request(version: i16, request: FetchRequest) -> SessionReq
     }
     let mut forgotten_partitions = Vec::new();
     for topic in request.forgotten_topics_data {
-        let topic_ref = topic_ref(&topic.topic, topic.topic_id);
+        let topic_ref = to_topic_ref(&topic.topic, topic.topic_id);
         let to_partition_key = |partition| PartitionKey { topic: topic_ref.clone(), partition };
         forgotten_partitions.extend(topic.partitions.into_iter().map(to_partition_key));
     }

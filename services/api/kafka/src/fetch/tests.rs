@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
-use meridian_batch::layout::{BATCH_LENGTH, LEADER_EPOCH};
+use meridian_batch::layout::{BATCH_LENGTH_OFFSET, LEADER_EPOCH};
 use meridian_batch::{Limits, decode};
 use meridian_types::{Lane, Partition};
 
@@ -52,7 +52,7 @@ impl TestClient {
 fn decode_partition(partition_data: PartitionData) -> FetchedPartition {
     let (mut records, mut offsets) = (partition_data.records.unwrap(), Vec::new());
     while !records.is_empty() {
-        let batch_length = u32::from_be_bytes(records[BATCH_LENGTH..LEADER_EPOCH].try_into().unwrap());
+        let batch_length = u32::from_be_bytes(records[BATCH_LENGTH_OFFSET..LEADER_EPOCH].try_into().unwrap());
         let batch = decode(records.split_to(LEADER_EPOCH + batch_length as usize), &Limits::DEFAULT).unwrap();
         offsets.extend(batch.map(|record| record.offset.0));
     }
@@ -67,7 +67,7 @@ fn decode_partition(partition_data: PartitionData) -> FetchedPartition {
 
 /// Builds a request for these partitions and offsets that waits up to ten seconds for one byte.
 fn fetch_request(topic: &'static str, partitions: &[(i32, i64)]) -> FetchRequest {
-    let partition = |(partition, offset): &(i32, i64)| {
+    let to_fetch_partition = |(partition, offset): &(i32, i64)| {
         FetchPartition::default()
             .with_partition(*partition)
             .with_fetch_offset(*offset)
@@ -75,7 +75,7 @@ fn fetch_request(topic: &'static str, partitions: &[(i32, i64)]) -> FetchRequest
     };
     let topic = FetchTopic::default()
         .with_topic(TopicName(StrBytes::from_static_str(topic)))
-        .with_partitions(partitions.iter().map(partition).collect());
+        .with_partitions(partitions.iter().map(to_fetch_partition).collect());
     FetchRequest::default().with_min_bytes(1).with_max_wait_ms(10_000).with_topics(vec![topic])
 }
 
@@ -104,8 +104,10 @@ async fn waits_for_min_bytes() {
         sleep(Duration::from_secs(1)).await;
         client.append(2, &["b"]);
     };
-    let two_batches = fetch_request("orders", &[(2, 0)]).with_min_bytes(batch(&["a"]).len() as i32 + 1);
-    let (fetched_partitions, ()) = tokio::join!(client.fetch_partitions(two_batches), delayed_appends);
+    let request_for_two_batches =
+        fetch_request("orders", &[(2, 0)]).with_min_bytes(batch(&["a"]).len() as i32 + 1);
+    let (fetched_partitions, ()) =
+        tokio::join!(client.fetch_partitions(request_for_two_batches), delayed_appends);
     assert_eq!((&fetched_partitions[0].offsets[..], started_at.elapsed().as_secs()), (&[0, 1][..], 2));
 
     let started_at = Instant::now();
@@ -123,12 +125,13 @@ async fn rejects_out_of_range_offset_unless_mirror_may_lag() {
     client.append(0, &["a", "b"]);
     client.backend.append(Lane { origin: REMOTE_ORIGIN, ..client.lane }, batch(&["c"])).unwrap();
     client.backend.trim(client.lane, Offset(1));
-    let errors = client.fetch_partitions(fetch_request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
+    let rejected_partitions =
+        client.fetch_partitions(fetch_request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
     assert!(
-        errors
+        rejected_partitions
             .iter()
             .all(|fetched_partitions| fetched_partitions.error == Some(ResponseError::OffsetOutOfRange)),
-        "{errors:?}"
+        "{rejected_partitions:?}"
     );
 
     // The client may have read further in `eu` than this mirror has replicated.
@@ -187,10 +190,10 @@ async fn reports_stalled_or_skipped_transaction_once_without_losing_events() {
         [(State::Stalled, 2, vec![]), (State::Skipped, 0, vec![0, 1]), (State::Committed, 1, vec![1])]
     {
         client.backend.report_transaction(client.lane, state, Offset::ZERO);
-        let normal_response = (None, offsets);
-        assert_eq!(fetch("a", 11, fetch_offset).await, normal_response, "an old client would stop");
+        let error_free_response = (None, offsets);
+        assert_eq!(fetch("a", 11, fetch_offset).await, error_free_response, "an old client would stop");
         assert_eq!(fetch("a", 12, fetch_offset).await, error_response, "{state:?}");
-        assert_eq!(fetch("a", 12, fetch_offset).await, normal_response, "{state:?}");
+        assert_eq!(fetch("a", 12, fetch_offset).await, error_free_response, "{state:?}");
         assert_eq!(fetch("b", 12, fetch_offset).await, error_response, "{state:?}");
     }
     for fetch_offset in [0, 1] {
@@ -264,14 +267,14 @@ async fn internal_topic_returns_empty_after_max_wait() {
 #[tokio::test(start_paused = true)]
 async fn counts_response_bytes_once_and_reports_throttle_time() {
     let client = TestClient::new();
-    let both_partitions = || fetch_request("orders", &[(0, 0), (1, 0)]);
+    let build_two_partition_fetch = || fetch_request("orders", &[(0, 0), (1, 0)]);
     assert_eq!(
-        (client.fetch(both_partitions()).await.throttle_time_ms, client.backend.egress()),
+        (client.fetch(build_two_partition_fetch()).await.throttle_time_ms, client.backend.recorded_egress()),
         (0, vec![])
     );
     client.append(0, &["a"]);
     client.append(1, &["b"]);
     client.backend.throttle_reading(std::time::Duration::from_secs(2));
-    assert_eq!(client.fetch(both_partitions()).await.throttle_time_ms, 2000);
-    assert_eq!(client.backend.egress(), [(client.lane.stream, 2 * batch(&["a"]).len() as u64)]);
+    assert_eq!(client.fetch(build_two_partition_fetch()).await.throttle_time_ms, 2000);
+    assert_eq!(client.backend.recorded_egress(), [(client.lane.stream, 2 * batch(&["a"]).len() as u64)]);
 }

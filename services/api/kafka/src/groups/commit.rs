@@ -1,4 +1,4 @@
-//! Handles OffsetCommit by storing offsets in the native group of each stream.
+//! Handles OffsetCommit. Each stream's offsets are stored in that stream's native (Meridian) consumer group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use meridian_coordination::kafka::classic::MemberIds;
 use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
+use super::copy_to_arc_str;
 use super::native_groups::{run_concurrently, stream_ref};
 use super::notes::{self, CommittedOffset};
-use super::owned_str;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
 use crate::coordinator::proxy_member::{ProxyMember, ProxyStatus};
@@ -28,7 +28,8 @@ use crate::topic::find;
 use crate::topic::names::Topic;
 use crate::{Caller, error_codes};
 
-/// How long a commit waits for the proxy member to join the native group.
+/// How long a commit waits for the proxy member, which represents the Kafka group in the underlying Meridian consumer
+/// group, to join that group.
 const PROXY_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of commit attempts, each with the proxy member's latest state.
 const MAX_COMMIT_ATTEMPTS: usize = 3;
@@ -49,7 +50,7 @@ pub(crate) async fn offset_commit<C: Caller>(
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &request).await;
     let result = commit_all(session, &resolved_commit).await;
     let error_for_lane = |lane: &Lane| {
-        result.as_ref().map_or_else(|error| Some(*error), |error_for_lane| error_for_lane.get(lane).copied())
+        result.as_ref().map_or_else(|error| Some(*error), |lane_errors| lane_errors.get(lane).copied())
     };
     let topics = resolved_commit.error_codes(error_for_lane).map(|(name, partitions)| {
         let partition = |(index, code)| {
@@ -69,15 +70,17 @@ pub(super) struct ResolvedCommit<'a> {
     lanes_by_topic: Vec<Vec<Result<Lane, ResponseError>>>,
 }
 
-/// The group's name, the group if it has members on this node, and the offsets by stream.
+/// A validated commit: the group's name, the `Group` (only if it has members on this node), and the offsets to commit
+/// for each stream.
 type ValidatedCommit<C> = (GroupName, Option<Arc<Group<C>>>, Vec<StreamOffsets>);
 
 impl<'a> ResolvedCommit<'a> {
     pub async fn resolve<C: Caller>(caller: &C, request: &'a OffsetCommitRequest) -> Self {
-        let resolved_topic = request.topics.iter().map(|topic| find::by_name(caller, &topic.name)).collect();
-        let resolved_topic: Vec<Result<Topic, ApiError>> = run_concurrently(resolved_topic).await;
-        let lanes_by_topic = request.topics.iter().zip(&resolved_topic).map(resolve_lanes).collect();
-        Self { request, topics: resolved_topic, lanes_by_topic }
+        let resolved_topics =
+            request.topics.iter().map(|topic| find::topic_by_name(caller, &topic.name)).collect();
+        let resolved_topics: Vec<Result<Topic, ApiError>> = run_concurrently(resolved_topics).await;
+        let lanes_by_topic = request.topics.iter().zip(&resolved_topics).map(resolve_lanes).collect();
+        Self { request, topics: resolved_topics, lanes_by_topic }
     }
 
     /// Returns the offsets to commit. With `check_membership`, also checks that the sender may commit now.
@@ -96,8 +99,8 @@ impl<'a> ResolvedCommit<'a> {
         for ((topic, resolved_topic), lanes_by_topic) in
             request.topics.iter().zip(resolved_topic).zip(lanes_by_topic)
         {
-            // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
-            // instead of failing.
+            // Ignore a commit for the internal topic, which has no events. Consumers that subscribe by pattern commit
+            // offsets for that topic together with other topics, so the request must not fail.
             let Some(resolved_topic) =
                 resolved_topic.as_ref().ok().filter(|resolved_topic| !resolved_topic.is_internal())
             else {
@@ -111,7 +114,7 @@ impl<'a> ResolvedCommit<'a> {
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes_by_topic) {
                 let Ok(lane) = lane else { continue };
-                offsets.lanes.insert(*lane, notes::encode(committed_offset(partition)));
+                offsets.lanes.insert(*lane, notes::encode_offset_and_note(committed_offset(partition)));
                 partitions.push(TopicPartition {
                     topic: resolved_topic.id(),
                     partition: partition.partition_index,
@@ -123,15 +126,17 @@ impl<'a> ResolvedCommit<'a> {
         if !request.member_id.is_empty() {
             session.groups().load(session.caller(), &name).await?;
         }
-        // If the client is not a member, such as an admin tool, commit through the group that reads these streams.
-        let reads_stream =
+        // A client that is not a member, such as an admin tool, commits through the group of this name that reads one
+        // of the committed streams.
+        let reads_any_committed_stream =
             |group: &Arc<Group<C>>| offsets_by_stream.keys().any(|stream| group.proxy(*stream).is_some());
         let group = session.groups().find_for_member(&name, session.caller(), &request.member_id);
-        let group = group.or_else(|| session.groups().groups_named(&name).into_iter().find(reads_stream));
+        let group = group
+            .or_else(|| session.groups().groups_named(&name).into_iter().find(reads_any_committed_stream));
         let generation = request.generation_id_or_member_epoch;
         let member_ids = MemberIds {
-            member: owned_str(&request.member_id),
-            instance: request.group_instance_id.as_deref().map(owned_str),
+            member: copy_to_arc_str(&request.member_id),
+            instance_id: request.group_instance_id.as_deref().map(copy_to_arc_str),
         };
         match &group {
             _ if !check_membership => {}
@@ -171,7 +176,7 @@ fn resolve_lanes(
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
         let resolved_topic = resolved_topic.as_ref().map_err(error_codes::error)?;
-        if !notes::is_storable(committed_offset(partition)) {
+        if !notes::is_commit_storable(committed_offset(partition)) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
         resolved_topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)
@@ -187,30 +192,33 @@ async fn commit_all<C: Caller>(
     let (name, group, streams) = resolved_commit.validate(session, true).await?;
     let result = streams
         .iter()
-        .map(|stream_offsets| commit_stream(session.caller(), group.as_deref(), &name, stream_offsets))
+        .map(|stream_offsets| {
+            commit_stream_offsets(session.caller(), group.as_deref(), &name, stream_offsets)
+        })
         .collect();
     let mut errors = BTreeMap::new();
     for (stream_offsets, result) in streams.iter().zip(run_concurrently(result).await) {
         let lanes = stream_offsets.lanes.keys().copied();
         match result {
-            // The lost partitions are owned by native members, or by the group's next coordinator.
+            // Reject the commits of partitions that this coordinator no longer owns. Those partitions now belong to
+            // native Meridian members, or to the group's next coordinator.
             Ok(lost_partitions) => errors.extend(
                 lanes
                     .filter(|lane| lost_partitions.contains(&lane.partition.0))
                     .map(|lane| (lane, ResponseError::UnknownMemberId)),
             ),
-            Err(error) => errors.extend(lanes.map(|lane| (lane, error_codes::group_error(&error)))),
+            Err(error) => errors.extend(lanes.map(|lane| (lane, error_codes::to_kafka_group_error(&error)))),
         }
     }
     Ok(errors)
 }
 
-/// Commits one stream's offsets as the group's proxy member, or without a member if there is none. Returns the
-/// partitions that other members own.
+/// Commits one stream's offsets to the stream's Meridian consumer group. The commit is made as the `ProxyMember` that
+/// represents the Kafka group, or without a member if there is no proxy. Returns the partitions that other members own.
 ///
 /// # Errors
 /// A backend call fails.
-pub(super) async fn commit_stream<C: Caller>(
+pub(super) async fn commit_stream_offsets<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,
     name: &GroupName,
@@ -220,13 +228,13 @@ pub(super) async fn commit_stream<C: Caller>(
     let mut lost_partitions = partitions.clone();
     for _ in 0..MAX_COMMIT_ATTEMPTS {
         let proxy: Option<Arc<ProxyMember>> = group.and_then(|group| group.proxy(stream_offsets.stream));
-        let proxy_state = match &proxy {
+        let proxy_status = match &proxy {
             Some(proxy) => {
                 proxy.wait_for(|status| status.allows_commit(&partitions), PROXY_JOIN_TIMEOUT).await
             }
             None => (String::new(), ProxyStatus::Released),
         };
-        let (member, epochs) = match proxy_state {
+        let (member, epochs) = match proxy_status {
             (member, ProxyStatus::Joined { epochs, .. }) => (member, epochs),
             (_, ProxyStatus::Released) => Default::default(),
             _ => {
@@ -239,11 +247,11 @@ pub(super) async fn commit_stream<C: Caller>(
         };
         let has_no_member = member.is_empty();
         let request = commit_request(name, stream_offsets, member, &partitions, &epochs);
-        let response = caller.call(request).await?;
+        let response = caller.call_rpc(request).await?;
         if response.lost.is_empty() {
             return Ok(BTreeSet::new());
         }
-        if group.is_some_and(Group::is_unloaded) || name.has_moved(caller) {
+        if group.is_some_and(Group::is_unloaded) || name.has_coordinator_moved(caller) {
             // Return a retriable error, because the member keeps its partitions at the new coordinator.
             return Err(ApiError::new(
                 Reason::NotLeader,
@@ -252,13 +260,14 @@ pub(super) async fn commit_stream<C: Caller>(
         }
         lost_partitions = response.lost.into_iter().collect();
         if has_no_member {
-            // The stream's native group may not exist yet.
+            // Create the Meridian consumer group that backs the Kafka group on this stream, because that group may not
+            // exist yet.
             let create_request = v1::CreateGroupRequest {
                 stream: Some(stream_ref(stream_offsets.stream_name.as_str())),
                 group: name.name.to_string(),
                 ..v1::CreateGroupRequest::default()
             };
-            caller.call(create_request).await?;
+            caller.call_rpc(create_request).await?;
         }
     }
     Ok(lost_partitions)
@@ -272,14 +281,15 @@ fn commit_request(
     epochs: &BTreeMap<u32, u64>,
 ) -> v1::CommitRequest {
     let mut cursor = Cursor::start(stream_offsets.stream);
-    let mut notes = Vec::new();
+    let mut lane_notes = Vec::new();
     for (lane, (next_offset, note)) in &stream_offsets.lanes {
         cursor.set(lane.origin, lane.partition, *next_offset);
         if !note.is_empty() {
-            notes.push(v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
+            lane_notes.push(v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         }
     }
-    // Include partitions that the proxy member does not own, so that the backend reports them as lost.
+    // A partition that the proxy member does not own gets epoch 0. Such partitions are still included, so that the
+    // backend reports them as lost.
     let held_partition = |&partition: &u32| v1::HeldPartition {
         partition,
         epoch: epochs.get(&partition).copied().unwrap_or_default(),
@@ -291,6 +301,6 @@ fn commit_request(
         holds: partitions.iter().map(held_partition).collect(),
         cursor: cursor.to_bytes().into(),
         may_go_back: true,
-        notes,
+        notes: lane_notes,
     }
 }

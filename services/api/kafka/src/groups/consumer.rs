@@ -21,10 +21,10 @@ use meridian_coordination::kafka::modern::{
 };
 use uuid::Uuid;
 
-use super::{owned_str, partitions_by_topic, permissions, str_bytes};
+use super::{copy_to_arc_str, partitions_by_topic, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::group::Members;
+use crate::coordinator::group::ProtocolMembership;
 use crate::session::Session;
 use crate::topic::pattern::PatternError;
 use crate::topic::{find, names};
@@ -65,7 +65,7 @@ pub(crate) async fn consumer_group_heartbeat<C: Caller>(
     // Older clients expect the server to generate the member id.
     let needs_member_id = request.member_id.is_empty() && request.member_epoch == 0;
     let member =
-        if needs_member_id { Uuid::new_v4().to_string().into() } else { owned_str(&request.member_id) };
+        if needs_member_id { Uuid::new_v4().to_string().into() } else { copy_to_arc_str(&request.member_id) };
     match handle_heartbeat(session, &member, &request).await {
         Ok(result) => response
             .with_member_id(Some(str_bytes(member)))
@@ -93,8 +93,10 @@ async fn handle_heartbeat<C: Caller>(
 ) -> Result<HeartbeatResponse, HeartbeatError> {
     let name = GroupName::resolve(session.caller(), &request.group_id)?;
     let (epoch, is_join) = (request.member_epoch, request.member_epoch == 0);
-    let member_ids =
-        MemberIds { member: member.clone(), instance: request.instance_id.as_deref().map(owned_str) };
+    let member_ids = MemberIds {
+        member: member.clone(),
+        instance_id: request.instance_id.as_deref().map(copy_to_arc_str),
+    };
     if member.is_empty() {
         return Err(invalid_request(
             "the member id is empty: the client must generate a member id and reuse it until the client exits",
@@ -133,16 +135,16 @@ async fn handle_heartbeat<C: Caller>(
     let caller = session.caller();
     let (mut partition_counts, mut readable_topics) = (BTreeMap::new(), HashSet::new());
     for name in all_topics {
-        let topic = names::resolve(name, |stream| caller.cached_stream(stream));
-        if let Some(topic) =
-            topic.filter(|topic| topic.is_internal() || context.streams.contains_key(&topic.stream().id))
+        let topic_id = names::resolve(name, |stream| caller.cached_stream(stream));
+        if let Some(topic_id) = topic_id
+            .filter(|topic_id| topic_id.is_internal() || context.streams.contains_key(&topic_id.stream().id))
         {
-            partition_counts.insert(topic.id(), topic.stream().partition_count.cast_signed());
+            partition_counts.insert(topic_id.id(), topic_id.stream().partition_count.cast_signed());
             readable_topics.insert(name);
         }
     }
-    // Drop the topics that the member can see but not read, so that they are not checked again until the metadata
-    // changes.
+    // Remove the topics that the member may see but not read from the pattern's matches, so that their permissions are
+    // not checked again until the metadata changes.
     let pattern_match = pattern_match.as_ref().map(|pattern_match| {
         let names = pattern_match.topic_names.iter().filter(|name| readable_topics.contains(&***name));
         PatternMatch { topic_names: names.cloned().collect(), ..pattern_match.clone() }
@@ -150,10 +152,10 @@ async fn handle_heartbeat<C: Caller>(
     let heartbeat = Heartbeat {
         member: member.clone(),
         epoch,
-        instance: member_ids.instance,
-        rack: request.rack_id.as_deref().map(owned_str),
-        client_id: owned_str(session.client_id()),
-        host: context.host.clone(),
+        instance_id: member_ids.instance_id,
+        rack: request.rack_id.as_deref().map(copy_to_arc_str),
+        client_id: copy_to_arc_str(session.client_id()),
+        client_host: context.client_host.clone(),
         rebalance_timeout: u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
         partition_counts,
         topic_names: (is_join || request.subscribed_topic_names.is_some()).then(|| topic_names.clone()),
@@ -161,11 +163,11 @@ async fn handle_heartbeat<C: Caller>(
         assignor,
         owned_partitions: request.topic_partitions.as_ref().map(|owned_partitions| {
             let to_partitions = |owned_partitions: &OwnPartitions| {
-                let topic = owned_partitions.topic_id;
+                let topic_id = owned_partitions.topic_id;
                 owned_partitions
                     .partitions
                     .iter()
-                    .map(move |&partition| TopicPartition { topic, partition })
+                    .map(move |&partition| TopicPartition { topic: topic_id, partition })
                     .collect::<Vec<_>>()
             };
             owned_partitions.iter().flat_map(to_partitions).collect()
@@ -177,16 +179,16 @@ async fn handle_heartbeat<C: Caller>(
     Ok(response)
 }
 
-/// Returns a member's subscription by name and by pattern. Omitted fields keep their values, and an empty pattern
-/// removes the pattern.
+/// Returns the topic names and the topic pattern to which a member subscribes after this heartbeat. A field that the
+/// request omits keeps its previous value, and an empty pattern removes the previous pattern.
 async fn resolve_subscription<C: Caller>(
     session: &Session<C>,
     group: &GroupName,
     member: &Arc<str>,
     request: &ConsumerGroupHeartbeatRequest,
 ) -> Result<(Vec<Arc<str>>, Option<PatternMatch>), HeartbeatError> {
-    let current_subscription = |members: &Members| {
-        let Members::Modern(modern) = members else { return None };
+    let current_subscription = |members: &ProtocolMembership| {
+        let ProtocolMembership::Modern(modern) = members else { return None };
         modern.members().get(member).map(|member| (member.topic_names.clone(), member.pattern_match.clone()))
     };
     let (topic_names, previous_match) = if request.member_epoch == 0 {
@@ -197,16 +199,22 @@ async fn resolve_subscription<C: Caller>(
             .and_then(|group| group.with_members(current_subscription))
             .ok_or(ResponseError::UnknownMemberId)?
     };
-    let requested_subscription = request.subscribed_topic_names.as_ref();
-    let topic_names = requested_subscription
-        .map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
-    let requested_subscription = request.subscribed_topic_regex.as_deref().map(owned_str);
-    let pattern = requested_subscription
+    let requested_pattern = request.subscribed_topic_names.as_ref();
+    let topic_names = requested_pattern
+        .map_or(topic_names, |names| names.iter().map(|name| copy_to_arc_str(name)).collect());
+    let requested_pattern = request.subscribed_topic_regex.as_deref().map(copy_to_arc_str);
+    let pattern = requested_pattern
         .or_else(|| previous_match.as_ref().map(|previous_match| previous_match.pattern.clone()));
     let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((topic_names, None)) };
     Ok((
         topic_names,
-        Some(session.groups().pattern_cache.find(session.caller(), pattern, previous_match).await?),
+        Some(
+            session
+                .groups()
+                .pattern_cache
+                .find_matching_topics(session.caller(), pattern, previous_match)
+                .await?,
+        ),
     ))
 }
 
@@ -230,8 +238,8 @@ pub(crate) async fn consumer_group_describe<C: Caller>(
 async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
-    let describe_members = |members: &Members| {
-        let Members::Modern(modern) = members else { return None };
+    let describe_members = |members: &ProtocolMembership| {
+        let ProtocolMembership::Modern(modern) = members else { return None };
         let members =
             modern.members().iter().map(|(id, member)| describe_member(caller, id, member)).collect();
         let description = DescribedGroup::default()
@@ -256,9 +264,9 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
 fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMember {
     /// Kafka's member type code for the consumer protocol.
     const CONSUMER_MEMBER_TYPE: i8 = 1;
-    let partitions = |topics: BTreeMap<Uuid, Vec<i32>>| {
+    let to_topic_partitions = |topics: BTreeMap<Uuid, Vec<i32>>| {
         let topics = topics.into_iter().filter_map(|(id, partitions)| {
-            let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
+            let name = TopicName(str_bytes(find::topic_by_id(caller, id)?.name()));
             let description = ShownPartitions::default().with_topic_id(id).with_topic_name(name);
             Some(description.with_partitions(partitions))
         });
@@ -266,16 +274,16 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMem
     };
     ShownMember::default()
         .with_member_id(str_bytes(id))
-        .with_instance_id(member.instance.as_ref().map(str_bytes))
+        .with_instance_id(member.instance_id.as_ref().map(str_bytes))
         .with_rack_id(member.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
         .with_client_id(str_bytes(&member.client_id))
-        .with_client_host(str_bytes(&member.host))
+        .with_client_host(str_bytes(&member.client_host))
         .with_subscribed_topic_names(
             member.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )
         .with_subscribed_topic_regex(member.pattern_match.as_ref().map(|matched| str_bytes(&matched.pattern)))
-        .with_assignment(partitions(partitions_by_topic(member.assignment())))
-        .with_target_assignment(partitions(partitions_by_topic(member.target_assignment.iter())))
+        .with_assignment(to_topic_partitions(partitions_by_topic(member.assignment())))
+        .with_target_assignment(to_topic_partitions(partitions_by_topic(member.target_assignment.iter())))
         .with_member_type(CONSUMER_MEMBER_TYPE)
 }

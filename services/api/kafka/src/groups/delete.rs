@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
-use super::commit::{StreamOffsets, commit_stream};
+use super::commit::{StreamOffsets, commit_stream_offsets};
 use super::native_groups::{
     delete_group, get_consumer_group, get_group_or_queue, list_consumer_groups, list_groups_and_queues,
     resume_positions, stream_name, stream_ref,
@@ -50,8 +50,9 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     for group in session.groups().groups_named(&name) {
         group.wait_for_released_proxies().await;
     }
-    let group_error = |error| error_codes::group_error(&error);
-    let (groups, queues) = list_groups_and_queues(caller, name.name.as_str()).await.map_err(group_error)?;
+    let to_group_error = |error| error_codes::to_kafka_group_error(&error);
+    let (groups, queues) =
+        list_groups_and_queues(caller, name.name.as_str()).await.map_err(to_group_error)?;
     // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
     if groups.is_empty() && has_members(session, &name) {
         return Err(ResponseError::NonEmptyGroup);
@@ -60,17 +61,18 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     if native_groups.is_empty() {
         return Err(ResponseError::GroupIdNotFound);
     }
-    // Check deletion protection up front, so that a group is never partly deleted. The first native group needs no
-    // check, because deleting it fails if it is protected.
+    // A Kafka group consists of one native (Meridian) group per stream. Check their deletion protection before
+    // deleting any, so that the Kafka group is never partly deleted. The first needs no check: if it is protected, its
+    // deletion fails before anything has changed.
     for group in native_groups.iter().skip(1) {
         let group_details =
-            get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+            get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(to_group_error)?;
         if group_details.is_some_and(|group_details| group_details.deletion_protection) {
             return Err(ResponseError::PolicyViolation);
         }
     }
     for group in &native_groups {
-        delete_group(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+        delete_group(caller, stream_name(group), &name.name).await.map_err(to_group_error)?;
     }
     Ok(())
 }
@@ -108,7 +110,7 @@ async fn resolve_existing_group<C: Caller>(
     let name = GroupName::resolve(session.caller(), id)?;
     session.groups().load(session.caller(), &name).await?;
     let native_groups = list_consumer_groups(session.caller(), name.name.as_str()).await;
-    let is_missing = native_groups.map_err(|error| error_codes::group_error(&error))?.is_empty();
+    let is_missing = native_groups.map_err(|error| error_codes::to_kafka_group_error(&error))?.is_empty();
     if is_missing { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
 }
 
@@ -120,7 +122,7 @@ async fn delete_offsets<C: Caller>(
     partitions: &[i32],
 ) -> Result<(), ResponseError> {
     let caller = session.caller();
-    let topic = find::by_name(caller, topic).await.map_err(|error| error_codes::error(&error))?;
+    let topic = find::topic_by_name(caller, topic).await.map_err(|error| error_codes::error(&error))?;
     if topic.is_internal() {
         return Ok(());
     }
@@ -133,7 +135,7 @@ async fn delete_offsets<C: Caller>(
     let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition)).collect();
     delete_lane_offsets(caller, name, topic.stream(), &lanes)
         .await
-        .map_err(|error| error_codes::group_error(&error))
+        .map_err(|error| error_codes::to_kafka_group_error(&error))
 }
 
 async fn delete_lane_offsets<C: Caller>(
@@ -154,8 +156,8 @@ async fn delete_lane_offsets<C: Caller>(
             (lane, (Offset(committed_positions.next), committed_positions.note))
         })
         .collect();
-    // Offsets can only be cleared by resetting the whole group, so reset it to the remaining positions and commit
-    // those again. As in Kafka, the group still exists if no offsets remain.
+    // Individual offsets cannot be deleted. Instead, reset the whole group to the offsets that remain, and commit
+    // those offsets again. As in Kafka, the group still exists if no offsets remain.
     let mut cursor = Cursor::start(stream.id);
     lanes.iter().for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
     let start_position = v1::group_start::From::Cursor(cursor.to_bytes().into());
@@ -165,9 +167,9 @@ async fn delete_lane_offsets<C: Caller>(
         to: Some(v1::GroupStart { from: Some(start_position) }),
         dry_run: false,
     };
-    caller.call(reset_request).await?;
+    caller.call_rpc(reset_request).await?;
     if !lanes.is_empty() {
-        commit_stream(
+        commit_stream_offsets(
             caller,
             None,
             name,

@@ -23,7 +23,7 @@ use super::native_groups::{
 use super::notes::{self, CommittedOffset, NO_LEADER_EPOCH};
 use super::str_bytes;
 use crate::coordinator::GroupName;
-use crate::coordinator::group::Members;
+use crate::coordinator::group::ProtocolMembership;
 use crate::session::Session;
 use crate::topic::names::Topic;
 use crate::topic::{find, internal};
@@ -53,18 +53,19 @@ struct PartitionOffset {
 }
 
 impl PartitionOffset {
-    fn uncommitted(partition: i32, error_code: i16) -> Self {
+    fn without_committed_offset(partition: i32, error_code: i16) -> Self {
         Self { partition, offset: -1, leader_epoch: NO_LEADER_EPOCH, metadata: StrBytes::new(), error_code }
     }
 
-    /// Reports that an open transaction is about to change the offset. The client retries.
-    fn unstable(partition: i32) -> Self {
-        Self::uncommitted(partition, ResponseError::UnstableOffsetCommit.code())
+    /// Builds the response for a partition whose committed offset an open transaction is about to change. The error
+    /// code makes the client retry.
+    fn unstable_commit_error(partition: i32) -> Self {
+        Self::without_committed_offset(partition, ResponseError::UnstableOffsetCommit.code())
     }
 
     fn from_committed(topic: &Topic, partition: i32, committed_lane: &v1::CommittedLane) -> Self {
         let CommittedOffset { offset, epoch: leader_epoch, metadata } =
-            notes::decode(committed_lane.next, &committed_lane.note);
+            notes::decode_committed_offset(committed_lane.next, &committed_lane.note);
         // Omit the leader epoch for another region's topic. After a failover the group may be ahead of this region's
         // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting.
         let leader_epoch = if topic.is_local() { leader_epoch } else { NO_LEADER_EPOCH };
@@ -87,25 +88,24 @@ pub(crate) async fn offset_fetch<C: Caller>(
             .collect();
         return response.with_groups(run_concurrently(groups).await);
     }
-    let requested_topics = request.topics.map(|topics| {
-        let requested_topics = |topic: OffsetFetchRequestTopic| RequestedTopic {
+    let requested = request.topics.map(|topics| {
+        let to_requested_topic = |topic: OffsetFetchRequestTopic| RequestedTopic {
             name: topic.name,
             partitions: topic.partition_indexes,
         };
-        topics.into_iter().map(requested_topics).collect::<Vec<RequestedTopic>>()
+        topics.into_iter().map(to_requested_topic).collect::<Vec<RequestedTopic>>()
     });
-    match fetch_offsets(session, &request.group_id, None, requested_topics.clone(), request.require_stable)
-        .await
-    {
+    match fetch_offsets(session, &request.group_id, None, requested.clone(), request.require_stable).await {
         Ok(offsets) => response.with_topics(offsets.into_iter().map(topic_response).collect()),
         // Version 1 has no top-level error code.
         Err(error) if version == 1 => {
-            let error_response = |requested_topics: RequestedTopic| {
-                let error_response = |partition| PartitionOffset::uncommitted(partition, error.code());
-                let partitions = requested_topics.partitions.into_iter().map(error_response).collect();
-                topic_response(TopicOffsets { name: requested_topics.name, partitions })
+            let build_error_response = |requested: RequestedTopic| {
+                let build_error_response =
+                    |partition| PartitionOffset::without_committed_offset(partition, error.code());
+                let partitions = requested.partitions.into_iter().map(build_error_response).collect();
+                topic_response(TopicOffsets { name: requested.name, partitions })
             };
-            response.with_topics(requested_topics.into_iter().flatten().map(error_response).collect())
+            response.with_topics(requested.into_iter().flatten().map(build_error_response).collect())
         }
         Err(error) => response.with_error_code(error.code()),
     }
@@ -116,15 +116,15 @@ async fn fetch_group<C: Caller>(
     group: OffsetFetchRequestGroup,
     require_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    let requested_topics = group.topics.map(|topics| {
-        let requested_topics = |topic: OffsetFetchRequestTopics| RequestedTopic {
+    let requested = group.topics.map(|topics| {
+        let to_requested_topic = |topic: OffsetFetchRequestTopics| RequestedTopic {
             name: topic.name,
             partitions: topic.partition_indexes,
         };
-        topics.into_iter().map(requested_topics).collect()
+        topics.into_iter().map(to_requested_topic).collect()
     });
     let member = group.member_id.as_deref().map(|member| (member, group.member_epoch));
-    let offsets = fetch_offsets(session, &group.group_id, member, requested_topics, require_stable).await;
+    let offsets = fetch_offsets(session, &group.group_id, member, requested, require_stable).await;
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
     let offsets = match offsets {
         Ok(offsets) => offsets,
@@ -170,26 +170,27 @@ async fn fetch_offsets<C: Caller>(
         let group =
             session.groups().find_for_member(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         group.with_members(|members| match members {
-            Members::Modern(modern) => modern.check_fetch(member, epoch),
+            ProtocolMembership::Modern(modern) => modern.check_fetch(member, epoch),
             // Classic members do not identify themselves in this request.
-            Members::Classic(_) => Ok(()),
+            ProtocolMembership::Classic(_) => Ok(()),
         })?;
     }
-    // Check transactions before reading offsets, so that the offsets include any transaction that ends in between.
+    // Look for pending transactions before reading the offsets, so that the offsets reflect any transaction that ends
+    // between the two steps.
     let unstable_lanes = match require_stable {
         true => transactions::pending_offset_lanes(caller, name.name.as_str())
             .await
-            .map_err(|error| error_codes::group_error(&error))?,
+            .map_err(|error| error_codes::to_kafka_group_error(&error))?,
         false => Vec::new(),
     };
     let Some(requested_topics) = requested_topics else {
         return fetch_all_offsets(caller, &name, &unstable_lanes)
             .await
-            .map_err(|error| error_codes::group_error(&error));
+            .map_err(|error| error_codes::to_kafka_group_error(&error));
     };
     let topics = requested_topics
         .iter()
-        .map(|requested_topics| find::by_name(caller, &requested_topics.name))
+        .map(|requested_topics| find::topic_by_name(caller, &requested_topics.name))
         .collect();
     let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
     let stream_topics = topics.iter().flatten().filter(|topic| !topic.is_internal());
@@ -204,7 +205,7 @@ async fn fetch_offsets<C: Caller>(
         if let Err(error) = &group
             && error.reason.is_passing()
         {
-            return Err(error_codes::group_error(error));
+            return Err(error_codes::to_kafka_group_error(error));
         }
         offsets_by_stream.insert(stream, group);
     }
@@ -214,21 +215,23 @@ async fn fetch_offsets<C: Caller>(
             Ok((topic, Ok(_)))
                 if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) =>
             {
-                PartitionOffset::unstable(partition)
+                PartitionOffset::unstable_commit_error(partition)
             }
             Ok((topic, Ok(lanes))) => {
                 let topic_and_offsets = topic.lane(partition).and_then(|lane| lanes.get(&lane));
                 topic_and_offsets.map_or_else(
-                    || PartitionOffset::uncommitted(partition, 0),
+                    || PartitionOffset::without_committed_offset(partition, 0),
                     |topic_and_offsets| PartitionOffset::from_committed(topic, partition, topic_and_offsets),
                 )
             }
-            Ok((_, Err(error))) => PartitionOffset::uncommitted(partition, error_codes::code(error)),
+            Ok((_, Err(error))) => {
+                PartitionOffset::without_committed_offset(partition, error_codes::kafka_error_code(error))
+            }
             Err(error) if error.reason == Reason::PermissionDenied => {
-                PartitionOffset::uncommitted(partition, error_codes::code(error))
+                PartitionOffset::without_committed_offset(partition, error_codes::kafka_error_code(error))
             }
             // An unknown topic has no committed offset. Do not return an error, because clients would stop.
-            Err(_) => PartitionOffset::uncommitted(partition, 0),
+            Err(_) => PartitionOffset::without_committed_offset(partition, 0),
         };
         TopicOffsets {
             name: requested_topics.name,
@@ -241,8 +244,8 @@ async fn fetch_offsets<C: Caller>(
 /// Returns a group's resume offset in each lane of a stream. For omitted lanes, the client applies its
 /// `auto.offset.reset`.
 ///
-/// A global group gets an offset for every lane, because `latest` would skip the events of a lane that was empty until
-/// a failover.
+/// No lane is omitted for a global group. Otherwise, if a lane was empty until a failover, a client with
+/// `auto.offset.reset=latest` would skip that lane's first events.
 async fn resume_offsets<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
@@ -265,8 +268,8 @@ async fn resume_offsets<C: Caller>(
     }
     let is_uncommitted = |position: &v1::CommittedLane| position.committed_ms == 0;
     if lanes.values().any(is_uncommitted) {
-        // Raise uncommitted positions to the lane's start, because an offset that retention has deleted would also
-        // trigger `auto.offset.reset`.
+        // Move each uncommitted position forward to at least the lane's start offset. Returning an offset that
+        // retention has deleted would trigger the client's `auto.offset.reset`.
         for extent in caller.extents(stream, None).await? {
             if let Some(position) = lanes.get_mut(&extent.lane).filter(|position| is_uncommitted(position)) {
                 position.next = position.next.max(extent.start_offset.0);
@@ -283,22 +286,22 @@ async fn fetch_all_offsets<C: Caller>(
     unstable_lanes: &[Lane],
 ) -> Result<Vec<TopicOffsets>, ApiError> {
     let streams = list_consumer_groups(caller, name.name.as_str()).await?;
-    let groups =
+    let group_lookups =
         streams.iter().map(|group| get_consumer_group(caller, stream_name(group), &name.name)).collect();
-    let mut topics: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
-    for group in run_concurrently(groups).await {
+    let mut offsets_by_topic: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
+    for group in run_concurrently(group_lookups).await {
         for (lane, entry) in committed_positions(group?) {
-            let Some(topic) = find::by_lane(caller, lane.stream, lane.origin) else { continue };
+            let Some(topic) = find::topic_for_lane(caller, lane.stream, lane.origin) else { continue };
             let partition = lane.partition.0.cast_signed();
             let position = if unstable_lanes.contains(&lane) {
-                PartitionOffset::unstable(partition)
+                PartitionOffset::unstable_commit_error(partition)
             } else {
                 PartitionOffset::from_committed(&topic, partition, &entry)
             };
-            topics.entry(topic.name()).or_default().push(position);
+            offsets_by_topic.entry(topic.name()).or_default().push(position);
         }
     }
-    let offsets = topics
+    let offsets = offsets_by_topic
         .into_iter()
         .map(|(name, partitions)| TopicOffsets { name: TopicName(str_bytes(name)), partitions });
     Ok(offsets.collect())

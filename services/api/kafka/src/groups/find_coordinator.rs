@@ -68,7 +68,8 @@ fn find_broker<C: Caller>(caller: &C, key_type: i8, name: &str) -> Result<Broker
             ));
         }
     };
-    let name = group_ids::name_of(name).map_err(|error| (ResponseError::InvalidGroupId, error.message))?;
+    let name =
+        group_ids::parse_group_name(name).map_err(|error| (ResponseError::InvalidGroupId, error.message))?;
     let node = caller.coordinator(name.as_str());
     let broker = caller.cluster_info().brokers.into_iter().find(|broker| Some(broker.node) == node);
     let message = "the group has no coordinator at the moment: try again";

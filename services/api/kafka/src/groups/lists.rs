@@ -1,7 +1,7 @@
 //! Handles ListGroups and DescribeGroups.
 //!
-//! Groups of native clients are included, because their positions are topic offsets like any other. Work queues appear
-//! as share groups.
+//! The responses include groups created by Meridian's own clients, because those groups' positions are also valid Kafka
+//! topic offsets. Work queues appear as share groups.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ use super::native_groups::{get_consumer_group, list_consumer_groups, list_groups
 use super::share::has_members;
 use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, permissions, str_bytes};
 use crate::coordinator::GroupName;
-use crate::coordinator::group::Members;
+use crate::coordinator::group::ProtocolMembership;
 use crate::coordinator::proxy_member::PROXY_INSTANCE_ID;
 use crate::session::Session;
 use crate::topic::{find, names};
@@ -58,7 +58,7 @@ pub(crate) async fn list_groups<C: Caller>(
     });
     let listed_groups = matching_listings.map(|(name, listing)| {
         ListedGroup::default()
-            .with_group_id(GroupId(str_bytes(group_ids::kafka_id_for(&name))))
+            .with_group_id(GroupId(str_bytes(group_ids::kafka_group_id_for(&name))))
             .with_protocol_type(str_bytes(listing.protocol_type))
             .with_group_state(str_bytes(listing.state))
             .with_group_type(str_bytes(listing.group_type))
@@ -70,24 +70,24 @@ async fn collect_listings<C: Caller>(
     session: &Session<C>,
 ) -> Result<BTreeMap<String, GroupListing>, ResponseError> {
     let caller = session.caller();
-    let group_error = |error| error_codes::group_error(&error);
-    let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(group_error)?);
+    let to_group_error = |error| error_codes::to_kafka_group_error(&error);
+    let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(to_group_error)?);
     // Wait for proxy members to leave, so that a group whose last Kafka member has just left is listed as empty.
     for group in session.groups().tenant_groups(&tenant) {
         group.wait_for_released_proxies().await;
     }
     let mut listings: BTreeMap<String, GroupListing> = BTreeMap::new();
-    let (groups, queues) = list_groups_and_queues(caller, "").await.map_err(group_error)?;
+    let (groups, queues) = list_groups_and_queues(caller, "").await.map_err(to_group_error)?;
     for group in groups {
         if caller.coordinator(&group.group) != Some(local_node) {
             continue;
         }
-        let empty_group = || GroupListing {
+        let new_empty_listing = || GroupListing {
             protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
             state: "Empty",
             group_type: "classic",
         };
-        let listing = listings.entry(group.group).or_insert_with(empty_group);
+        let listing = listings.entry(group.group).or_insert_with(new_empty_listing);
         if group.members > 0 {
             listing.state = "Stable";
         }
@@ -95,18 +95,20 @@ async fn collect_listings<C: Caller>(
     for group in session.groups().tenant_groups(&tenant) {
         let listing = group.with_members(|members| match members {
             _ if members.is_empty() => None,
-            Members::Classic(classic_group) => {
-                let (protocol_type, state) = (classic_group.protocols().0.to_string(), classic_group.state());
+            ProtocolMembership::Classic(classic_group) => {
+                let (protocol_type, state) =
+                    (classic_group.protocol_type_and_name().0.to_string(), classic_group.state());
                 Some(GroupListing { protocol_type, state, group_type: "classic" })
             }
-            Members::Modern(consumer_group) => Some(GroupListing {
+            ProtocolMembership::Modern(consumer_group) => Some(GroupListing {
                 protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
                 state: consumer_group.state(),
                 group_type: "consumer",
             }),
         });
         let name = group.name.name.to_string();
-        // Hide groups whose native group the client may not see.
+        // List a Kafka group that has streams only if the client may see the underlying Meridian group and at least
+        // one of the streams.
         let streams = group.streams();
         let can_see_stream = streams.iter().any(|stream| caller.cached_stream(stream.as_str()).is_some());
         if let Some(listing) = listing
@@ -160,18 +162,19 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
     if let Some(merged_description) = merged_description {
         return Ok(merged_description);
     }
-    let group_error = |error| error_codes::group_error(&error);
-    let listed_groups = list_consumer_groups(caller, name.name.as_str()).await.map_err(group_error)?;
+    let to_group_error = |error| error_codes::to_kafka_group_error(&error);
+    let listed_groups = list_consumer_groups(caller, name.name.as_str()).await.map_err(to_group_error)?;
     if listed_groups.is_empty() {
         if let Some(hidden_group) = session.groups().active_groups(&name).pop() {
-            permissions::check_view(caller, &name, &hidden_group.streams()).await?;
+            permissions::check_view_permission(caller, &name, &hidden_group.streams()).await?;
         }
         return Ok(DescribedGroup::default().with_group_state(str_bytes("Dead")));
     }
     let mut members: BTreeMap<String, (String, Vec<TopicPartition>)> = BTreeMap::new();
     for group in listed_groups.iter().filter(|group| group.members > 0) {
         let stream = stream_name(group);
-        let Some(group) = get_consumer_group(caller, stream, &name.name).await.map_err(group_error)? else {
+        let Some(group) = get_consumer_group(caller, stream, &name.name).await.map_err(to_group_error)?
+        else {
             continue;
         };
         let topics: Vec<String> = caller
@@ -198,19 +201,21 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
 
 /// Describes a group's Kafka members, or returns `None` if it has none. Newer tools use ConsumerGroupDescribe for
 /// consumer-protocol groups.
-fn describe_members<C: Caller>(caller: &C, members: &Members) -> Option<DescribedGroup> {
+fn describe_members<C: Caller>(caller: &C, members: &ProtocolMembership) -> Option<DescribedGroup> {
     let classic_group = match members {
         _ if members.is_empty() => return None,
-        Members::Classic(classic_group) => classic_group,
-        Members::Modern(consumer_group) => return Some(describe_consumer_group(caller, consumer_group)),
+        ProtocolMembership::Classic(classic_group) => classic_group,
+        ProtocolMembership::Modern(consumer_group) => {
+            return Some(describe_consumer_group(caller, consumer_group));
+        }
     };
-    let (protocol_type, protocol) = classic_group.protocols();
+    let (protocol_type, protocol) = classic_group.protocol_type_and_name();
     let members = classic_group.members().iter().map(|(id, member)| {
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
-            .with_group_instance_id(member.instance.as_ref().map(str_bytes))
+            .with_group_instance_id(member.instance_id.as_ref().map(str_bytes))
             .with_client_id(str_bytes(&member.profile.client_id))
-            .with_client_host(str_bytes(&member.profile.host))
+            .with_client_host(str_bytes(&member.profile.client_host))
             .with_member_metadata(member.metadata(protocol))
             .with_member_assignment(member.assignment.clone())
     });
@@ -225,14 +230,14 @@ fn describe_consumer_group<C: Caller>(caller: &C, consumer_group: &ConsumerGroup
     let members = consumer_group.members().iter().map(|(id, member)| {
         let assigned_partitions =
             partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
-                let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
+                let name = TopicName(str_bytes(find::topic_by_id(caller, id)?.name()));
                 Some(TopicPartition::default().with_topic(name).with_partitions(partitions))
             });
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
-            .with_group_instance_id(member.instance.as_ref().map(str_bytes))
+            .with_group_instance_id(member.instance_id.as_ref().map(str_bytes))
             .with_client_id(str_bytes(&member.client_id))
-            .with_client_host(str_bytes(&member.host))
+            .with_client_host(str_bytes(&member.client_host))
             .with_member_assignment(encode_assignment(assigned_partitions.collect()))
     });
     DescribedGroup::default()

@@ -18,10 +18,10 @@ use meridian_coordination::kafka::classic::{
 };
 use uuid::Uuid;
 
-use super::{CONSUMER_PROTOCOL_TYPE, error_code, owned_str, permissions, str_bytes};
+use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str, error_code, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::group::Members;
+use crate::coordinator::group::ProtocolMembership;
 use crate::messages;
 use crate::session::Session;
 
@@ -30,8 +30,8 @@ const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 1_000..=1_800_00
 
 fn member_identity(member: &str, instance: Option<&StrBytes>) -> MemberIds {
     MemberIds {
-        member: owned_str(member),
-        instance: instance.filter(|instance| !instance.is_empty()).map(|name| owned_str(name)),
+        member: copy_to_arc_str(member),
+        instance_id: instance.filter(|instance| !instance.is_empty()).map(|name| copy_to_arc_str(name)),
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn join_group<C: Caller>(
             let members = join_result.members.into_iter().map(|(member_ids, metadata)| {
                 JoinGroupResponseMember::default()
                     .with_member_id(str_bytes(member_ids.member))
-                    .with_group_instance_id(member_ids.instance.map(str_bytes))
+                    .with_group_instance_id(member_ids.instance_id.map(str_bytes))
                     .with_metadata(metadata)
             });
             response
@@ -106,8 +106,7 @@ async fn handle_join<C: Caller>(
     if !SESSION_TIMEOUT_RANGE_MS.contains(&request.session_timeout_ms) {
         return Err(ResponseError::InvalidSessionTimeout);
     }
-    let ms_to_duration =
-        |ms_to_duration: i32| Duration::from_millis(u64::try_from(ms_to_duration).unwrap_or_default());
+    let ms_to_duration = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or_default());
     // Version 0 uses the session timeout as the rebalance timeout.
     let rebalance_timeout_ms = if request.rebalance_timeout_ms > 0 {
         request.rebalance_timeout_ms
@@ -115,19 +114,19 @@ async fn handle_join<C: Caller>(
         request.session_timeout_ms
     };
     let member_ids = member_identity(&request.member_id, request.group_instance_id.as_ref());
-    let id_prefix = member_ids.instance.as_deref().unwrap_or(session.client_id());
+    let id_prefix = member_ids.instance_id.as_deref().unwrap_or(session.client_id());
     let protocols = request.protocols.iter().map(|protocol| Protocol {
-        name: owned_str(&protocol.name),
+        name: copy_to_arc_str(&protocol.name),
         metadata: Bytes::copy_from_slice(&protocol.metadata),
     });
     let join_request = JoinRequest {
         new_member_id: format!("{id_prefix}-{}", Uuid::new_v4()).into(),
         requires_member_id: version >= 4,
         can_skip_assignment: version >= 9,
-        protocol_type: owned_str(&request.protocol_type),
+        protocol_type: copy_to_arc_str(&request.protocol_type),
         profile: MemberProfile {
-            client_id: owned_str(session.client_id()),
-            host: owned_str(&session.client_address().to_string()),
+            client_id: copy_to_arc_str(session.client_id()),
+            client_host: copy_to_arc_str(&session.client_address().to_string()),
             session_timeout: ms_to_duration(request.session_timeout_ms),
             rebalance_timeout: ms_to_duration(rebalance_timeout_ms),
             protocols: protocols.collect(),
@@ -154,9 +153,10 @@ async fn handle_join<C: Caller>(
 fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
     let first_protocol =
         join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
-    let mut metadata = first_protocol.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
+    let mut protocol_metadata = first_protocol.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
     // Later versions only append fields, so decode as version 0.
-    let subscription = metadata.try_get_i16().ok().and_then(|_| messages::read(metadata, 0).ok());
+    let subscription =
+        protocol_metadata.try_get_i16().ok().and_then(|_| messages::read(protocol_metadata, 0).ok());
     subscription.map(|subscription: ConsumerProtocolSubscription| subscription.topics).unwrap_or_default()
 }
 
@@ -167,13 +167,14 @@ pub(crate) async fn sync_group<C: Caller>(
     request: SyncGroupRequest,
 ) -> SyncGroupResponse {
     let assignments = request.assignments.iter();
-    let assignments = assignments
-        .map(|assignment| (owned_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment)));
+    let assignments = assignments.map(|assignment| {
+        (copy_to_arc_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment))
+    });
     let sync_request = GroupRequest::Sync {
         identity: member_identity(&request.member_id, request.group_instance_id.as_ref()),
         generation: request.generation_id,
         protocols: [&request.protocol_type, &request.protocol_name]
-            .map(|value| value.as_deref().map(owned_str)),
+            .map(|value| value.as_deref().map(copy_to_arc_str)),
         assignments: assignments.collect(),
     };
     let response = SyncGroupResponse::default();
@@ -232,7 +233,7 @@ async fn remove_members<C: Caller>(
         if permitted_groups.is_empty() {
             let streams =
                 session.groups().active_groups(&name).pop().map(|group| group.streams()).unwrap_or_default();
-            permissions::check_consume(session.caller(), &name, &streams).await?;
+            permissions::check_consume_permission(session.caller(), &name, &streams).await?;
         }
     }
     let mut responses = Vec::with_capacity(members.len());
@@ -245,8 +246,9 @@ async fn remove_members<C: Caller>(
         };
         let mut result = Err(ResponseError::UnknownMemberId);
         for group in groups {
-            result = if group.with_members(|members| matches!(members, Members::Modern(_))) {
-                // Consumer-protocol members leave by heartbeat, so this is an admin tool removing one permanently.
+            result = if group.with_members(|members| matches!(members, ProtocolMembership::Modern(_))) {
+                // Members of the consumer protocol (KIP-848) leave through a heartbeat, so this request comes from an
+                // admin tool that removes a member permanently.
                 group.leave(&member_ids, false)
             } else {
                 into_result(group.handle_classic(GroupRequest::Leave(member_ids.clone())).await)

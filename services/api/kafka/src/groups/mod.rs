@@ -1,7 +1,8 @@
 //! Handlers for Kafka's group APIs.
 //!
-//! `coordinator` tracks members and their subscriptions. The backend stores committed offsets, in the native group of
-//! the same name on each stream, and checks permissions.
+//! `coordinator` tracks members and their subscriptions. The backend checks permissions and stores committed offsets. A
+//! Kafka group's offsets for a stream are stored in that stream's Meridian consumer group of the same name (the *native
+//! group*).
 
 mod commit;
 mod consumer;
@@ -26,7 +27,7 @@ pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use share::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets, list_queue_settings,
     prepare_preset_queue, put_queue_settings, share_acknowledge, share_fetch, share_group_describe,
-    share_group_heartbeat, store_preset, stored_preset,
+    share_group_heartbeat, store_share_group_settings, stored_preset,
 };
 pub(crate) use transactional::txn_offset_commit;
 
@@ -47,7 +48,7 @@ fn str_bytes(text: impl ToString) -> StrBytes {
 }
 
 /// Copies a string, so that group state does not keep the request buffer alive.
-fn owned_str(text: &str) -> Arc<str> {
+fn copy_to_arc_str(text: &str) -> Arc<str> {
     text.into()
 }
 

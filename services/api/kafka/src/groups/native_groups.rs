@@ -29,7 +29,7 @@ pub(super) async fn list_consumer_groups<C: Caller>(
 /// Lists the work queues that the client may see. A non-empty `name` filters by queue name.
 ///
 /// # Errors
-/// The backend cannot list all groups at the moment.
+/// Fails if the backend is temporarily unable to list all groups.
 pub(super) async fn list_queues<C: Caller>(
     caller: &C,
     name: &str,
@@ -53,7 +53,7 @@ pub(super) async fn list_groups_and_queues<C: Caller>(
             page_token,
             ..v1::ListGroupsRequest::default()
         };
-        let page = caller.call(request).await?;
+        let page = caller.call_rpc(request).await?;
         groups.extend(page.groups);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -100,7 +100,7 @@ pub(super) async fn get_group_or_queue<C: Caller>(
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
     let request = v1::GetGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
-    let response = caller.call(request).await;
+    let response = caller.call_rpc(request).await;
     match response {
         Ok(response) => Ok(response.group),
         Err(error) if error.reason == Reason::GroupNotFound => Ok(None),
@@ -118,7 +118,7 @@ pub(super) async fn delete_group<C: Caller>(
     name: &StreamName,
 ) -> Result<(), ApiError> {
     let request = v1::DeleteGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
-    caller.call(request).await?;
+    caller.call_rpc(request).await?;
     Ok(())
 }
 

@@ -1,20 +1,24 @@
-//! Encodes a Kafka committed offset, leader epoch and metadata as a native position and note.
+//! Encodes a Kafka committed offset, leader epoch and metadata as a Meridian group position and its note (the text
+//! stored with the position).
 //!
 //! A note is `[␁ epoch ␁] [␀ offset ␀] metadata`. Moving a position without a note, as `meridian group reset` does,
 //! clears the epoch.
 //!
 //! Kafka also stores negative offsets, which mean "no position". kafkajs resets groups that way and expects to read the
-//! number back. The native position is then the start of the lane, so nothing is missed, and the note holds the number.
+//! same offset back. The note then holds the negative offset, and the position is the start of the lane, so that no
+//! event is missed.
 
 use std::str::FromStr;
 
 use meridian_types::Offset;
 
-/// Maximum length of a native note, and of Kafka's offset metadata.
+/// The maximum length of a note (the metadata string stored with a Meridian group's position), which is also Kafka's
+/// limit for offset metadata.
 const MAX_NOTE_BYTES: usize = 4096;
 /// Kafka's value for an unknown leader epoch.
 pub(super) const NO_LEADER_EPOCH: i32 = -1;
-/// Delimiters around the numbers in a note. Client metadata is not expected to start with these characters.
+/// Delimiter around an offset that is stored in a note. Client metadata is not expected to start with this character or
+/// with `EPOCH_DELIMITER`.
 const OFFSET_DELIMITER: char = '\0';
 const EPOCH_DELIMITER: char = '\u{1}';
 
@@ -26,30 +30,35 @@ pub(super) struct CommittedOffset<'a> {
     pub metadata: &'a str,
 }
 
-/// Returns the native position and its note (the metadata string stored with it). The leader epoch is optional for
-/// clients, so it is omitted if the note would be too long.
-pub(super) fn encode(CommittedOffset { offset, epoch, metadata }: CommittedOffset<'_>) -> (Offset, String) {
+/// Converts a Kafka committed offset to a native position and its note (the metadata string stored with the position).
+/// The note omits the leader epoch, which is optional for clients, if the epoch would make the note too long.
+pub(super) fn encode_offset_and_note(
+    CommittedOffset { offset, epoch, metadata }: CommittedOffset<'_>,
+) -> (Offset, String) {
     let (next_offset, note) = match u64::try_from(offset) {
         Ok(next_offset) => (Offset(next_offset), metadata.to_owned()),
         Err(_) => (Offset::ZERO, format!("{OFFSET_DELIMITER}{offset}{OFFSET_DELIMITER}{metadata}")),
     };
-    // Also write the epoch if the metadata starts with its delimiter, so that decoding is unambiguous.
+    // Write the epoch if it is set. Also write an unset epoch if the metadata starts with `EPOCH_DELIMITER`, so that
+    // the metadata is not decoded as an epoch.
     let note_with_epoch = (epoch >= 0 || note.starts_with(EPOCH_DELIMITER))
         .then(|| format!("{EPOCH_DELIMITER}{epoch}{EPOCH_DELIMITER}{note}"));
     (next_offset, note_with_epoch.filter(|note| note.len() <= MAX_NOTE_BYTES).unwrap_or(note))
 }
 
-/// Whether the commit fits into a native position's metadata string and decodes to the same offset and metadata. A
-/// negative offset uses part of the space, and metadata that starts with a delimiter can be ambiguous.
-pub(super) fn is_storable(committed: CommittedOffset<'_>) -> bool {
-    let (next_offset, note) = encode(committed);
-    let decoded = decode(next_offset.0, &note);
+/// Returns whether a Kafka commit can be stored as a Meridian position and its metadata string (note) without loss. The
+/// note may be too long, because it also has to hold the offset if that is negative. Metadata that starts with one of
+/// the note's delimiters may decode to a different value.
+pub(super) fn is_commit_storable(committed: CommittedOffset<'_>) -> bool {
+    let (next_offset, note) = encode_offset_and_note(committed);
+    let decoded = decode_committed_offset(next_offset.0, &note);
     note.len() <= MAX_NOTE_BYTES
         && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
 }
 
-/// Rebuilds a Kafka committed offset, leader epoch and metadata from a native position and its note.
-pub(super) fn decode(next_offset: u64, note: &str) -> CommittedOffset<'_> {
+/// Rebuilds a Kafka committed offset, leader epoch and metadata from a position in a Meridian group. `note` is the
+/// string stored with that position, which encodes the Kafka-specific fields.
+pub(super) fn decode_committed_offset(next_offset: u64, note: &str) -> CommittedOffset<'_> {
     let (epoch, note) =
         parse_delimited_number::<i32>(note, EPOCH_DELIMITER).unwrap_or((NO_LEADER_EPOCH, note));
     let negative_offset = parse_delimited_number::<i64>(note, OFFSET_DELIMITER)
@@ -73,10 +82,10 @@ mod tests {
         let edge_cases = [(-2, "a\0b"), (7, "\0-1\0"), (0, "\0a\0"), (7, "\u{1}3\u{1}")];
         for (offset, metadata) in [(7, "a"), (0, ""), (-1, "")].into_iter().chain(edge_cases) {
             for epoch in [NO_LEADER_EPOCH, 0, 15] {
-                let committed = CommittedOffset { offset, epoch, metadata };
-                let (next_offset, note) = encode(committed);
+                let committed_offset = CommittedOffset { offset, epoch, metadata };
+                let (next_offset, note) = encode_offset_and_note(committed_offset);
                 assert_eq!(next_offset.0.cast_signed(), offset.max(0));
-                assert_eq!(decode(next_offset.0, &note), committed);
+                assert_eq!(decode_committed_offset(next_offset.0, &note), committed_offset);
             }
         }
     }
@@ -84,7 +93,7 @@ mod tests {
     #[test]
     fn oversized_and_ambiguous_metadata_is_not_storable() {
         let is_storable_with =
-            |offset, metadata: &str| is_storable(CommittedOffset { offset, epoch: 1, metadata });
+            |offset, metadata: &str| is_commit_storable(CommittedOffset { offset, epoch: 1, metadata });
         assert!(is_storable_with(7, &"x".repeat(MAX_NOTE_BYTES)));
         assert!(!is_storable_with(7, &"x".repeat(MAX_NOTE_BYTES + 1)));
         assert!(is_storable_with(-1, &"x".repeat(MAX_NOTE_BYTES - 4)));
@@ -95,9 +104,12 @@ mod tests {
 
     #[test]
     fn decodes_notes_without_epoch() {
-        assert_eq!(decode(7, "a"), CommittedOffset { offset: 7, epoch: NO_LEADER_EPOCH, metadata: "a" });
         assert_eq!(
-            decode(0, "\0-2\0a"),
+            decode_committed_offset(7, "a"),
+            CommittedOffset { offset: 7, epoch: NO_LEADER_EPOCH, metadata: "a" }
+        );
+        assert_eq!(
+            decode_committed_offset(0, "\0-2\0a"),
             CommittedOffset { offset: -2, epoch: NO_LEADER_EPOCH, metadata: "a" }
         );
     }
@@ -105,6 +117,9 @@ mod tests {
     #[test]
     fn drops_epoch_when_metadata_fills_note() {
         let metadata = "x".repeat(MAX_NOTE_BYTES);
-        assert_eq!(encode(CommittedOffset { offset: 7, epoch: 1, metadata: &metadata }).1, metadata);
+        assert_eq!(
+            encode_offset_and_note(CommittedOffset { offset: 7, epoch: 1, metadata: &metadata }).1,
+            metadata
+        );
     }
 }

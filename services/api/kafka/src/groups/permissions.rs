@@ -9,8 +9,8 @@ use meridian_coordination::kafka::claims::Claim;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 
+use super::copy_to_arc_str;
 use super::native_groups::{get_consumer_group, run_concurrently, stream_ref};
-use super::owned_str;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::{Group, MemberContext};
 use crate::session::Session;
@@ -20,15 +20,16 @@ use crate::{Caller, error_codes};
 /// Native permission names.
 pub(super) const CONSUME_PERMISSION: &str = "consume";
 pub(super) const VIEW_PERMISSION: &str = "view";
-/// Maximum number of streams tried in one permission check.
-const MAX_CHECKED_STREAMS: usize = 100;
+/// Maximum number of a group's streams on which one check looks for the caller's permission. Further streams are
+/// ignored.
+const MAX_STREAMS_PER_CHECK: usize = 100;
 /// Stream name used in a denial's audit record when the client named no stream and can see none.
 const PLACEHOLDER_STREAM: &str = "__consumer_offsets";
 
 async fn is_allowed<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
     let (principal, permission) = (String::new(), permission.to_owned());
     let request = v1::CheckAccessRequest { principal, permission, resource };
-    let result = caller.call(request).await?;
+    let result = caller.call_rpc(request).await?;
     Ok(result.allowed)
 }
 
@@ -36,8 +37,8 @@ fn group_resource_name(group: &GroupName, stream: &str) -> String {
     format!("{}/{stream}@{}", group.tenant, group.name)
 }
 
-/// Records a denial in the audit log by making a backend call that needs the permission, because CheckAccess is not
-/// audited. The call is harmless if the permission has been granted meanwhile.
+/// Records a permission denial in the audit log. CheckAccess is not audited, so this function makes an audited backend
+/// call that needs the same permission. That call is harmless if the permission has been granted meanwhile.
 async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName, stream: &str) {
     if permission == VIEW_PERMISSION {
         let _ = get_consumer_group(caller, stream, &group.name).await;
@@ -50,7 +51,7 @@ async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName
         leaves: true,
         ..v1::HeartbeatRequest::default()
     };
-    let _ = caller.call(leave_request).await;
+    let _ = caller.call_rpc(leave_request).await;
 }
 
 /// Returns the streams to check a permission on: `streams`, or all visible streams if that is empty.
@@ -69,7 +70,7 @@ async fn has_permission<C: Caller>(
     streams: &[String],
 ) -> Result<bool, ResponseError> {
     let mut resources: Vec<String> =
-        streams.iter().take(MAX_CHECKED_STREAMS).map(|stream| group_resource_name(group, stream)).collect();
+        streams.iter().take(MAX_STREAMS_PER_CHECK).map(|stream| group_resource_name(group, stream)).collect();
     if resources.is_empty() {
         resources.push(format!("{}/*", group.tenant));
     }
@@ -77,7 +78,9 @@ async fn has_permission<C: Caller>(
     for resource in resources {
         match is_allowed(caller, permission, resource).await {
             Ok(true) => return Ok(true),
-            Err(error) if error.reason.is_passing() => check_result = Err(error_codes::group_error(&error)),
+            Err(error) if error.reason.is_passing() => {
+                check_result = Err(error_codes::to_kafka_group_error(&error))
+            }
             // A permanent error, such as an invalid stream name, counts as a denial.
             Ok(false) | Err(_) => {}
         }
@@ -125,7 +128,7 @@ pub(super) async fn permitted_groups<C: Caller>(
 ///
 /// # Errors
 /// GROUP_AUTHORIZATION_FAILED, or the backend is temporarily unavailable.
-pub(super) async fn check_view<C: Caller>(
+pub(super) async fn check_view_permission<C: Caller>(
     caller: &C,
     group: &GroupName,
     streams: &[StreamName],
@@ -137,8 +140,8 @@ pub(super) async fn check_view<C: Caller>(
 /// Checks that the client may consume as a group that reads these streams.
 ///
 /// # Errors
-/// See [`check_view`].
-pub(super) async fn check_consume<C: Caller>(
+/// The same errors as [`check_view`], if the permission is denied or cannot be checked.
+pub(super) async fn check_consume_permission<C: Caller>(
     caller: &C,
     group: &GroupName,
     streams: &[StreamName],
@@ -147,10 +150,11 @@ pub(super) async fn check_consume<C: Caller>(
         .await
 }
 
-/// Builds a member's context from the requested topics that exist and that it may read as this group.
+/// Builds a member's context. The context includes only the requested topics that exist and that the client may read
+/// through `group`.
 ///
 /// # Errors
-/// The client may not consume as this group at all, or the backend is temporarily unavailable.
+/// Fails if the client may not consume through `group` at all, or the backend is temporarily unavailable.
 pub(super) async fn authorize_member<C: Caller>(
     session: &Session<C>,
     group: &GroupName,
@@ -182,7 +186,7 @@ pub(super) async fn authorize_member<C: Caller>(
         .collect();
     let mut denied_streams = Vec::new();
     for ((stream, _), result) in unchecked_streams.iter().zip(run_concurrently(permission_checks).await) {
-        if !result.map_err(|error| error_codes::group_error(&error))? {
+        if !result.map_err(|error| error_codes::to_kafka_group_error(&error))? {
             denied_streams.extend(streams.remove(stream));
         }
     }
@@ -208,7 +212,7 @@ pub(super) async fn authorize_member<C: Caller>(
         .collect();
     Ok(MemberContext {
         caller: Some(caller.clone()),
-        host: owned_str(&session.client_address().to_string()),
+        client_host: copy_to_arc_str(&session.client_address().to_string()),
         streams,
         claims,
     })

@@ -30,7 +30,7 @@ use super::*;
 use crate::Caller as _;
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
 use crate::session::Session;
-use crate::topic::find::by_id;
+use crate::topic::find::topic_by_id;
 
 /// State of the native group `billing` on the stream `orders`.
 #[derive(Default)]
@@ -46,16 +46,17 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Clients have all permissions for the group `billing` on streams whose names start with `orders`, and no others.
+    /// Creates a fixture in which clients have all permissions for the group `billing` on streams whose names start
+    /// with `orders`, and no other permissions.
     fn new() -> Self {
         let (backend, native_group) = (FakeBackend::default(), Arc::<Mutex<FakeGroup>>::default());
         backend.create_stream("orders", 2);
-        backend.on(|request: v1::CheckAccessRequest| {
+        backend.on_rpc(|request: v1::CheckAccessRequest| {
             let allowed = request.resource.contains("/orders") && request.resource.ends_with("@billing");
             Ok(v1::CheckAccessResponse { allowed, ..v1::CheckAccessResponse::default() })
         });
         let group = native_group.clone();
-        backend.on(move |request: v1::HeartbeatRequest| {
+        backend.on_rpc(move |request: v1::HeartbeatRequest| {
             group.lock().member = if request.leaves { String::new() } else { request.member };
             let assigned =
                 |partition| v1::AssignedPartition { partition, epoch: 1, ..v1::AssignedPartition::default() };
@@ -68,7 +69,7 @@ impl Fixture {
             })
         });
         let group = native_group.clone();
-        backend.on(move |request: v1::CommitRequest| {
+        backend.on_rpc(move |request: v1::CommitRequest| {
             let mut group = group.lock();
             if group.member != request.member {
                 let lost_partitions = request.holds.iter().map(|held| held.partition).collect();
@@ -82,28 +83,31 @@ impl Fixture {
             Ok(v1::CommitResponse::default())
         });
         let group = native_group.clone();
-        backend.on(move |_: v1::GetGroupRequest| {
-            let lane = |(lane, (next_offset, note)): (&Lane, &(u64, String))| v1::CommittedLane {
-                lane: Some((*lane).into()),
-                next: *next_offset,
-                committed_ms: 1,
-                note: note.clone(),
-            };
-            let committed = group.lock().committed_offsets.iter().map(lane).collect();
-            Ok(v1::GetGroupResponse { group: Some(v1::Group { committed, ..v1::Group::default() }) })
+        backend.on_rpc(move |_: v1::GetGroupRequest| {
+            let to_committed_lane =
+                |(lane, (next_offset, note)): (&Lane, &(u64, String))| v1::CommittedLane {
+                    lane: Some((*lane).into()),
+                    next: *next_offset,
+                    committed_ms: 1,
+                    note: note.clone(),
+                };
+            let committed_lanes = group.lock().committed_offsets.iter().map(to_committed_lane).collect();
+            Ok(v1::GetGroupResponse {
+                group: Some(v1::Group { committed: committed_lanes, ..v1::Group::default() }),
+            })
         });
-        backend.on(|request: v1::ListGroupsRequest| {
+        backend.on_rpc(|request: v1::ListGroupsRequest| {
             let stream = Some(v1::StreamRef { tenant: String::new(), stream: "orders".into() });
             let group = v1::GroupSummary { stream, group: "billing".into(), ..v1::GroupSummary::default() };
             let groups = if request.group == "billing" { vec![group] } else { Vec::new() };
             Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
         });
         let group = native_group.clone();
-        backend.on(move |_: v1::ResetGroupRequest| {
+        backend.on_rpc(move |_: v1::ResetGroupRequest| {
             group.lock().committed_offsets.clear();
             Ok(v1::ResetGroupResponse::default())
         });
-        backend.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
+        backend.on_rpc(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
         let session = Session::new(backend.caller(), IpAddr::V4(Ipv4Addr::LOCALHOST), Arc::default());
         Self { backend, session: session.for_request(Some(str_bytes("shop"))), native_group }
     }
@@ -127,13 +131,13 @@ impl Fixture {
     }
 
     /// Joins and syncs as the only member. Returns the member id and generation.
-    async fn join_alone(&self) -> (String, i32) {
-        let first_join = self.join("billing", "").await;
-        assert_eq!(first_join.error_code, ResponseError::MemberIdRequired.code());
-        let join_response = self.join("billing", &first_join.member_id).await;
+    async fn join_as_only_member(&self) -> (String, i32) {
+        let first_join_response = self.join("billing", "").await;
+        assert_eq!(first_join_response.error_code, ResponseError::MemberIdRequired.code());
+        let join_response = self.join("billing", &first_join_response.member_id).await;
         assert_eq!(
             (join_response.error_code, &join_response.leader, join_response.members.len()),
-            (0, &first_join.member_id, 1)
+            (0, &first_join_response.member_id, 1)
         );
         let assignment = SyncGroupRequestAssignment::default()
             .with_member_id(join_response.member_id.clone())
@@ -150,20 +154,20 @@ impl Fixture {
 
     /// Commits `next_offset` to partitions 0 and 9, and returns their error codes.
     async fn commit(&self, member: &str, generation: i32, next_offset: i64) -> Vec<i16> {
-        let partition = |partition| {
+        let new_partition = |partition| {
             OffsetCommitRequestPartition::default()
                 .with_partition_index(partition)
                 .with_committed_offset(next_offset)
                 .with_committed_metadata(Some(str_bytes("here")))
         };
-        let orders = OffsetCommitRequestTopic::default()
+        let orders_topic = OffsetCommitRequestTopic::default()
             .with_name(TopicName(str_bytes("orders")))
-            .with_partitions(vec![partition(0), partition(9)]);
+            .with_partitions(vec![new_partition(0), new_partition(9)]);
         let request = OffsetCommitRequest::default()
             .with_group_id(group_id("billing"))
             .with_member_id(str_bytes(member))
             .with_generation_id_or_member_epoch(generation)
-            .with_topics(vec![orders]);
+            .with_topics(vec![orders_topic]);
         let response = offset_commit(&self.session, 8, request).await;
         response.topics[0].partitions.iter().map(|partition| partition.error_code).collect()
     }
@@ -171,11 +175,11 @@ impl Fixture {
     /// Returns the committed offsets of these topics, or of all topics.
     async fn fetch(&self, topics: Option<&[&str]>) -> Vec<(String, i32, i64, String)> {
         let topics = topics.map(|topics| {
-            let requested = |topic: &&str| {
+            let to_requested_topic = |topic: &&str| {
                 let requested = OffsetFetchRequestTopics::default().with_name(TopicName(str_bytes(topic)));
                 requested.with_partition_indexes(vec![0, 1])
             };
-            topics.iter().map(requested).collect()
+            topics.iter().map(to_requested_topic).collect()
         });
         let group = OffsetFetchRequestGroup::default().with_group_id(group_id("billing")).with_topics(topics);
         let request = OffsetFetchRequest::default().with_groups(vec![group]);
@@ -206,16 +210,19 @@ fn group_id(group: &str) -> GroupId {
 #[tokio::test]
 async fn commits_fetches_and_deletes_group_offsets() {
     let fixture = Fixture::new();
-    let (member, generation) = fixture.join_alone().await;
-    let unknown_code = ResponseError::UnknownTopicOrPartition.code();
-    assert_eq!(fixture.commit(&member, generation, 7).await, [0, unknown_code]);
+    let (member, generation) = fixture.join_as_only_member().await;
+    let unknown_partition_code = ResponseError::UnknownTopicOrPartition.code();
+    assert_eq!(fixture.commit(&member, generation, 7).await, [0, unknown_partition_code]);
     assert!(!fixture.native_group.lock().member.is_empty(), "the group has its place on the bus");
     let stale_generation_code = ResponseError::IllegalGeneration.code();
-    assert_eq!(fixture.commit(&member, generation - 1, 9).await, [stale_generation_code, unknown_code]);
+    assert_eq!(
+        fixture.commit(&member, generation - 1, 9).await,
+        [stale_generation_code, unknown_partition_code]
+    );
     let unknown_member_code = ResponseError::UnknownMemberId.code();
     assert_eq!(
         fixture.commit("", -1, 9).await,
-        [unknown_member_code, unknown_code],
+        [unknown_member_code, unknown_partition_code],
         "tools wait until there are no members"
     );
     let fetched_offset = |topic: &str, partition, next_offset, note: &str| {
@@ -243,16 +250,19 @@ async fn commits_fetches_and_deletes_group_offsets() {
     let leave_request =
         LeaveGroupRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes(&member));
     assert_eq!(leave_group(&fixture.session, 2, leave_request).await.error_code, 0);
-    assert_eq!(fixture.commit("", -1, 3).await, [0, unknown_code], "a tool has it go back");
+    assert_eq!(fixture.commit("", -1, 3).await, [0, unknown_partition_code], "a tool has it go back");
     assert_eq!(fixture.fetch(None).await, [fetched_offset("orders", 0, 3, "here")]);
     let first_partition = OffsetDeleteRequestPartition::default().with_partition_index(0);
-    let orders = OffsetDeleteRequestTopic::default()
+    let orders_topic = OffsetDeleteRequestTopic::default()
         .with_name(TopicName(str_bytes("orders")))
         .with_partitions(vec![first_partition]);
     let delete_offsets =
-        OffsetDeleteRequest::default().with_group_id(group_id("billing")).with_topics(vec![orders]);
-    let offsets_deleted = offset_delete(&fixture.session, 0, delete_offsets).await;
-    assert_eq!((offsets_deleted.error_code, offsets_deleted.topics[0].partitions[0].error_code), (0, 0));
+        OffsetDeleteRequest::default().with_group_id(group_id("billing")).with_topics(vec![orders_topic]);
+    let offset_delete_response = offset_delete(&fixture.session, 0, delete_offsets).await;
+    assert_eq!(
+        (offset_delete_response.error_code, offset_delete_response.topics[0].partitions[0].error_code),
+        (0, 0)
+    );
     assert!(fixture.fetch(None).await.is_empty(), "positions are forgotten, and not with the whole group");
     assert_eq!(error_codes_of(delete_groups(&fixture.session, 2, delete_request()).await), [0, not_found]);
     assert!(fixture.native_group.lock().member.is_empty(), "the group has left the bus");
@@ -273,7 +283,7 @@ async fn uncommitted_lane_resumes_at_group_start() {
         let group = v1::Group { scope: scope.into(), cursor: cursor.into(), ..v1::Group::default() };
         fixture
             .backend
-            .on(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
+            .on_rpc(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
     };
     for (scope, expected) in
         [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
@@ -288,9 +298,10 @@ async fn uncommitted_lane_resumes_at_group_start() {
     }
 
     set_group(v1::GroupScope::Global, Vec::new());
-    let orders = OffsetFetchRequestTopics::default().with_name(TopicName(str_bytes("orders")));
-    let group =
-        OffsetFetchRequestGroup::default().with_group_id(group_id("billing")).with_topics(Some(vec![orders]));
+    let orders_topic = OffsetFetchRequestTopics::default().with_name(TopicName(str_bytes("orders")));
+    let group = OffsetFetchRequestGroup::default()
+        .with_group_id(group_id("billing"))
+        .with_topics(Some(vec![orders_topic]));
     let response =
         offset_fetch(&fixture.session, 8, OffsetFetchRequest::default().with_groups(vec![group])).await;
     assert_eq!(response.groups[0].error_code, ResponseError::NotCoordinator.code(), "positions are unknown");
@@ -304,8 +315,8 @@ async fn rejects_unauthorized_join() {
     assert_eq!(fixture.join("", "").await.error_code, ResponseError::InvalidGroupId.code());
     let request =
         HeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("nobody"));
-    let unknown_code = ResponseError::UnknownMemberId.code();
-    assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown_code);
+    let unknown_member_code = ResponseError::UnknownMemberId.code();
+    assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown_member_code);
     let describe_request =
         DescribeGroupsRequest::default().with_groups(vec![group_id("billing"), group_id("mails")]);
     let groups = describe_groups(&fixture.session, 5, describe_request).await.groups;
@@ -324,14 +335,14 @@ async fn consumer_protocol_member_receives_assignment() {
             .with_topic_partitions(Some(Vec::new()))
     };
     let join_response = consumer_group_heartbeat(&fixture.session, 1, join_request()).await;
-    let assigned = join_response.assignment.unwrap().topic_partitions;
-    assert_eq!((join_response.error_code, &assigned[0].partitions[..]), (0, &[0, 1][..]));
+    let assigned_partitions = join_response.assignment.unwrap().topic_partitions;
+    assert_eq!((join_response.error_code, &assigned_partitions[0].partitions[..]), (0, &[0, 1][..]));
     let heartbeat_request = ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id("billing"))
         .with_member_id(str_bytes("m"))
         .with_member_epoch(join_response.member_epoch);
     let owned_partitions =
-        TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
+        TopicPartitions::default().with_topic_id(assigned_partitions[0].topic_id).with_partitions(vec![0, 1]);
     let ack_request = heartbeat_request.clone().with_topic_partitions(Some(vec![owned_partitions]));
     let response = consumer_group_heartbeat(&fixture.session, 1, ack_request).await;
     assert_eq!(
@@ -358,7 +369,7 @@ async fn pattern_assigns_only_readable_topics() {
         assert_eq!(response.error_code, 0, "{response:?}");
         let assigned = response.assignment.iter().flat_map(|assigned| &assigned.topic_partitions);
         let assigned =
-            assigned.map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
+            assigned.map(|assigned| topic_by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
         (base_request.clone().with_member_epoch(response.member_epoch), assigned.collect::<Vec<_>>())
     };
     let invalid_regex_request = join_request.clone().with_subscribed_topic_regex(Some(str_bytes("o(")));
@@ -369,11 +380,11 @@ async fn pattern_assigns_only_readable_topics() {
     let (heartbeat_request, topics) =
         send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
     assert_eq!(topics, ["orders"]);
-    let access_check_count =
+    let count_access_checks =
         || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
-    let checks_before = access_check_count();
+    let access_checks_before = count_access_checks();
     send_heartbeat(heartbeat_request.clone()).await;
-    assert_eq!(access_check_count(), checks_before, "nothing has changed");
+    assert_eq!(count_access_checks(), access_checks_before, "nothing has changed");
     let describe_request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("billing")]);
     let description = consumer_group_describe(&fixture.session, 1, describe_request).await;
     assert_eq!(description.groups[0].members[0].subscribed_topic_regex.as_deref(), Some("o.*"));
@@ -401,8 +412,9 @@ async fn pattern_matches_internal_topic_and_its_commit_is_ignored() {
         .with_subscribed_topic_regex(Some(str_bytes("orders|__.*")));
     let response = consumer_group_heartbeat(&fixture.session, 1, join_request).await;
     let topics = response.assignment.unwrap().topic_partitions;
-    let topics =
-        topics.iter().map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
+    let topics = topics
+        .iter()
+        .map(|assigned| topic_by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
     assert_eq!(topics.collect::<Vec<_>>(), ["__consumer_offsets", "orders"]);
     let topic = OffsetCommitRequestTopic::default()
         .with_name(TopicName(str_bytes("__consumer_offsets")))
@@ -428,7 +440,7 @@ async fn rejects_txn_commit_for_group_active_in_other_region() {
     for (active_region, error) in
         [(local_region, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())]
     {
-        fixture.backend.on(move |_: v1::GetGroupRequest| {
+        fixture.backend.on_rpc(move |_: v1::GetGroupRequest| {
             let group = v1::Group { active_region: active_region.clone(), ..v1::Group::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })
         });
@@ -482,7 +494,7 @@ async fn txn_commit_stores_leader_epoch() {
             panic!("expected an Add request")
         };
         let position = &add.positions[0].lanes[0];
-        assert_eq!(notes::decode(position.next, &position.note).epoch, 1);
+        assert_eq!(notes::decode_committed_offset(position.next, &position.note).epoch, 1);
         Ok(v1::TransactionResponse::default())
     });
     let partition = TxnOffsetCommitRequestPartition::default().with_committed_leader_epoch(1);
@@ -500,7 +512,7 @@ async fn txn_commit_stores_leader_epoch() {
 #[tokio::test]
 async fn lists_escaped_group_under_its_kafka_id() {
     let fixture = Fixture::new();
-    fixture.backend.on(|request: v1::ListGroupsRequest| {
+    fixture.backend.on_rpc(|request: v1::ListGroupsRequest| {
         let group = v1::GroupSummary { group: "_kafka.my_20group".into(), ..v1::GroupSummary::default() };
         let is_match = request.group.is_empty() || request.group == group.group;
         let groups = if is_match { vec![group] } else { Vec::new() };

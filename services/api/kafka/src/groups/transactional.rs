@@ -59,7 +59,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
                 let positions =
                     streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
                 producer
-                    .send(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions }))
+                    .send_operation(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions }))
                     .await
                     .map(drop)
             };
@@ -94,7 +94,7 @@ async fn check_group_is_local<C: Caller>(
     }
     let native_group =
         native_groups::get_group_or_queue(caller, positions.stream_name.as_str(), &name.name).await;
-    let Some(native_group) = native_group.map_err(|error| error_codes::group_error(&error))? else {
+    let Some(native_group) = native_group.map_err(|error| error_codes::to_kafka_group_error(&error))? else {
         return Ok(());
     };
     let is_remote = !native_group.active_region.is_empty()

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Settings;
-use super::error::ErrorLog;
+use super::error::RepeatedErrorLimiter;
 use crate::backend::{Backend, Caller as _, Credentials, Peer};
 use crate::coordinator::GroupRegistry;
 use crate::gap_notices::GapNotices;
@@ -22,9 +22,9 @@ pub(super) struct Listener<B: Backend> {
     pub settings: Settings,
     pub groups: Arc<GroupRegistry<B::Caller>>,
     pub gap_notices: GapNotices,
-    /// One permit per byte of request memory that is still available.
+    /// The memory budget for requests: a semaphore with one permit for each byte that is still available.
     pub request_budget: Arc<Semaphore>,
-    pub error_log: ErrorLog,
+    pub error_log: RepeatedErrorLimiter,
 }
 
 impl<B: Backend> Listener<B> {
@@ -36,7 +36,7 @@ impl<B: Backend> Listener<B> {
             groups: Arc::default(),
             gap_notices: GapNotices::default(),
             request_budget,
-            error_log: ErrorLog::default(),
+            error_log: RepeatedErrorLimiter::default(),
         }
     }
 }
@@ -86,17 +86,17 @@ impl<B: Backend> ConnectionAuth<B> {
     fn set_caller(&self, caller: B::Caller) {
         let mut session = self.session.lock();
         *session = Some(match session.take() {
-            Some(previous_session) => previous_session.reauthenticated(caller),
+            Some(previous_session) => previous_session.after_reauthentication(caller),
             None => self.new_session(caller),
         });
     }
 
-    /// Returns the session for a request. A client that has sent no key is authenticated now, if its certificate
+    /// Returns the session for a request. A client that has sent no API key is authenticated now, if its certificate
     /// suffices or no credentials are required.
     ///
     /// # Errors
-    /// A key is required, or the credentials are no longer valid. The client then reconnects, and gets the reason when
-    /// it authenticates.
+    /// Fails if an API key is required, or if the credentials are no longer valid. The client then reconnects, and
+    /// learns the reason for the failure when it authenticates.
     pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
         let mut session = self.session.lock();
         if let Some(existing_caller) = &*session {

@@ -28,8 +28,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long in-flight requests may continue after their connection ends. Some clients produce and disconnect
 /// immediately.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before replying to a client that uses another protocol. HTTP/2 clients show the error only for calls that they
-/// have already sent.
+/// Delay before sending an error to a client that does not speak the Kafka protocol. The delay lets an HTTP/2 client
+/// send its call first, because such a client shows the error only for calls already sent.
 const WRONG_PROTOCOL_DELAY: Duration = Duration::from_millis(100);
 /// Delay before reporting failed authentication, which limits the rate of attempts.
 const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(100);
@@ -143,7 +143,7 @@ async fn run_frame_action<C: Caller>(
         FrameAction::Dispatch { session, request, permit } => {
             let response = answer(&session, request).await?;
             drop(permit);
-            Ok(response.map(|bytes| Response { bytes, _permits: session.into_guards() }))
+            Ok(response.map(|bytes| Response { bytes, _permits: session.into_memory_guards() }))
         }
     }
 }

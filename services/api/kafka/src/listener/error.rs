@@ -40,10 +40,11 @@ pub(super) enum ConnectionError {
     /// The frame is too short to be a request.
     #[error("the client sent data that is not a Kafka request")]
     MalformedRequest,
-    /// The API key or version is not listed in `versions`.
+    /// The request's API key or version is not among the supported ones, which the `versions` module lists.
     #[error("Kafka API {key} version {version} is not supported; the client skipped or ignored ApiVersions")]
     UnsupportedApi { key: i16, version: i16 },
-    /// The client is not authenticated, and the response has no field to report that.
+    /// The client is not authenticated, and the response to its request has no error field in which to report the
+    /// failure.
     #[error("the client was rejected: {0}")]
     Unauthenticated(#[from] ApiError),
     /// No response could be produced for the request.
@@ -53,9 +54,9 @@ pub(super) enum ConnectionError {
 
 /// Logs connection errors. A repeated error is logged as a warning only once a minute.
 #[derive(Debug, Default)]
-pub(super) struct ErrorLog(Mutex<Option<(String, Instant)>>);
+pub(super) struct RepeatedErrorLimiter(Mutex<Option<(String, Instant)>>);
 
-impl ErrorLog {
+impl RepeatedErrorLimiter {
     pub fn record(&self, peer_address: SocketAddr, error: &ConnectionError) {
         let reason = error.to_string();
         if matches!(error, ConnectionError::Io(_) | ConnectionError::IdleTimeout(_))
@@ -85,7 +86,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn warns_of_same_error_once_a_minute() {
-        let log = ErrorLog::default();
+        let log = RepeatedErrorLimiter::default();
         assert!(log.should_warn("a") && !log.should_warn("a"));
         tokio::time::advance(LOG_REPEAT_INTERVAL).await;
         assert!(log.should_warn("a") && log.should_warn("b"));

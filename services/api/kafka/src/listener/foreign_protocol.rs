@@ -39,7 +39,8 @@ impl ForeignProtocol {
                 )
                 .into_bytes()
             }
-            // RFC 9113: an empty SETTINGS frame, and GOAWAY with PROTOCOL_ERROR and a text.
+            // Respond with two HTTP/2 frames (RFC 9113): an empty SETTINGS, then a GOAWAY that carries PROTOCOL_ERROR
+            // and the error text.
             Self::Http2 => {
                 let content_length = u32::try_from(8 + error_text.len()).unwrap_or(8).to_be_bytes();
                 let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];

@@ -17,18 +17,18 @@ use crate::backend::{Backend, Caller as _, QuotaDirection};
 /// Kafka's default request size limit.
 const MAX_PRODUCE_BYTES: usize = 100 * 1024 * 1024;
 /// Size limit of requests other than Produce. It is lower because lists of names expand when decoded.
-const MAX_OTHER_REQUEST_BYTES: usize = 4 * 1024 * 1024;
+const MAX_NON_PRODUCE_BYTES: usize = 4 * 1024 * 1024;
 /// Request size limit before the client has authenticated.
 const MAX_UNAUTHENTICATED_BYTES: usize = 64 * 1024;
 /// A new connection that sends nothing for this long is closed, to free its slot.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Base time for a started request to arrive in full.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Added to `READ_TIMEOUT` for each MiB of the request.
+/// Time allowed for the rest of a request to arrive once it has started, before `READ_TIMEOUT_PER_MIB` is added.
+const BASE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Added to `BASE_READ_TIMEOUT` for each MiB of the request.
 const READ_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 /// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
 /// reset and lose the last response.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSE_LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum buffer space reserved for each socket read, enough for most requests.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of the length prefix of each request.
@@ -36,8 +36,8 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 /// Size of the Kafka API key, the first field of a request.
 const API_KEY_BYTES: usize = 2;
 
-/// Returns the quota that a request waits for before it is read, if any. ShareFetch is throttled later, because it also
-/// carries acknowledgements.
+/// Returns the quota, if any, that can delay reading a request of this type from the connection. ShareFetch has none
+/// here and is throttled after it is read, because it also carries acknowledgements.
 fn quota_direction(api_key: i16) -> Option<QuotaDirection> {
     match ApiKey::try_from(api_key) {
         Ok(ApiKey::Produce) => Some(QuotaDirection::Produce),
@@ -86,29 +86,29 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
             }
             self.has_received_data = true;
         }
-        self.fill_with_timeout(LENGTH_PREFIX_BYTES, READ_TIMEOUT).await?;
+        self.fill_with_timeout(LENGTH_PREFIX_BYTES, BASE_READ_TIMEOUT).await?;
         let length_prefix = [self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]];
         if let Some(foreign) = ForeignProtocol::detect(length_prefix) {
             return Err(ConnectionError::WrongProtocol(foreign));
         }
-        let bytes = u32::from_be_bytes(length_prefix) as usize;
+        let request_len = u32::from_be_bytes(length_prefix) as usize;
         let mut traffic_direction = None;
-        if bytes >= API_KEY_BYTES {
-            self.fill_with_timeout(LENGTH_PREFIX_BYTES + API_KEY_BYTES, READ_TIMEOUT).await?;
+        if request_len >= API_KEY_BYTES {
+            self.fill_with_timeout(LENGTH_PREFIX_BYTES + API_KEY_BYTES, BASE_READ_TIMEOUT).await?;
             traffic_direction = quota_direction(i16::from_be_bytes([
                 self.buffer[LENGTH_PREFIX_BYTES],
                 self.buffer[LENGTH_PREFIX_BYTES + 1],
             ]));
         }
-        if bytes > MAX_UNAUTHENTICATED_BYTES {
+        if request_len > MAX_UNAUTHENTICATED_BYTES {
             let api_limit_bytes = if traffic_direction == Some(QuotaDirection::Produce) {
                 MAX_PRODUCE_BYTES
             } else {
-                MAX_OTHER_REQUEST_BYTES
+                MAX_NON_PRODUCE_BYTES
             };
             let limit_bytes = api_limit_bytes.min(listener.settings.max_request_bytes);
-            if bytes > limit_bytes {
-                return Err(ConnectionError::TooLarge { bytes, limit: limit_bytes });
+            if request_len > limit_bytes {
+                return Err(ConnectionError::TooLarge { bytes: request_len, limit: limit_bytes });
             }
             self.auth.session(None)?;
         }
@@ -116,21 +116,23 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         if let Some(traffic_direction) = traffic_direction
             && let Some(caller) = self.auth.caller()
         {
-            // A disconnect is not noticed while reading is paused, so apply the idle timeout.
+            // Limit the wait for quota to the idle timeout, because a disconnect is not noticed while reading is
+            // paused.
             let idle_timeout = listener.settings.idle_timeout;
             timeout(idle_timeout, caller.wait_for_quota(traffic_direction))
                 .await
                 .map_err(|_| ConnectionError::IdleTimeout(idle_timeout))?;
         }
-        // `bytes` is within the limits checked above, and the semaphore is never closed.
-        let memory_permit = listener.request_budget.clone().acquire_many_owned(bytes as u32).await.ok();
+        // The `bytes` requested are within the limits checked above. Acquiring fails only on a closed semaphore, and
+        // this semaphore is never closed.
+        let memory_permit = listener.request_budget.clone().acquire_many_owned(request_len as u32).await.ok();
         self.fill_with_timeout(
-            LENGTH_PREFIX_BYTES + bytes,
-            READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (bytes >> 20) as u32,
+            LENGTH_PREFIX_BYTES + request_len,
+            BASE_READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (request_len >> 20) as u32,
         )
         .await?;
         self.buffer.advance(LENGTH_PREFIX_BYTES);
-        Ok(Some(Frame { bytes: self.buffer.split_to(bytes).freeze(), memory_permit }))
+        Ok(Some(Frame { bytes: self.buffer.split_to(request_len).freeze(), memory_permit }))
     }
 
     /// Reads until `bytes` are buffered. Returns `false` if the client closes the connection first.
@@ -153,7 +155,7 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         }
     }
 
-    /// Discards input until the client closes its side or `LINGER_TIMEOUT` elapses.
+    /// Discards input until the client closes its side or `CLOSE_LINGER_TIMEOUT` elapses.
     pub async fn linger(&mut self) {
         let discard_input = async {
             self.buffer.reserve(READ_BUFFER_BYTES);
@@ -161,6 +163,6 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
                 self.buffer.clear();
             }
         };
-        let _ = timeout(LINGER_TIMEOUT, discard_input).await;
+        let _ = timeout(CLOSE_LINGER_TIMEOUT, discard_input).await;
     }
 }

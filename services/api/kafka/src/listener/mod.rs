@@ -28,8 +28,8 @@ use crate::backend::{Backend, Peer};
 /// Configuration of the Kafka listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Maximum total size of unanswered requests across all connections, and so also of a single request. At least 1
-    /// MiB. Further requests are not read until memory is free.
+    /// Maximum total size of unanswered requests across all connections. At this limit, no further request is read
+    /// until memory is freed. This is also the maximum size of one request. At least 1 MiB.
     pub max_request_bytes: usize,
     /// A connection that sends no request for this long is closed.
     pub idle_timeout: Duration,
@@ -39,8 +39,9 @@ pub struct Settings {
 
 /// Serves connections until `shutdown` is cancelled, then waits for in-flight requests.
 ///
-/// Each incoming item is a future, such as a TLS handshake, and these run concurrently. One that yields `None` is
-/// skipped. A transport is dropped when its connection ends.
+/// Each item of `incoming` is a future that sets up one connection, for example with a TLS handshake, and yields its
+/// byte stream and peer. These futures run concurrently, and one that yields `None` is skipped. Each byte stream is
+/// dropped when its connection ends.
 pub async fn serve<B, S, G>(
     incoming: impl Stream<Item = G> + Send,
     backend: B,

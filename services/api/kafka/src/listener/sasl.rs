@@ -1,5 +1,5 @@
-//! Extracts a client's API key, or a proof of it, from SASL tokens. The key is the PLAIN or SCRAM password, or the
-//! OAUTHBEARER token. This module neither verifies nor stores it.
+//! Extracts a client's API key, or a SCRAM proof that the client has the key, from SASL tokens. The key is the PLAIN or
+//! SCRAM password, or the OAUTHBEARER token. This module neither verifies nor stores the key.
 
 use meridian_access::{Salt, ScramHash, ScramProof};
 
@@ -31,14 +31,14 @@ pub(super) enum TokenOutcome {
 #[derive(Debug, Default)]
 pub(super) struct SaslHandshake {
     expected_token: Option<ExpectedToken>,
-    /// After a version 0 handshake, tokens are sent without a request header.
-    is_token_bare: bool,
+    /// Whether SASL tokens arrive without a Kafka request header, as they do after a version 0 handshake.
+    tokens_omit_header: bool,
 }
 
 impl SaslHandshake {
     /// Starts an exchange. Returns `false` if the mechanism is not supported.
     pub fn select_mechanism(&mut self, mechanism: &str, version: i16) -> bool {
-        self.is_token_bare = version == 0;
+        self.tokens_omit_header = version == 0;
         self.expected_token = match mechanism {
             "PLAIN" => Some(ExpectedToken::Password),
             "SCRAM-SHA-256" => Some(ExpectedToken::ScramUser(ScramHash::Sha256)),
@@ -51,13 +51,13 @@ impl SaslHandshake {
 
     /// Whether the next frame is a raw token instead of a request.
     pub fn awaits_bare_token(&self) -> bool {
-        self.expected_token.is_some() && self.is_token_bare
+        self.expected_token.is_some() && self.tokens_omit_header
     }
 
-    /// Processes a token. The exchange ends unless the result is a challenge.
+    /// Processes a SASL token from the client. The exchange ends unless the result is a challenge.
     ///
     /// # Errors
-    /// A message for the client if the token is unexpected or malformed.
+    /// Returns error text to send to the client if the token is unexpected or malformed.
     pub fn handle_token(&mut self, token: &[u8]) -> Result<TokenOutcome, &'static str> {
         let expected_token =
             self.expected_token.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
@@ -68,7 +68,7 @@ impl SaslHandshake {
             ExpectedToken::ScramUser(hash) => {
                 let nonce = format!("{:032x}", rand::random::<u128>());
                 let challenge = ScramChallenge::new(hash, token, &nonce, Salt::for_principal)?;
-                let server_first = challenge.server_first().to_owned();
+                let server_first = challenge.server_first_message().to_owned();
                 self.expected_token = Some(ExpectedToken::ScramProof(challenge));
                 Ok(TokenOutcome::Challenge(server_first))
             }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_uses_password_as_key_for_any_user() {
+    fn sasl_plain_uses_password_as_api_key_for_any_user() {
         for token in ["\0app\0mk_1", "admin\0app\0mk_1", "\0\0mk_1"] {
             assert_eq!(extract_key("PLAIN", token), Ok("mk_1".to_owned()), "{token:?}");
         }

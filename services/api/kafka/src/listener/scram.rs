@@ -15,10 +15,10 @@ pub(super) struct ScramChallenge {
     principal: PrincipalName,
     gs2_header: String,
     /// The client's first message, without its GS2 header.
-    client_first: String,
+    client_first_message: String,
     /// The client nonce followed by the server nonce.
     nonce: String,
-    server_first: String,
+    server_first_message: String,
 }
 
 impl ScramChallenge {
@@ -26,43 +26,52 @@ impl ScramChallenge {
     /// comma.
     ///
     /// # Errors
-    /// A message for the client if its message is malformed or unsupported.
+    /// Returns error text to send to the client if `message` is malformed or unsupported.
     pub fn new(
         hash: ScramHash,
         message: &str,
         nonce: &str,
         salt_of: impl Fn(&PrincipalName) -> Salt,
     ) -> Result<Self, &'static str> {
-        const MALFORMED_MESSAGE: &str = "invalid first SCRAM message: expected n,,n=USER,r=NONCE";
-        let (binding, after_binding) = message.split_once(',').ok_or(MALFORMED_MESSAGE)?;
-        let (authzid, client_first) = after_binding.split_once(',').ok_or(MALFORMED_MESSAGE)?;
+        const MALFORMED_ERROR_TEXT: &str = "invalid first SCRAM message: expected n,,n=USER,r=NONCE";
+        let (binding, after_binding) = message.split_once(',').ok_or(MALFORMED_ERROR_TEXT)?;
+        let (authzid, client_first) = after_binding.split_once(',').ok_or(MALFORMED_ERROR_TEXT)?;
         match binding {
             "n" | "y" => {}
             _ if binding.starts_with("p=") => {
                 return Err("SCRAM channel binding is not supported; disable it in the client");
             }
-            _ => return Err(MALFORMED_MESSAGE),
+            _ => return Err(MALFORMED_ERROR_TEXT),
         }
         // Read only the user and nonce attributes, and ignore any extensions after them.
         let mut attributes = client_first.split(',');
         let mut next_attribute =
             |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
-        let (user, client_nonce) =
-            (next_attribute("n=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
+        let (user, client_nonce) = (
+            next_attribute("n=").ok_or(MALFORMED_ERROR_TEXT)?,
+            next_attribute("r=").ok_or(MALFORMED_ERROR_TEXT)?,
+        );
         if !authzid.is_empty() && authzid.strip_prefix("a=") != Some(user) {
             return Err("acting as another user is not supported; omit the authorization id");
         }
         let principal = parse_principal(user)?;
         let nonce = format!("{client_nonce}{nonce}");
-        let server_first =
+        let server_first_message =
             format!("r={nonce},s={},i={SCRAM_ITERATIONS}", BASE64.encode(salt_of(&principal).0));
         let gs2_header = format!("{binding},{authzid},");
-        Ok(Self { hash, principal, gs2_header, client_first: client_first.to_owned(), nonce, server_first })
+        Ok(Self {
+            hash,
+            principal,
+            gs2_header,
+            client_first_message: client_first.to_owned(),
+            nonce,
+            server_first_message,
+        })
     }
 
     /// Returns the server's first message.
-    pub fn server_first(&self) -> &str {
-        &self.server_first
+    pub fn server_first_message(&self) -> &str {
+        &self.server_first_message
     }
 
     /// Extracts the proof from the client's final message, `c=HEADER,r=NONCE,p=PROOF`.
@@ -70,14 +79,16 @@ impl ScramChallenge {
     /// # Errors
     /// A message for the client if its message is malformed or does not match this exchange.
     pub fn parse_proof(self, message: &str) -> Result<ScramProof, &'static str> {
-        const MALFORMED_MESSAGE: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
-        let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED_MESSAGE)?;
+        const MALFORMED_ERROR_TEXT: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
+        let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED_ERROR_TEXT)?;
         let mut attributes = without_proof.split(',');
         let mut next_attribute = |name| attributes.next()?.strip_prefix(name);
-        let (header, nonce) =
-            (next_attribute("c=").ok_or(MALFORMED_MESSAGE)?, next_attribute("r=").ok_or(MALFORMED_MESSAGE)?);
-        // Some clients always send the default header here, and librdkafka before 2.6.1 prepends its own nonce a
-        // second time.
+        let (header, nonce) = (
+            next_attribute("c=").ok_or(MALFORMED_ERROR_TEXT)?,
+            next_attribute("r=").ok_or(MALFORMED_ERROR_TEXT)?,
+        );
+        // Tolerate two client quirks: some clients send the default GS2 header instead of the header of their first
+        // message, and librdkafka before 2.6.1 repeats its own nonce at the start of the combined nonce.
         let header_matches = [self.gs2_header.as_str(), DEFAULT_GS2_HEADER]
             .iter()
             .any(|candidate| BASE64.encode(candidate) == header);
@@ -86,14 +97,15 @@ impl ScramChallenge {
                 "invalid final SCRAM message: its header or nonce differs from the one used earlier in this login",
             );
         }
-        let client_proof = BASE64.decode(proof).map_err(|_| MALFORMED_MESSAGE)?;
-        let auth_message = format!("{},{},{without_proof}", self.client_first, self.server_first);
-        Ok(ScramProof { principal: self.principal, hash: self.hash, auth_message, client_proof })
+        let client_proof = BASE64.decode(proof).map_err(|_| MALFORMED_ERROR_TEXT)?;
+        let auth_message =
+            format!("{},{},{without_proof}", self.client_first_message, self.server_first_message);
+        Ok(ScramProof { principal: self.principal, hash_function: self.hash, auth_message, client_proof })
     }
 }
 
 /// Builds the server's final message, which follows a valid proof.
-pub(super) fn server_final(signature: &Signature) -> String {
+pub(super) fn server_final_message(signature: &Signature) -> String {
     format!("v={}", BASE64.encode(&signature.0))
 }
 
@@ -109,7 +121,7 @@ fn parse_principal(user: &str) -> Result<PrincipalName, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_access::Verifiers;
+    use meridian_access::ScramVerifiers;
 
     use super::*;
 
@@ -129,15 +141,15 @@ mod tests {
         );
         let challenge = challenge.unwrap();
         assert_eq!(
-            challenge.server_first(),
+            challenge.server_first_message(),
             format!("r={client_nonce}{server_nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096")
         );
         let client_final =
             format!("c=biws,r={client_nonce}{server_nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
-        let signature = Verifiers::new("pencil", salt)
+        let signature = ScramVerifiers::new("pencil", salt)
             .verify_proof(&challenge.parse_proof(&client_final).unwrap())
             .unwrap();
-        assert_eq!(server_final(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
+        assert_eq!(server_final_message(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
     #[test]
@@ -165,17 +177,17 @@ mod tests {
         ] {
             assert!(start_exchange(message).unwrap_err().contains(expected), "{message:?}");
         }
-        let proof_error =
+        let find_proof_error =
             |client_final| start_exchange("n,,n=billing,r=x").unwrap().parse_proof(client_final).err();
         for client_final in
             ["c=biws,r=xours,p=AAAA", "c=biws,r=xxours,p=AAAA", "c=biws,r=xours,more=1,p=AAAA"]
         {
-            assert_eq!(proof_error(client_final), None, "{client_final}");
+            assert_eq!(find_proof_error(client_final), None, "{client_final}");
         }
         for client_final in
             ["", "c=biws,r=xours", "c=biws,r=xours,p=?", "c=biws,r=x,p=AAAA", "c=eSws,r=xours,p=AAAA"]
         {
-            assert!(proof_error(client_final).is_some(), "{client_final}");
+            assert!(find_proof_error(client_final).is_some(), "{client_final}");
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::dispatch::Request;
 use crate::session::Session;
 use crate::versions;
 
-/// The action to take for a frame.
+/// The action to take for a Kafka request frame.
 pub(super) enum FrameAction<C: Caller> {
     /// Send this response.
     Respond(BytesMut),
@@ -41,8 +41,8 @@ pub(super) enum FrameAction<C: Caller> {
 impl<C: Caller> FrameAction<C> {
     /// Whether later requests may start before this one is answered.
     ///
-    /// Clients pipeline Produce requests, and a Fetch waits for events. Any other request may be a prerequisite of the
-    /// next one, as with consecutive commits.
+    /// Produce allows this because clients pipeline such requests, and Fetch because it may wait a long time for
+    /// events. Any other request may be a prerequisite of the next one, as with consecutive commits.
     pub fn allows_pipelining(&self) -> bool {
         match self {
             Self::Respond(_) | Self::Reject(_) => true,
@@ -75,7 +75,8 @@ pub(super) fn step<B: Backend>(
         if key != ApiKey::ApiVersions as i16 {
             return Err(ConnectionError::UnsupportedApi { key, version });
         }
-        // Every client can read version 0 of this response, and retries with a version listed in it (KIP-511).
+        // Reply with version 0 of ApiVersions, which every client can read. The client then retries with one of the
+        // versions that the reply lists (KIP-511).
         let request = Request { key: ApiKey::ApiVersions, version: 0, correlation_id, body: bytes };
         let rejection = versions::api_versions().with_error_code(ResponseError::UnsupportedVersion.code());
         return Ok(FrameAction::Respond(request.encode_response(&rejection)?));
@@ -124,7 +125,7 @@ fn authenticate<B: Backend>(
         TokenOutcome::ApiKey(key) => auth.authenticate_key(key).map(|()| String::new()),
         TokenOutcome::Challenge(challenge) => Ok(challenge),
         TokenOutcome::ScramProof(proof) => {
-            auth.authenticate_scram(&proof).map(|signature| scram::server_final(&signature))
+            auth.authenticate_scram(&proof).map(|signature| scram::server_final_message(&signature))
         }
     }
 }

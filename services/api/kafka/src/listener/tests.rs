@@ -59,7 +59,7 @@ impl TestClient {
         self.io.write_all(bytes).await.unwrap();
     }
 
-    /// Returns `None` if the connection was closed.
+    /// Reads the next length-prefixed Kafka frame. Returns `None` if the connection was closed.
     async fn receive_frame(&mut self) -> Option<Bytes> {
         let frame_length = self.io.read_u32().await.ok()? as usize;
         let mut bytes = vec![0; frame_length];
@@ -146,7 +146,7 @@ async fn accepts_key_as_password_or_bearer_token() {
 const SCRAM_CLIENT_FIRST: &str = "n,,n=billing,r=theirs";
 
 /// Builds the SCRAM client-final message.
-fn scram_final(hash: ScramHash, challenge: &[u8], password: &str) -> String {
+fn scram_client_final_message(hash: ScramHash, challenge: &[u8], password: &str) -> String {
     let challenge = std::str::from_utf8(challenge).unwrap();
     let [nonce, salt, "i=4096"] = challenge.split(',').collect::<Vec<_>>()[..] else { panic!("{challenge}") };
     let salt = Salt(BASE64.decode(&salt[2..]).unwrap().try_into().unwrap());
@@ -162,7 +162,8 @@ async fn authenticates_with_scram() {
     for (mechanism, hash) in [("SCRAM-SHA-256", ScramHash::Sha256), ("SCRAM-SHA-512", ScramHash::Sha512)] {
         assert_eq!(client.handshake(mechanism, 1).await.error_code, 0);
         let challenge = client.authenticate(SCRAM_CLIENT_FIRST.as_bytes()).await.auth_bytes;
-        let final_message = client.authenticate(scram_final(hash, &challenge, "mk_1").as_bytes()).await;
+        let final_message =
+            client.authenticate(scram_client_final_message(hash, &challenge, "mk_1").as_bytes()).await;
         assert!(
             final_message.error_code == 0 && final_message.auth_bytes.starts_with(b"v="),
             "{final_message:?}"
@@ -173,7 +174,9 @@ async fn authenticates_with_scram() {
     legacy_client.handshake("SCRAM-SHA-256", 0).await;
     legacy_client.send_frame(SCRAM_CLIENT_FIRST.as_bytes()).await;
     let challenge = legacy_client.receive_frame().await.unwrap();
-    legacy_client.send_frame(scram_final(ScramHash::Sha256, &challenge, "mk_1").as_bytes()).await;
+    legacy_client
+        .send_frame(scram_client_final_message(ScramHash::Sha256, &challenge, "mk_1").as_bytes())
+        .await;
     assert!(legacy_client.receive_frame().await.unwrap().starts_with(b"v="));
     assert!(legacy_client.is_authenticated().await);
 }
@@ -191,8 +194,11 @@ async fn rejects_bad_scram_proof_after_delay() {
     assert!(!unfinished_client.is_authenticated().await);
     for (password, is_replayed) in [("mk_2", false), ("mk_1", true)] {
         let (mut client, challenge) = start_scram().await;
-        let final_message =
-            scram_final(ScramHash::Sha256, if is_replayed { &old_challenge } else { &challenge }, password);
+        let final_message = scram_client_final_message(
+            ScramHash::Sha256,
+            if is_replayed { &old_challenge } else { &challenge },
+            password,
+        );
         let started_at = tokio::time::Instant::now();
         let rejection = client.authenticate(final_message.as_bytes()).await;
         assert!(rejection.error_code == 58 && rejection.auth_bytes.is_empty(), "{rejection:?}");

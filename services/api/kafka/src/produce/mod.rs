@@ -1,7 +1,8 @@
 //! Handles Produce and InitProducerId.
 //!
-//! The backend stores a partition's batches in the order of submission, and clients pipeline requests. So a request
-//! submits all of its batches on its first poll, without awaiting anything first.
+//! Clients pipeline requests, and the backend stores a partition's batches in the order of submission. To preserve the
+//! client's order, each request's future therefore submits all of its batches on its first poll, before awaiting
+//! anything.
 
 mod producer_id;
 mod records;
@@ -35,10 +36,12 @@ use crate::topic::names::{self, Topic};
 
 pub(crate) use producer_id::init_producer_id;
 
-/// Lower bound on the publish timeout. Kafka ignores the timeout with `acks=1`, so some clients send none.
+/// Lower bound on the timeout of a Produce request. Kafka ignores that timeout with `acks=1`, so some clients do not
+/// set it.
 const MIN_PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The `acks` value that requires the stream's `min_regions`, just as it requires `min.insync.replicas` in Kafka.
+/// The value of `acks=all`. Such a batch must be stored in the stream's `min_regions` regions, which corresponds to
+/// `min.insync.replicas` in Kafka.
 const ACKS_ALL: i16 = -1;
 
 /// The reason why batches were not stored, or may not have been.
@@ -99,8 +102,8 @@ async fn handle_produce<C: Caller>(caller: &C, request: ProduceRequest) -> Optio
         }
         topics.push((data.name, partitions));
     }
-    // Poll every write once here, because `join_all` may yield early. `unconstrained` stops tokio's task budget from
-    // deferring writes late in a long list.
+    // Start every write now, in order, by polling it once, because `join_all` may yield before it has polled them all.
+    // `unconstrained` stops tokio's cooperative task budget from deferring the last writes of a long list.
     for write_outcome in &mut partition_writes {
         let _ = futures::poll!(unconstrained(write_outcome));
     }
@@ -122,7 +125,8 @@ fn writable_topic<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic,
         return Err(ProduceError::new(ResponseError::InvalidRequiredAcks, message));
     }
     let topic = names::resolve(name, |stream| caller.cached_stream(stream)).ok_or_else(|| {
-        // Do not query the catalog: later requests would overtake this one. The client retries.
+        // Do not wait for a catalog query, because later requests would overtake this request in the meantime. The
+        // client retries after this error.
         ProduceError::new(
             ResponseError::UnknownTopicOrPartition,
             format!("topic {name} is unknown to this node"),
@@ -158,12 +162,13 @@ fn prepare_batches<C: Caller>(
         ProduceError::new(ResponseError::UnknownTopicOrPartition, message)
     })?;
     let mut batches = records::split_batches(records.unwrap_or_default())?;
-    // Skip the topic rules, which may decompress batches, if the client may not publish. The backend rejects those
-    // batches later.
+    // Apply the topic rules only if the client may publish, because applying them may decompress batches. The backend
+    // later rejects the batches of a client without permission.
     let stream = topic.stream();
     if stream.topic_rules != TopicRules::default() && caller.can_publish(lane.stream) {
-        let apply_topic_rules =
-            |batch| rules::apply(stream.name.as_str(), stream.topic_rules, batch, SystemClock.now());
+        let apply_topic_rules = |batch| {
+            rules::apply_topic_rules(stream.name.as_str(), stream.topic_rules, batch, SystemClock.now())
+        };
         batches = batches.into_iter().map(apply_topic_rules).collect::<Result<_, _>>()?;
     }
     let to_publish_request = |batch| PublishRequest {
@@ -196,15 +201,16 @@ async fn publish<C: Caller>(
         Ok(publish_result) => return Ok(publish_result),
         Err(error) => error,
     };
-    let mut produce_error = ProduceError::new(kafka_error(&error, &bytes), error.message);
+    let mut produce_error = ProduceError::new(to_kafka_error(&error, &bytes), error.message);
     if error.reason == Reason::ProducerExpired {
-        // The Java client continues with a new epoch only if it knows the partition's start offset.
+        // Report the partition's start offset, because the Java client needs that offset to continue under a new
+        // producer epoch.
         produce_error.log_start_offset = log_start_offset(caller, &stream, lane).await;
     }
     Err(produce_error)
 }
 
-fn kafka_error(error: &ApiError, batch: &[u8]) -> ResponseError {
+fn to_kafka_error(error: &ApiError, batch: &[u8]) -> ResponseError {
     let is_corrupt = || BatchView::new(batch).is_ok_and(|batch| batch.crc() != batch.computed_crc());
     match error.reason {
         // The batch may have been corrupted in transit, so the client can retry.
@@ -226,7 +232,7 @@ fn partition_response(
     (partition, result): (i32, Result<PublishResult, ProduceError>),
 ) -> PartitionProduceResponse {
     let response = PartitionProduceResponse::default().with_index(partition);
-    let record_error = |index| {
+    let to_record_error = |index| {
         BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(None)
     };
     match result {
@@ -236,7 +242,7 @@ fn partition_response(
             response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start_offset.0 as i64)
         }
         Err(ProduceError { error, message, log_start_offset, invalid_event_indexes }) => response
-            .with_record_errors(invalid_event_indexes.into_iter().map(record_error).collect())
+            .with_record_errors(invalid_event_indexes.into_iter().map(to_record_error).collect())
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_string(message)))
             .with_base_offset(-1)

@@ -22,9 +22,9 @@ pub(super) async fn allocate_producer_id<C: Caller>(
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let allocation = caller.call(v1::InitProducerRequest::default()).await;
+    let allocation = caller.call_rpc(v1::InitProducerRequest::default()).await;
     let producer = match (allocation, &request.transactional_id) {
-        (Err(error), _) => Err(kafka_error(&error)),
+        (Err(error), _) => Err(to_kafka_error(&error)),
         (Ok(new_producer), None) => Ok(v1::TransactionProducer { id: new_producer.id, epoch: 0 }),
         (Ok(new_producer), Some(id)) => {
             transactions::init_transactional_producer(caller, version, (id, &request), new_producer.id).await
@@ -39,7 +39,7 @@ pub(super) async fn allocate_producer_id<C: Caller>(
     }
 }
 
-fn kafka_error(error: &ApiError) -> ResponseError {
+fn to_kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
         // COORDINATOR_LOAD_IN_PROGRESS is the only transient error that every producer retries.
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,

@@ -26,15 +26,17 @@ fn first_batch_len(records: &[u8]) -> Result<usize, ProduceError> {
         );
         return Err(ProduceError::new(ResponseError::UnsupportedForMessageFormat, message));
     }
-    let declared_length = records.get(layout::BATCH_LENGTH..).and_then(|rest| rest.first_chunk());
+    let declared_length = records.get(layout::BATCH_LENGTH_OFFSET..).and_then(|rest| rest.first_chunk());
     let declared_length =
         declared_length.map_or(0, |declared_length| u32::from_be_bytes(*declared_length) as usize);
-    let length = layout::LEADER_EPOCH + declared_length;
-    if (HEADER_BYTES..=records.len()).contains(&length) {
-        return Ok(length);
+    let batch_len = layout::LEADER_EPOCH + declared_length;
+    if (HEADER_BYTES..=records.len()).contains(&batch_len) {
+        return Ok(batch_len);
     }
-    let message =
-        format!("incomplete batch: its header declares {length} bytes, but {} were received", records.len());
+    let message = format!(
+        "incomplete batch: its header declares {batch_len} bytes, but {} were received",
+        records.len()
+    );
     Err(ProduceError::new(ResponseError::InvalidRecord, message))
 }
 
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
     use crate::fake::batch;
 
-    fn split_error(records: &[u8]) -> ResponseError {
+    fn expect_split_error(records: &[u8]) -> ResponseError {
         split_batches(Bytes::copy_from_slice(records)).unwrap_err().error
     }
 
@@ -60,15 +62,15 @@ mod tests {
     #[test]
     fn rejects_malformed_batches() {
         let valid_batch = batch(&["a"]);
-        assert_eq!(split_error(&[]), ResponseError::InvalidRecord);
-        assert_eq!(split_error(&valid_batch[..10]), ResponseError::InvalidRecord);
-        assert_eq!(split_error(&valid_batch[..valid_batch.len() - 1]), ResponseError::InvalidRecord);
-        assert_eq!(split_error(&[&valid_batch[..], &[0][..]].concat()), ResponseError::InvalidRecord);
+        assert_eq!(expect_split_error(&[]), ResponseError::InvalidRecord);
+        assert_eq!(expect_split_error(&valid_batch[..10]), ResponseError::InvalidRecord);
+        assert_eq!(expect_split_error(&valid_batch[..valid_batch.len() - 1]), ResponseError::InvalidRecord);
+        assert_eq!(expect_split_error(&[&valid_batch[..], &[0][..]].concat()), ResponseError::InvalidRecord);
         let mut bad_length_batch = valid_batch.to_vec();
         for length in [0, u32::MAX] {
-            bad_length_batch[layout::BATCH_LENGTH..layout::LEADER_EPOCH]
+            bad_length_batch[layout::BATCH_LENGTH_OFFSET..layout::LEADER_EPOCH]
                 .copy_from_slice(&length.to_be_bytes());
-            assert_eq!(split_error(&bad_length_batch), ResponseError::InvalidRecord);
+            assert_eq!(expect_split_error(&bad_length_batch), ResponseError::InvalidRecord);
         }
     }
 
@@ -78,7 +80,7 @@ mod tests {
             // 26 bytes is the shortest legacy message.
             let mut message = [0; 26];
             message[layout::MAGIC] = magic;
-            assert_eq!(split_error(&message), ResponseError::UnsupportedForMessageFormat);
+            assert_eq!(expect_split_error(&message), ResponseError::UnsupportedForMessageFormat);
         }
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept, clear_transactional_flag,
-    decode, set_transactional_flag,
+    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept_non_transactional,
+    clear_transactional_flag, decode, set_transactional_flag,
 };
 use meridian_types::Timestamp;
 
@@ -19,19 +19,19 @@ const MAX_RECORD_ERRORS: usize = 1000;
 ///
 /// # Errors
 /// INVALID_RECORD or INVALID_TIMESTAMP, with the indexes of the invalid events; MESSAGE_TOO_LARGE.
-pub(super) fn apply(
+pub(super) fn apply_topic_rules(
     topic: &str,
     rules: TopicRules,
     batch: Bytes,
     now: Timestamp,
 ) -> Result<Bytes, ProduceError> {
-    let TopicRules { is_compacted, codec, max_past_ms, max_future_ms } = rules;
+    let TopicRules { is_compacted, codec, max_timestamp_age_ms, max_timestamp_ahead_ms } = rules;
     let Ok(view) = BatchView::new(&batch) else { return Ok(batch) };
     let (codec, is_transactional) =
         (codec.filter(|codec| view.codec() != Some(*codec)), view.is_transactional());
-    let has_time_limits = max_past_ms.is_some() || max_future_ms.is_some();
-    // Skip decoding if no rule needs it. Also skip a corrupt batch, because decoding a transactional one recomputes
-    // its checksum and would hide the damage.
+    let has_time_limits = max_timestamp_age_ms.is_some() || max_timestamp_ahead_ms.is_some();
+    // Skip decoding if no rule needs the records. Also skip a batch with a bad checksum, because decoding a
+    // transactional batch recomputes the checksum and would hide the corruption.
     if !(is_compacted || has_time_limits || codec.is_some()) || view.crc() != view.computed_crc() {
         return Ok(batch);
     }
@@ -43,21 +43,20 @@ pub(super) fn apply(
         })?;
     }
     if has_time_limits {
-        let earliest_ms = max_past_ms.map_or(0, |limit| now.0.saturating_sub(limit));
-        let latest_ms = max_future_ms.map_or(u64::MAX, |limit| now.0.saturating_add(limit));
-        reject_matching(&records, |event| !(earliest_ms..=latest_ms).contains(&event.timestamp.0)).map_err(
-            |invalid_event_indexes| {
+        let earliest_ms = max_timestamp_age_ms.map_or(0, |limit| now.0.saturating_sub(limit));
+        let max_timestamp_ms = max_timestamp_ahead_ms.map_or(u64::MAX, |limit| now.0.saturating_add(limit));
+        reject_matching(&records, |event| !(earliest_ms..=max_timestamp_ms).contains(&event.timestamp.0))
+            .map_err(|invalid_event_indexes| {
                 let message = format!(
                     "an event's timestamp is out of range: topic {topic} currently accepts timestamps \
-                     from {earliest_ms} to {latest_ms}; check the producer's clock, or raise \
+                     from {earliest_ms} to {max_timestamp_ms}; check the producer's clock, or raise \
                      message.timestamp.before.max.ms or message.timestamp.after.max.ms"
                 );
                 ProduceError {
                     invalid_event_indexes,
                     ..ProduceError::new(ResponseError::InvalidTimestamp, message)
                 }
-            },
-        )?;
+            })?;
     }
     let Some(codec) = codec else { return Ok(batch) };
     let encoded_batch = encode(records, codec).map_err(|error| {
@@ -70,12 +69,12 @@ pub(super) fn apply(
 }
 
 fn decode_records(batch: Bytes) -> Result<Records, BatchError> {
-    // The backend enforces the event size limit.
-    let (batch, limits) = (clear_transactional_flag(batch), &Limits::STORED);
+    // Decode with the permissive `Limits::STORED`, because the backend enforces the event size limit later.
+    let (batch, limits) = (clear_transactional_flag(batch), &Limits::FOR_STORED_BATCHES);
     match decode(batch.clone(), limits) {
         // Some clients leave the maximum timestamp for the broker to fill in.
         Err(BatchError::MaxTimestamp { .. }) => {
-            accept(batch, limits).and_then(|(batch, _)| decode(batch, limits))
+            accept_non_transactional(batch, limits).and_then(|(batch, _)| decode(batch, limits))
         }
         records => records,
     }
@@ -89,7 +88,7 @@ fn reject_matching(records: &Records, is_invalid: impl Fn(&Event) -> bool) -> Re
 }
 
 fn encode(records: Records, codec: Codec) -> Result<Bytes, BatchError> {
-    let mut builder = BatchBuilder::new(codec).with_limits(Limits::STORED);
+    let mut builder = BatchBuilder::new(codec).with_limits(Limits::FOR_STORED_BATCHES);
     if let Some(producer) = records.info().producer {
         builder = builder.with_producer(producer);
     }
@@ -125,9 +124,10 @@ mod tests {
         let rules = TopicRules { is_compacted: true, ..TopicRules::default() };
         for codec in [Codec::None, Codec::Zstd] {
             let keyed_batch = batch(codec, &[(Some("a"), 1), (Some(""), 1)]);
-            assert_eq!(apply("users", rules, keyed_batch.clone(), NOW), Ok(keyed_batch));
-            let error = apply("users", rules, batch(codec, &[(None, 1), (Some("a"), 1), (None, 1)]), NOW)
-                .unwrap_err();
+            assert_eq!(apply_topic_rules("users", rules, keyed_batch.clone(), NOW), Ok(keyed_batch));
+            let error =
+                apply_topic_rules("users", rules, batch(codec, &[(None, 1), (Some("a"), 1), (None, 1)]), NOW)
+                    .unwrap_err();
             assert_eq!(
                 (error.error, error.invalid_event_indexes),
                 (ResponseError::InvalidRecord, vec![0, 2])
@@ -137,9 +137,13 @@ mod tests {
 
     #[test]
     fn reports_out_of_range_timestamps() {
-        let rules = TopicRules { max_past_ms: Some(100), max_future_ms: Some(10), ..TopicRules::default() };
+        let rules = TopicRules {
+            max_timestamp_age_ms: Some(100),
+            max_timestamp_ahead_ms: Some(10),
+            ..TopicRules::default()
+        };
         let produced_batch = batch(Codec::Lz4, &[899, 900, 1010, 1011].map(|time| (None, time)));
-        let error = apply("orders", rules, produced_batch, NOW).unwrap_err();
+        let error = apply_topic_rules("orders", rules, produced_batch, NOW).unwrap_err();
         assert_eq!((error.error, error.invalid_event_indexes), (ResponseError::InvalidTimestamp, vec![0, 3]));
     }
 
@@ -148,12 +152,15 @@ mod tests {
         let rules = TopicRules { codec: Some(Codec::Zstd), ..TopicRules::default() };
         let events = [(Some("a"), 5), (None, 3)];
         let produced_batch = set_transactional_flag(batch(Codec::Gzip, &events));
-        let stored_batch = apply("orders", rules, produced_batch.clone(), NOW).unwrap();
+        let stored_batch = apply_topic_rules("orders", rules, produced_batch.clone(), NOW).unwrap();
         assert_eq!(stored_batch, set_transactional_flag(batch(Codec::Zstd, &events)));
         let (_, info) = accept_in_transaction(stored_batch, &Limits::DEFAULT).unwrap();
         assert_eq!((info.codec, info.producer), (Codec::Zstd, Some(PRODUCER)));
         let mut corrupt_batch = produced_batch.to_vec();
         *corrupt_batch.last_mut().unwrap() ^= 1;
-        assert_eq!(apply("orders", rules, corrupt_batch.clone().into(), NOW), Ok(corrupt_batch.into()));
+        assert_eq!(
+            apply_topic_rules("orders", rules, corrupt_batch.clone().into(), NOW),
+            Ok(corrupt_batch.into())
+        );
     }
 }

@@ -22,7 +22,7 @@ fn produce_request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> Produc
 }
 
 /// Returns each partition's index, error and base offset.
-async fn produce_outcomes<C: Caller>(
+async fn produce_and_collect_outcomes<C: Caller>(
     caller: &C,
     request: ProduceRequest,
 ) -> Vec<(i32, Option<ResponseError>, i64)> {
@@ -42,18 +42,18 @@ async fn returns_base_offset_per_partition() {
     let two_batches = [&batch(&["a", "b"])[..], &batch(&["c"])[..]].concat();
     let batches = vec![(2, two_batches.into()), (0, batch(&["d"]))];
     assert_eq!(
-        produce_outcomes(&caller, produce_request("orders", batches)).await,
+        produce_and_collect_outcomes(&caller, produce_request("orders", batches)).await,
         [(2, None, 0), (0, None, 0)]
     );
     assert_eq!(
-        produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["e"]))])).await,
+        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(2, batch(&["e"]))])).await,
         [(2, None, 3)]
     );
 
     let no_acks_request = produce_request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
     assert_eq!(handle_produce(&caller, no_acks_request).await, None);
     assert_eq!(
-        produce_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await,
+        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await,
         [(2, None, 5)]
     );
 }
@@ -80,23 +80,30 @@ async fn rejects_invalid_partitions_independently() {
     *corrupt_batch.last_mut().unwrap() ^= 1;
     let batches = vec![(1, batch(&["b"])), (0, corrupt_batch.into()), (0, batch(&["c"]))];
     let unknown_topic_error = Some(ResponseError::UnknownTopicOrPartition);
-    let expected = [(1, unknown_topic_error, -1), (0, Some(ResponseError::CorruptMessage), -1), (0, None, 0)];
-    assert_eq!(produce_outcomes(&caller, produce_request("orders", batches)).await, expected);
+    let expected_outcomes =
+        [(1, unknown_topic_error, -1), (0, Some(ResponseError::CorruptMessage), -1), (0, None, 0)];
+    assert_eq!(
+        produce_and_collect_outcomes(&caller, produce_request("orders", batches)).await,
+        expected_outcomes
+    );
 
-    let single_batch = |topic| produce_request(topic, vec![(0, batch(&["d"]))]);
-    assert_eq!(produce_outcomes(&caller, single_batch("clicks")).await, [(0, unknown_topic_error, -1)]);
-    let response = handle_produce(&caller, single_batch("eu.orders")).await.unwrap();
+    let single_batch_request = |topic| produce_request(topic, vec![(0, batch(&["d"]))]);
+    assert_eq!(
+        produce_and_collect_outcomes(&caller, single_batch_request("clicks")).await,
+        [(0, unknown_topic_error, -1)]
+    );
+    let response = handle_produce(&caller, single_batch_request("eu.orders")).await.unwrap();
     let remote_topic_response = &response.responses[0].partition_responses[0];
     assert_eq!(remote_topic_response.error_code, ResponseError::InvalidTopicException.code());
     assert!(remote_topic_response.error_message.as_ref().unwrap().ends_with("publish to topic orders"));
     let internal_topic_error = Some(ResponseError::InvalidTopicException);
     assert_eq!(
-        produce_outcomes(&caller, single_batch("__consumer_offsets")).await,
+        produce_and_collect_outcomes(&caller, single_batch_request("__consumer_offsets")).await,
         [(0, internal_topic_error, -1)]
     );
     let invalid_acks_error = Some(ResponseError::InvalidRequiredAcks);
     assert_eq!(
-        produce_outcomes(&caller, single_batch("orders").with_acks(2)).await,
+        produce_and_collect_outcomes(&caller, single_batch_request("orders").with_acks(2)).await,
         [(0, invalid_acks_error, -1)]
     );
 }
@@ -118,7 +125,7 @@ async fn compacted_topic_rejects_keyless_events() {
     );
 }
 
-/// A caller that records the partition of each publish, and blocks the publish until `gate` is closed.
+/// A caller that records the partition of each publish, and blocks the publish until `publish_gate` is closed.
 #[derive(Clone)]
 struct GatedCaller {
     inner: FakeCaller,
@@ -150,8 +157,8 @@ impl Caller for GatedCaller {
         self.inner.cluster_info()
     }
 
-    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
-        self.inner.call(request).await
+    async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        self.inner.call_rpc(request).await
     }
 
     fn streams(&self) -> Vec<Arc<StreamView>> {
@@ -229,7 +236,8 @@ async fn submits_all_batches_on_first_poll() {
     assert!(futures::poll!(&mut first_produce).is_pending());
     assert_eq!(*caller.published_partitions.lock(), (0..200).collect::<Vec<_>>());
     caller.publish_gate.close();
-    let second_produce = produce_outcomes(&caller, produce_request("orders", vec![(63, batch(&["b"]))]));
+    let second_produce =
+        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(63, batch(&["b"]))]));
     let (first_produce, second_produce) = tokio::join!(first_produce, second_produce);
     assert_eq!(
         (first_produce.unwrap().responses[0].partition_responses.len(), second_produce.len()),
@@ -237,7 +245,8 @@ async fn submits_all_batches_on_first_poll() {
     );
 }
 
-/// Without the start offset, the Java client resends the batch until its timeout expires.
+/// The error response must include the log start offset. Otherwise the Java client resends the batch until its timeout
+/// expires.
 #[tokio::test]
 async fn expired_producer_gets_log_start_offset() {
     for (reason, log_start_offset) in [(Reason::ProducerExpired, 0), (Reason::OutOfSequence, -1)] {
@@ -253,9 +262,9 @@ async fn expired_producer_gets_log_start_offset() {
 #[test]
 fn too_few_regions_are_reported_as_too_few_replicas() {
     let durability_error = ApiError::new(Reason::DurabilityUnavailable, "");
-    assert_eq!(kafka_error(&durability_error, &[]), ResponseError::NotEnoughReplicas);
+    assert_eq!(to_kafka_error(&durability_error, &[]), ResponseError::NotEnoughReplicas);
     assert_eq!(
-        kafka_error(&durability_error.with("offset", 7), &[]),
+        to_kafka_error(&durability_error.with("offset", 7), &[]),
         ResponseError::NotEnoughReplicasAfterAppend
     );
 }
@@ -271,7 +280,7 @@ async fn init_producer(backend: &FakeBackend, transactional_id: Option<&'static 
 #[tokio::test]
 async fn assigns_new_or_transactional_producer_id() {
     let backend = FakeBackend::default();
-    backend.on(|_: v1::InitProducerRequest| Ok(v1::InitProducerResponse { id: 7, epoch: 0 }));
+    backend.on_rpc(|_: v1::InitProducerRequest| Ok(v1::InitProducerResponse { id: 7, epoch: 0 }));
     assert_eq!(init_producer(&backend, None).await, (0, 7, 0));
     backend.on_transaction(|transaction_request: v1::TransactionRequest| {
         assert_eq!((transaction_request.id.as_str(), transaction_request.producer), ("t", None));
@@ -279,7 +288,7 @@ async fn assigns_new_or_transactional_producer_id() {
         Ok(v1::TransactionResponse { producer, ..v1::TransactionResponse::default() })
     });
     assert_eq!(init_producer(&backend, Some("t")).await, (0, 3, 9));
-    backend.on(|_: v1::InitProducerRequest| Err(ApiError::new(Reason::NotReady, "starting")));
+    backend.on_rpc(|_: v1::InitProducerRequest| Err(ApiError::new(Reason::NotReady, "starting")));
     assert_eq!(
         init_producer(&backend, None).await,
         (ResponseError::CoordinatorLoadInProgress.code(), -1, -1)

@@ -10,11 +10,12 @@ use super::internal;
 use super::names::{self, Topic};
 use crate::{Caller, StreamView};
 
-/// Looks up a topic by name. If this node knows none, it queries the catalog for a stream with exactly that name.
+/// Looks up a topic by name. If this node's cache has no match, queries the catalog for a stream with exactly that
+/// name.
 ///
 /// # Errors
-/// As [`Caller::stream`].
-pub(crate) async fn by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
+/// STREAM_NOT_FOUND or PERMISSION_DENIED, from [`Caller::stream`].
+pub(crate) async fn topic_by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
     if let Some(topic) = names::resolve(name, |stream| caller.cached_stream(stream)) {
         return Ok(topic);
     }
@@ -39,17 +40,18 @@ fn local_topic(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
 }
 
 /// Looks up a topic by id. `None` corresponds to UNKNOWN_TOPIC_ID.
-pub(crate) fn by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
-    let (stream, origin) = names::parse_id(id)?;
+pub(crate) fn topic_by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
+    let (stream, origin) = names::parse_topic_id(id)?;
     if stream == internal::STREAM_ID {
         return names::resolve(internal::TOPIC_NAME, |stream| caller.cached_stream(stream))
             .filter(|topic| topic.id() == id);
     }
-    by_lane(caller, stream, origin).filter(|topic| topic.id() == id)
+    topic_for_lane(caller, stream, origin).filter(|topic| topic.id() == id)
 }
 
-/// Returns the topic for one origin's lanes, or `None` if the client may not see it or another stream has its name.
-pub(crate) fn by_lane<C: Caller>(caller: &C, stream: StreamId, origin: Origin) -> Option<Topic> {
+/// Returns the topic for one origin's lanes. Returns `None` if the client may not see the stream, or if the topic is
+/// mirrored and another stream has the same name as the topic.
+pub(crate) fn topic_for_lane<C: Caller>(caller: &C, stream: StreamId, origin: Origin) -> Option<Topic> {
     let topic = Topic::for_origin(caller.cached_stream_by_id(stream)?, origin)?;
     let is_addressable = topic.is_local() || caller.cached_stream(&topic.name()).is_none();
     is_addressable.then_some(topic)

@@ -14,7 +14,8 @@ use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, StreamView, TopicRules
 
 /// Name of the internal topic. A real stream with this name takes precedence.
 pub(crate) const TOPIC_NAME: &str = "__consumer_offsets";
-/// The empty stream whose placeholder queues store the settings of share groups below feature level 13.
+/// An internal stream without events. Below feature level 13, each share group's settings are stored in a placeholder
+/// queue on this stream.
 pub(crate) const SHARE_STATE_STREAM: &str = "__share_group_state";
 /// Stream id of the internal topic. No real stream has this id.
 pub(crate) const STREAM_ID: StreamId = StreamId(0);
@@ -43,10 +44,10 @@ pub(super) fn stream() -> Arc<StreamView> {
     Arc::clone(&STREAM)
 }
 
-/// Like [`Caller::extents`], but also handles the internal topic.
+/// Like [`Caller::extents`], but also handles the internal topic `__consumer_offsets`, which is always empty.
 ///
 /// # Errors
-/// As [`Caller::extents`].
+/// Any error from [`Caller::extents`].
 pub(crate) async fn extents<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
@@ -65,14 +66,14 @@ pub(crate) async fn extents<C: Caller>(
     }])
 }
 
-/// Like [`Caller::read`], but also handles the internal topic's lane.
-pub(crate) async fn read<C: Caller>(
+/// Like [`Caller::read`], but answers reads of the synthetic `__consumer_offsets` topic itself, with an empty result.
+pub(crate) async fn read_including_internal<C: Caller>(
     caller: &C,
     requests: Vec<ReadRequest>,
 ) -> Vec<Result<ReadResult, ApiError>> {
     let internal_indexes: Vec<usize> =
         (0..requests.len()).filter(|index| requests[*index].lane == INTERNAL_LANE).collect();
-    let mut results = caller.read(without_internal(requests)).await;
+    let mut results = caller.read(without_internal_lane(requests)).await;
     for index in internal_indexes {
         let (start_offset, end_offset, stable_offset) = (Offset::ZERO, Offset::ZERO, Offset::ZERO);
         let empty_result = ReadResult {
@@ -90,7 +91,7 @@ pub(crate) async fn read<C: Caller>(
 }
 
 /// Removes requests for the internal lane, which never has events.
-pub(crate) fn without_internal(mut requests: Vec<ReadRequest>) -> Vec<ReadRequest> {
+pub(crate) fn without_internal_lane(mut requests: Vec<ReadRequest>) -> Vec<ReadRequest> {
     requests.retain(|request| request.lane != INTERNAL_LANE);
     requests
 }
@@ -104,16 +105,19 @@ mod tests {
     #[tokio::test]
     async fn reads_as_empty_alongside_real_lanes() {
         let backend = FakeBackend::default();
-        let orders = Lane {
+        let orders_lane = Lane {
             stream: backend.create_stream("orders", 1).id,
             partition: Partition(0),
             origin: LOCAL_ORIGIN,
         };
-        backend.append(orders, batch(&["a", "b"])).unwrap();
+        backend.append(orders_lane, batch(&["a", "b"])).unwrap();
         let request =
             |lane| ReadRequest { lane, from_offset: Offset::ZERO, max_bytes: 1, read_committed: false };
-        let results =
-            read(&backend.caller(), [INTERNAL_LANE, orders, INTERNAL_LANE].map(request).to_vec()).await;
+        let results = read_including_internal(
+            &backend.caller(),
+            [INTERNAL_LANE, orders_lane, INTERNAL_LANE].map(request).to_vec(),
+        )
+        .await;
         assert_eq!(
             results.into_iter().map(|results| results.unwrap().end_offset.0).collect::<Vec<_>>(),
             [0, 2, 0]
@@ -125,11 +129,11 @@ mod tests {
     #[tokio::test]
     async fn real_stream_shadows_internal_topic() {
         let backend = FakeBackend::default();
-        let synthetic_topic = find::by_name(&backend.caller(), TOPIC_NAME).await.unwrap();
+        let synthetic_topic = find::topic_by_name(&backend.caller(), TOPIC_NAME).await.unwrap();
         assert!(synthetic_topic.is_internal() && !synthetic_topic.is_local());
-        assert_eq!(find::by_id(&backend.caller(), synthetic_topic.id()).unwrap().name(), TOPIC_NAME);
+        assert_eq!(find::topic_by_id(&backend.caller(), synthetic_topic.id()).unwrap().name(), TOPIC_NAME);
         backend.create_stream(TOPIC_NAME, 2);
-        assert!(find::by_name(&backend.caller(), TOPIC_NAME).await.unwrap().is_local());
-        assert_eq!(find::by_id(&backend.caller(), synthetic_topic.id()), None);
+        assert!(find::topic_by_name(&backend.caller(), TOPIC_NAME).await.unwrap().is_local());
+        assert_eq!(find::topic_by_id(&backend.caller(), synthetic_topic.id()), None);
     }
 }

@@ -1,8 +1,8 @@
 //! Maps streams to Kafka topic names and ids.
 //!
-//! The events that this region writes to stream `orders` form topic `orders`. Those of region `eu` form `eu.orders`, as
-//! in MirrorMaker 2. If a stream is itself called `eu.orders`, it takes the name, and eu's part of `orders` has no
-//! topic.
+//! As in MirrorMaker 2, the events that this region writes to stream `orders` form topic `orders`, and the events that
+//! region `eu` writes form topic `eu.orders`. If a stream named `eu.orders` also exists, that stream gets the topic
+//! name, and the events that `eu` writes to `orders` have no topic.
 //!
 //! This module does no I/O; [`super::find`] queries the backend.
 
@@ -22,27 +22,27 @@ use crate::{StreamNames, StreamView, WriterRegion};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Topic {
     stream: Arc<StreamView>,
-    /// Index into the stream's writers. 0 is this region.
-    writer_index: usize,
+    /// Index of the topic's origin in the stream's list of writing regions. Index 0 is this region.
+    writer_region_index: usize,
 }
 
 impl Topic {
     /// Returns the topic for the lanes that this region writes.
     pub(crate) fn local(stream: Arc<StreamView>) -> Option<Self> {
-        Self::find_writer(stream, |_| true)
+        Self::for_matching_writer_region(stream, |_| true)
     }
 
     /// The topic for one origin's lanes of a stream. `None` if the stream has no such origin.
     pub(crate) fn for_origin(stream: Arc<StreamView>, origin: Origin) -> Option<Self> {
-        Self::find_writer(stream, |writer| writer.origin == origin)
+        Self::for_matching_writer_region(stream, |writer| writer.origin == origin)
     }
 
     /// Returns the synthetic `__consumer_offsets` topic.
     fn internal() -> Self {
-        Self { stream: internal::stream(), writer_index: 0 }
+        Self { stream: internal::stream(), writer_region_index: 0 }
     }
 
-    /// Whether this is the synthetic topic, which the backend does not know.
+    /// Whether this is the internal topic, which the Kafka listener emulates and the backend does not store.
     pub(crate) fn is_internal(&self) -> bool {
         self.stream.id == internal::STREAM_ID
     }
@@ -52,9 +52,12 @@ impl Topic {
         self.is_internal() || self.stream.name.as_str() == internal::SHARE_STATE_STREAM
     }
 
-    fn find_writer(stream: Arc<StreamView>, predicate: impl Fn(&WriterRegion) -> bool) -> Option<Self> {
-        let writer_index = stream.writer_regions.iter().position(predicate)?;
-        Some(Self { stream, writer_index })
+    fn for_matching_writer_region(
+        stream: Arc<StreamView>,
+        predicate: impl Fn(&WriterRegion) -> bool,
+    ) -> Option<Self> {
+        let writer_region_index = stream.writer_regions.iter().position(predicate)?;
+        Some(Self { stream, writer_region_index })
     }
 
     pub(crate) fn stream(&self) -> &Arc<StreamView> {
@@ -63,17 +66,17 @@ impl Topic {
 
     /// Returns the region and origin that write the topic.
     pub(crate) fn writer_region(&self) -> &WriterRegion {
-        &self.stream.writer_regions[self.writer_index]
+        &self.stream.writer_regions[self.writer_region_index]
     }
 
     /// Whether this region writes the topic. All other topics are read-only here.
     pub(crate) fn is_local(&self) -> bool {
-        self.writer_index == 0 && !self.is_internal()
+        self.writer_region_index == 0 && !self.is_internal()
     }
 
     pub(crate) fn name(&self) -> String {
         let stream = &self.stream.name;
-        if self.writer_index == 0 {
+        if self.writer_region_index == 0 {
             stream.to_string()
         } else {
             remote_name(&self.writer_region().region, stream)
@@ -85,18 +88,18 @@ impl Topic {
         let stream = u128::from(self.stream.id.0) << 32;
         // Lanes from before a region's restore get a different id prefix. Otherwise a client with a cached topic id
         // would mistake them for the live topic.
-        let id_prefix = if self.writer_region().is_closed { CLOSED_ID_PREFIX } else { TOPIC_ID_PREFIX };
+        let id_prefix = if self.writer_region().is_closed { CLOSED_TOPIC_ID_PREFIX } else { TOPIC_ID_PREFIX };
         Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer_region().origin.to_u32()))
     }
 
-    /// Returns the leader epoch of all partitions, which is the region's incarnation. Elections within an incarnation
-    /// lose no data, so clients need not see them.
+    /// Returns the leader epoch that Kafka clients see for every partition of the topic: the incarnation of the region
+    /// that writes the topic. Shard elections within an incarnation lose no data, so they do not change this epoch.
     pub(crate) fn leader_epoch(&self) -> i32 {
         i32::from(self.writer_region().origin.incarnation.0)
     }
 
-    /// Returns the error that makes a client with a different leader epoch refresh its metadata. -1 means that the
-    /// client has no epoch.
+    /// Returns an error if the client's leader epoch differs from the topic's, which makes the client refresh its
+    /// metadata. An `epoch` of -1 means that the client has no epoch, and is always accepted.
     pub(crate) fn epoch_error(&self, epoch: i32) -> Option<ResponseError> {
         let current_epoch = self.leader_epoch();
         if epoch < 0 || epoch == current_epoch {
@@ -119,35 +122,37 @@ impl Topic {
         })
     }
 
-    /// Length of the region prefix in the topic's name. If two topics have the same name, the shorter prefix wins.
+    /// Returns the length of the region prefix in the topic's name, or 0 for a local topic. If two topics would have
+    /// the same name, the name refers to the topic with the shorter prefix.
     fn prefix_len(&self) -> usize {
         if self.is_local() { 0 } else { self.writer_region().region.as_str().len() }
     }
 }
 
-/// Returns the topic name for another region's part of a stream.
+/// Returns the name, `REGION.STREAM`, of the Kafka topic that holds the events that another region wrote to a stream.
 fn remote_name(region: &RegionName, stream: &StreamName) -> String {
     [region.as_str(), stream.as_str()].join(".")
 }
 
 /// The first bytes of each topic id. Never 0, because Kafka reserves the lowest ids.
 const TOPIC_ID_PREFIX: u128 = 0x6d65_7231;
-/// The id prefix for topics of closed incarnations.
-const CLOSED_ID_PREFIX: u128 = 0x6d65_7232;
+/// The first bytes of the id of a topic whose lanes date from before a restore of their region.
+const CLOSED_TOPIC_ID_PREFIX: u128 = 0x6d65_7232;
 
 /// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
-pub(crate) fn parse_id(id: Uuid) -> Option<(StreamId, Origin)> {
+pub(crate) fn parse_topic_id(id: Uuid) -> Option<(StreamId, Origin)> {
     let id = id.as_u128();
-    matches!(id >> 96, TOPIC_ID_PREFIX | CLOSED_ID_PREFIX)
+    matches!(id >> 96, TOPIC_ID_PREFIX | CLOSED_TOPIC_ID_PREFIX)
         .then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
 }
 
-/// Resolves a topic name, using `lookup` to find streams by name.
+/// Resolves a topic name to a local stream, another region's lanes of a stream (`REGION.STREAM`) or the internal topic,
+/// in that order. `find_stream` looks up a stream by name.
 pub(crate) fn resolve(name: &str, find_stream: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
     let find_remote_topic = || {
         name.match_indices('.').find_map(|(dot, _)| {
             let (region, stream) = (&name[..dot], &name[dot + 1..]);
-            Topic::find_writer(find_stream(stream)?, |writer| writer.region.as_str() == region)
+            Topic::for_matching_writer_region(find_stream(stream)?, |writer| writer.region.as_str() == region)
                 .filter(|topic| !topic.is_local())
         })
     };
@@ -160,8 +165,8 @@ pub(crate) fn resolve(name: &str, find_stream: impl Fn(&str) -> Option<Arc<Strea
 /// Returns the names of the topics in [`listed_topics`], unordered and possibly with duplicates.
 pub(crate) fn listed_topic_names(visible_streams: &StreamNames) -> impl Iterator<Item = String> {
     let names = visible_streams.streams.iter().flat_map(|stream| {
-        let remote = visible_streams.other_regions.iter().map(|region| remote_name(region, stream));
-        remote.chain([stream.to_string()])
+        let remote_names = visible_streams.other_regions.iter().map(|region| remote_name(region, stream));
+        remote_names.chain([stream.to_string()])
     });
     names.filter(|name| name.len() <= NAME_BYTES).chain([internal::TOPIC_NAME.to_owned()])
 }
@@ -177,8 +182,8 @@ pub(crate) fn listed_topics(streams: &[Arc<StreamView>]) -> BTreeMap<String, Top
 pub(crate) fn topics_by_name(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = BTreeMap::new();
     for stream in streams {
-        for writer_index in 0..stream.writer_regions.len() {
-            let topic = Topic { stream: stream.clone(), writer_index };
+        for writer_region_index in 0..stream.writer_regions.len() {
+            let topic = Topic { stream: stream.clone(), writer_region_index };
             let name = topic.name();
             if name.len() > NAME_BYTES {
                 continue;
@@ -205,7 +210,7 @@ mod tests {
 
     /// Builds a stream as region `us` sees it, with `eu` in its third incarnation.
     fn stream(id: u64, name: &str) -> Arc<StreamView> {
-        let writer = |region: u16, name: &str, incarnation: u16| WriterRegion {
+        let writer_region = |region: u16, name: &str, incarnation: u16| WriterRegion {
             region: RegionName::new(name).unwrap(),
             origin: Origin { region: RegionId(region), incarnation: Incarnation(incarnation) },
             is_closed: false,
@@ -214,15 +219,19 @@ mod tests {
             id: StreamId(id),
             name: StreamName::new(name).unwrap(),
             partition_count: 4,
-            writer_regions: vec![writer(1, "us", 1), writer(3, "ap.east", 1), writer(2, "eu", 3)],
+            writer_regions: vec![
+                writer_region(1, "us", 1),
+                writer_region(3, "ap.east", 1),
+                writer_region(2, "eu", 3),
+            ],
             partition_leaders: vec![None; 4],
             topic_rules: crate::TopicRules::default(),
         })
     }
 
     fn resolve_name(streams: &[Arc<StreamView>], name: &str) -> Option<(u64, String)> {
-        let lookup = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
-        let topic = resolve(name, lookup)?;
+        let find_stream = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
+        let topic = resolve(name, find_stream)?;
         assert_eq!(topic.name(), name);
         Some((topic.stream().id.0, topic.writer_region().region.to_string()))
     }
@@ -268,13 +277,13 @@ mod tests {
         let orders = stream(u64::MAX, "orders");
         for writer in &orders.writer_regions {
             let topic = Topic::for_origin(orders.clone(), writer.origin).unwrap();
-            assert_eq!(parse_id(topic.id()), Some((orders.id, writer.origin)));
+            assert_eq!(parse_topic_id(topic.id()), Some((orders.id, writer.origin)));
         }
         assert_ne!(
             Topic::local(stream(1, "orders")).unwrap().id(),
             Topic::local(stream(2, "orders")).unwrap().id()
         );
-        assert_eq!((parse_id(Uuid::nil()), parse_id(Uuid::max())), (None, None));
+        assert_eq!((parse_topic_id(Uuid::nil()), parse_topic_id(Uuid::max())), (None, None));
         assert_eq!(Topic::for_origin(orders, Origin::first(RegionId(9))), None);
     }
 
@@ -282,7 +291,7 @@ mod tests {
     fn closed_incarnation_is_read_only_topic_with_new_id() {
         let original_topic = Topic::local(stream(7, "orders")).unwrap();
         let mut restored_stream = StreamView::clone(original_topic.stream());
-        restored_stream.writer_regions.extend(WriterRegion::closed(
+        restored_stream.writer_regions.extend(WriterRegion::for_closed_incarnation(
             &original_topic.writer_region().region,
             original_topic.writer_region().origin,
         ));
@@ -290,7 +299,7 @@ mod tests {
         let closed_topic = topics_by_name(&[Arc::new(restored_stream)]).remove("us-v1.orders").unwrap();
         assert_eq!((closed_topic.lane(1), closed_topic.is_local()), (original_topic.lane(1), false));
         assert_ne!(closed_topic.id(), original_topic.id());
-        assert_eq!(parse_id(closed_topic.id()), parse_id(original_topic.id()));
+        assert_eq!(parse_topic_id(closed_topic.id()), parse_topic_id(original_topic.id()));
     }
 
     #[test]

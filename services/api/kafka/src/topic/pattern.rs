@@ -39,9 +39,10 @@ impl Pattern {
         if pattern_text.len() > MAX_PATTERN_BYTES {
             return Err(PatternError::TooLarge);
         }
-        // Names are ASCII. Unicode mode must stay off: only test builds have the tables that it needs for `\w`, `\d` and `(?i)`.
-        let syntax = syntax::Config::new().unicode(false).utf8(false);
-        let parsed_pattern = syntax::parse_with(&expand_quotes(pattern_text), &syntax);
+        // Disable Unicode mode, because only test builds include the Unicode tables for `\w`, `\d` and `(?i)`. Topic
+        // names are ASCII, so the mode is not needed.
+        let syntax_config = syntax::Config::new().unicode(false).utf8(false);
+        let parsed_pattern = syntax::parse_with(&expand_quoted_literals(pattern_text), &syntax_config);
         let parsed_pattern = parsed_pattern.map_err(|error| PatternError::Syntax(error.to_string()))?;
         let nfa = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
         let nfa = thompson::Compiler::new()
@@ -64,19 +65,19 @@ impl Pattern {
 }
 
 /// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
-fn expand_quotes(pattern_text: &str) -> String {
+fn expand_quoted_literals(pattern_text: &str) -> String {
     let (mut expanded, mut remaining_text) = (String::with_capacity(pattern_text.len()), pattern_text);
     while let Some((before_backslash, escaped)) = remaining_text.split_once('\\') {
         expanded.push_str(before_backslash);
         if let Some(quoted) = escaped.strip_prefix('Q') {
-            let (quoted, tail) = quoted.split_once("\\E").unwrap_or((quoted, ""));
+            let (quoted, remaining_chars) = quoted.split_once("\\E").unwrap_or((quoted, ""));
             expanded.extend(quoted.bytes().map(|byte| format!("\\x{byte:02x}")));
-            remaining_text = tail;
+            remaining_text = remaining_chars;
         } else {
-            let mut tail = escaped.chars();
+            let mut remaining_chars = escaped.chars();
             expanded.push('\\');
-            expanded.extend(tail.next());
-            remaining_text = tail.as_str();
+            expanded.extend(remaining_chars.next());
+            remaining_text = remaining_chars.as_str();
         }
     }
     expanded + remaining_text

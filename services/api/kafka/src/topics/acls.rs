@@ -20,12 +20,13 @@ use super::{TopicError, join_bounded, names};
 use crate::Caller;
 use crate::session::Session;
 
-/// Maximum number of ACLs per request. The meaning of one ACL can depend on all the others.
+/// Maximum number of ACLs per request. The limit bounds the work, because converting one ACL to grants can examine all
+/// the other ACLs in the request.
 const MAX_ACLS_PER_REQUEST: usize = 1000;
 
 /// Returns the caller's tenant. Kafka ACLs name no tenant, so they are mapped to grants in the caller's tenant.
 async fn caller_tenant<C: Caller>(caller: &C) -> Result<String, TopicError> {
-    let identity = caller.call(v1::WhoAmIRequest {}).await?;
+    let identity = caller.call_rpc(v1::WhoAmIRequest {}).await?;
     if identity.tenant.is_empty() {
         let message = "cannot determine the ACL's tenant, because you have access to several tenants: use `meridian grant`";
         return Err(TopicError::new(ResponseError::InvalidRequest, message));
@@ -33,8 +34,9 @@ async fn caller_tenant<C: Caller>(caller: &C) -> Result<String, TopicError> {
     Ok(identity.tenant)
 }
 
-/// Converts an error, reporting a permission denial for the cluster rather than for a topic.
-fn cluster_error(error: ApiError) -> TopicError {
+/// Converts an API error to a Kafka error. A permission denial becomes `ClusterAuthorizationFailed` instead of a topic
+/// authorisation error.
+fn to_cluster_scoped_error(error: ApiError) -> TopicError {
     match error.reason {
         Reason::PermissionDenied => TopicError::new(ResponseError::ClusterAuthorizationFailed, error.message),
         _ => error.into(),
@@ -46,7 +48,7 @@ async fn list_grants<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Gra
     let (mut visible_grants, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListGrantsRequest { page_size: 0, page_token };
-        let response = caller.call(request).await.map_err(cluster_error)?;
+        let response = caller.call_rpc(request).await.map_err(to_cluster_scoped_error)?;
         let grants = response.grants.into_iter().map(|grant| {
             let acls = acls_of(&grant, tenant);
             (grant, acls)
@@ -87,7 +89,7 @@ async fn describe<C: Caller>(
             .with_principal(StrBytes::from_string(acl.principal))
             .with_host(StrBytes::from_static_str(Acl::HOST))
             .with_operation(acl.operation)
-            .with_permission_type(Acl::PERMISSION);
+            .with_permission_type(Acl::PERMISSION_TYPE);
         let descriptions = resources.entry((acl.resource_type, acl.pattern_type, acl.name)).or_default();
         // Two grants can yield the same ACL, for example for two groups of one topic.
         if !descriptions.contains(&description) {
@@ -110,10 +112,10 @@ pub(crate) async fn create_acls<C: Caller>(
     _version: i16,
     request: CreateAclsRequest,
 ) -> CreateAclsResponse {
-    create_all(session.caller(), &request.creations).await
+    create_all_acls(session.caller(), &request.creations).await
 }
 
-async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateAclsResponse {
+async fn create_all_acls<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateAclsResponse {
     let tenant = if creations.len() > MAX_ACLS_PER_REQUEST {
         let message =
             format!("too many ACLs ({}): create at most {MAX_ACLS_PER_REQUEST} per request", creations.len());
@@ -135,21 +137,21 @@ async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateA
 async fn create_acl<C: Caller>(
     caller: &C,
     acl: &AclCreation,
-    creations: &[AclCreation],
+    requested_acls: &[AclCreation],
     tenant: &Result<String, TopicError>,
 ) -> Result<(), TopicError> {
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
     let topic = names::resolve(&acl.resource_name, |stream| caller.cached_stream(stream));
     if let Some(topic) = topic.filter(|topic| acl.resource_type == RESOURCE_TOPIC && !topic.is_local()) {
-        return Err(TopicError::read_only(
+        return Err(TopicError::read_only_topic(
             &topic,
             "create the ACL on the topic that has the same name as the stream; that topic's ACLs also \
              apply to the view",
         ));
     }
-    for grant in grants_for(acl, creations, tenant)? {
+    for grant in grants_for(acl, requested_acls, tenant)? {
         let request = v1::CreateGrantRequest { grant: Some(grant) };
-        caller.call(request).await.map_err(cluster_error)?;
+        caller.call_rpc(request).await.map_err(to_cluster_scoped_error)?;
     }
     Ok(())
 }
@@ -186,7 +188,7 @@ async fn delete_matching_grants<C: Caller>(
             continue;
         }
         let request = v1::DeleteGrantRequest { grant: Some(grant) };
-        let delete_result = caller.call(request).await.map_err(cluster_error);
+        let delete_result = caller.call_rpc(request).await.map_err(to_cluster_scoped_error);
         let (error, message) = match delete_result {
             Ok(_) => (0, None),
             Err(rejection) => (rejection.code(), rejection.into_message()),
@@ -201,7 +203,7 @@ async fn delete_matching_grants<C: Caller>(
                 .with_principal(StrBytes::from_string(acl.principal))
                 .with_host(StrBytes::from_static_str(Acl::HOST))
                 .with_operation(acl.operation)
-                .with_permission_type(Acl::PERMISSION)
+                .with_permission_type(Acl::PERMISSION_TYPE)
         }));
     }
     Ok(removed_acls)
@@ -221,17 +223,17 @@ mod tests {
     /// Creates a fake backend that stores grants.
     fn backend_with_grants() -> (FakeBackend, Arc<Mutex<Vec<v1::Grant>>>) {
         let (backend, grants) = (FakeBackend::default(), Arc::new(Mutex::new(Vec::new())));
-        backend.on(|_: v1::WhoAmIRequest| {
+        backend.on_rpc(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
         let stored_grants = grants.clone();
-        backend.on(move |request: v1::CreateGrantRequest| {
+        backend.on_rpc(move |request: v1::CreateGrantRequest| {
             stored_grants.lock().push(request.grant.unwrap());
             Ok(v1::CreateGrantResponse { created: true })
         });
         let stored_grants = grants.clone();
         // Return one grant per page.
-        backend.on(move |request: v1::ListGrantsRequest| {
+        backend.on_rpc(move |request: v1::ListGrantsRequest| {
             let (stored_grants, index) =
                 (stored_grants.lock(), request.page_token.parse::<usize>().unwrap_or_default());
             let next_page_token =
@@ -242,7 +244,7 @@ mod tests {
             })
         });
         let stored_grants = grants.clone();
-        backend.on(move |request: v1::DeleteGrantRequest| {
+        backend.on_rpc(move |request: v1::DeleteGrantRequest| {
             stored_grants.lock().retain(|grant| Some(grant) != request.grant.as_ref());
             Ok(v1::DeleteGrantResponse { deleted: true })
         });
@@ -254,17 +256,24 @@ mod tests {
         let (backend, grants) = backend_with_grants();
         let caller = backend.caller();
         backend.create_stream("orders", 1);
-        let acl = |name: &'static str, operation| {
+        let build_acl_creation = |name: &'static str, operation| {
             AclCreation::default()
                 .with_resource_type(RESOURCE_TOPIC)
                 .with_resource_name(name.into())
                 .with_principal("User:ada".into())
                 .with_host("*".into())
                 .with_operation(operation)
-                .with_permission_type(Acl::PERMISSION)
+                .with_permission_type(Acl::PERMISSION_TYPE)
         };
-        let create_result =
-            create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
+        let create_result = create_all_acls(
+            &caller,
+            &[
+                build_acl_creation("orders", 3),
+                build_acl_creation("other", 4),
+                build_acl_creation("eu.orders", 3),
+            ],
+        )
+        .await;
         create_result.encode(&mut BytesMut::new(), 3).unwrap();
         assert_eq!(
             create_result.results.iter().map(|entry| entry.error_code).collect::<Vec<_>>(),

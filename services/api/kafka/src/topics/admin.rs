@@ -27,17 +27,17 @@ use uuid::Uuid;
 
 use super::configs::config_source;
 use super::names::{self, Topic};
-use super::offsets::{extent_of, extents_by_lane};
+use super::offsets::{extents_by_lane, lane_extent};
 use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
-use super::settings::{self, Configs, DEFAULT_PARTITIONS};
+use super::settings::{self, ConfigValues, DEFAULT_PARTITIONS};
 use super::stream_catalog::{self, stream_ref};
 use super::{TopicError, find, join_bounded};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo, LaneOffsets};
 
 /// The DeleteRecords offset that deletes all records.
-const HIGH_WATERMARK: i64 = -1;
+const DELETE_ALL_OFFSET: i64 = -1;
 /// Time to wait for a change to reach the nodes, if the request has no timeout.
 const DEFAULT_PROPAGATION_TIMEOUT_MS: u64 = 2000;
 
@@ -52,24 +52,24 @@ pub(crate) async fn create_topics<C: Caller>(
     _version: i16,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    create_all(session.caller(), request).await
+    create_all_topics(session.caller(), request).await
 }
 
-async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
+async fn create_all_topics<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
     let create_result =
         join_bounded(request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect())
             .await;
-    let results = request.topics.iter().zip(create_result).map(|(topic, create_result)| {
+    let topic_results = request.topics.iter().zip(create_result).map(|(topic, create_result)| {
         create_result
             .unwrap_or_else(|rejection| {
                 CreatableTopicResult::default()
-                    .with_error_code(rejection.controller_code())
+                    .with_error_code(rejection.controller_error_code())
                     .with_error_message(rejection.into_message())
             })
             .with_name(topic.name.clone())
     });
-    CreateTopicsResponse::default().with_topics(results.collect())
+    CreateTopicsResponse::default().with_topics(topic_results.collect())
 }
 
 /// Creates a topic with default settings. Succeeds if the topic already exists.
@@ -97,7 +97,7 @@ async fn create_topic<C: Caller>(
     match names::resolve(name, |stream| caller.cached_stream(stream)) {
         Some(topic) if topic.is_local() => return Err(already_exists_error(name)),
         Some(topic) => {
-            let rejection = TopicError::read_only(&topic, "choose another name");
+            let rejection = TopicError::read_only_topic(&topic, "choose another name");
             return Err(TopicError { error: ResponseError::TopicAlreadyExists, ..rejection });
         }
         None => {}
@@ -107,7 +107,7 @@ async fn create_topic<C: Caller>(
     if let Some(timeout_ms) = timeout_ms {
         let (stream, settings) = (Some(stream_ref(name)), Some(settings.clone()));
         let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
-        let response = caller.call(request).await.map_err(TopicError::from_settings_error)?;
+        let response = caller.call_rpc(request).await.map_err(TopicError::from_settings_error)?;
         if !response.created {
             return Err(already_exists_error(name));
         }
@@ -115,12 +115,13 @@ async fn create_topic<C: Caller>(
     } else {
         check_can_manage(caller, name).await?;
     }
-    let configs = settings::describe(&settings, replica_count(&cluster)).into_iter().map(|entry| {
-        CreatableTopicConfigs::default()
-            .with_name(StrBytes::from_static_str(entry.name))
-            .with_config_source(config_source(&entry))
-            .with_value(Some(StrBytes::from_string(entry.value)))
-    });
+    let configs =
+        settings::describe_topic_config(&settings, replica_count(&cluster)).into_iter().map(|entry| {
+            CreatableTopicConfigs::default()
+                .with_name(StrBytes::from_static_str(entry.name))
+                .with_config_source(config_source(&entry))
+                .with_value(Some(StrBytes::from_string(entry.value)))
+        });
     Ok(CreatableTopicResult::default()
         .with_error_message(None)
         .with_topic_id(id)
@@ -150,7 +151,7 @@ fn stream_settings(
             requested_topic
                 .assignments
                 .iter()
-                .try_for_each(|entry| check_nodes(&entry.broker_ids, cluster))?;
+                .try_for_each(|entry| check_assigned_brokers(&entry.broker_ids, cluster))?;
             assignment_count
         }
         _ if !requested_topic.assignments.is_empty() => {
@@ -170,11 +171,16 @@ fn stream_settings(
         partitions: check_partition_count(partitions)?,
         ..v1::StreamSettings::default()
     };
-    let mut configs = Configs::new();
+    let mut configs = ConfigValues::new();
     let mut assignment_count = requested_topic.configs.iter();
     assignment_count
         .try_for_each(|entry| {
-            settings::apply_config_change(&mut configs, &entry.name, settings::SET, entry.value.as_deref())
+            settings::apply_config_change(
+                &mut configs,
+                &entry.name,
+                settings::OPERATION_SET,
+                entry.value.as_deref(),
+            )
         })
         .and_then(|()| settings::write_topic_configs(&configs, &mut settings, replica_count(cluster)))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
@@ -192,7 +198,7 @@ fn check_partition_count(partitions: i32) -> Result<u32, TopicError> {
 }
 
 /// Rejects an assignment that is empty, or names an unknown or duplicate broker.
-fn check_nodes(assigned_brokers: &[BrokerId], cluster: &ClusterInfo) -> Result<(), TopicError> {
+fn check_assigned_brokers(assigned_brokers: &[BrokerId], cluster: &ClusterInfo) -> Result<(), TopicError> {
     let reject = |message: String| Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
     let mut seen_brokers = HashSet::new();
     for id in assigned_brokers {
@@ -226,8 +232,10 @@ async fn add_partitions_to_all<C: Caller>(
     let add_outcome =
         request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
     let results = request.topics.iter().zip(join_bounded(add_outcome).await).map(|(topic, add_outcome)| {
-        let (error, message) = add_outcome
-            .map_or_else(|rejection| (rejection.controller_code(), rejection.into_message()), |()| (0, None));
+        let (error, message) = add_outcome.map_or_else(
+            |rejection| (rejection.controller_error_code(), rejection.into_message()),
+            |()| (0, None),
+        );
         CreatePartitionsTopicResult::default()
             .with_name(topic.name.clone())
             .with_error_code(error)
@@ -241,9 +249,9 @@ async fn add_partitions<C: Caller>(
     requested_topic: &CreatePartitionsTopic,
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    let topic = find::by_name(caller, &requested_topic.name).await?;
+    let topic = find::topic_by_name(caller, &requested_topic.name).await?;
     if !topic.is_local() {
-        return Err(TopicError::read_only(
+        return Err(TopicError::read_only_topic(
             &topic,
             "add partitions to the topic that has the same name as the stream; the partitions are added \
              in all regions",
@@ -268,7 +276,7 @@ async fn add_partitions<C: Caller>(
             return Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
         }
         let cluster = caller.cluster_info();
-        assignments.iter().try_for_each(|entry| check_nodes(&entry.broker_ids, &cluster))?;
+        assignments.iter().try_for_each(|entry| check_assigned_brokers(&entry.broker_ids, &cluster))?;
     }
     if validate_only {
         return check_can_manage(caller, topic.stream().name.as_str()).await;
@@ -283,28 +291,33 @@ pub(crate) async fn delete_topics<C: Caller>(
     _version: i16,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    delete_all(session.caller(), request).await
+    delete_requested_topics(session.caller(), request).await
 }
 
-async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+async fn delete_requested_topics<C: Caller>(
+    caller: &C,
+    request: DeleteTopicsRequest,
+) -> DeleteTopicsResponse {
     let timeout_ms = propagation_timeout_ms(request.timeout_ms);
     // Up to version 5, topics are identified by name only.
-    let by_name =
+    let named_topics =
         request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
-    let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(by_name).collect();
-    let delete_result =
+    let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(named_topics).collect();
+    let delete_results =
         join_bounded(topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect()).await;
     let results =
-        topics.into_iter().zip(delete_result).map(|(requested_topic, delete_result)| match delete_result {
-            Ok(topic) => DeletableTopicResult::default()
-                .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
-                .with_topic_id(topic.id()),
-            Err(rejection) => DeletableTopicResult::default()
-                .with_name(requested_topic.name)
-                .with_topic_id(requested_topic.topic_id)
-                .with_error_code(rejection.controller_code())
-                .with_error_message(rejection.into_message()),
-        });
+        topics.into_iter().zip(delete_results).map(
+            |(requested_topic, delete_results)| match delete_results {
+                Ok(topic) => DeletableTopicResult::default()
+                    .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
+                    .with_topic_id(topic.id()),
+                Err(rejection) => DeletableTopicResult::default()
+                    .with_name(requested_topic.name)
+                    .with_topic_id(requested_topic.topic_id)
+                    .with_error_code(rejection.controller_error_code())
+                    .with_error_message(rejection.into_message()),
+            },
+        );
     DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
@@ -314,14 +327,14 @@ async fn delete_topic<C: Caller>(
     timeout_ms: u64,
 ) -> Result<Topic, TopicError> {
     let topic = if requested_topic.topic_id.is_nil() {
-        find::by_name(caller, requested_topic.name.as_ref().map_or("", |name| name.as_str())).await?
+        find::topic_by_name(caller, requested_topic.name.as_ref().map_or("", |name| name.as_str())).await?
     } else {
         let unknown_id_error =
             || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
-        find::by_id(caller, requested_topic.topic_id).ok_or_else(unknown_id_error)?
+        find::topic_by_id(caller, requested_topic.topic_id).ok_or_else(unknown_id_error)?
     };
     if !topic.is_local() {
-        return Err(TopicError::read_only(
+        return Err(TopicError::read_only_topic(
             &topic,
             "a view cannot be deleted on its own. To delete the whole stream in all regions, delete the \
              topic that has the same name as the stream",
@@ -331,10 +344,11 @@ async fn delete_topic<C: Caller>(
     let request = v1::DeleteStreamRequest {
         stream: Some(stream_ref(stream.name.as_str())),
         timeout_ms,
-        // The id protects a stream that has since been recreated under the same name.
+        // Pass the stream id, so that the request cannot delete a newer stream that has since been created under the
+        // same name.
         stream_id: stream.id.0,
     };
-    caller.call(request).await?;
+    caller.call_rpc(request).await?;
     Ok(topic)
 }
 
@@ -344,10 +358,10 @@ pub(crate) async fn delete_records<C: Caller>(
     _version: i16,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
-    trim_all(session.caller(), request).await
+    trim_all_topics(session.caller(), request).await
 }
 
-async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+async fn trim_all_topics<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let trim_result =
         join_bounded(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect()).await;
     let results = request.topics.into_iter().zip(trim_result).map(|(topic, trim_result)| {
@@ -369,9 +383,9 @@ async fn trim_topic<C: Caller>(
     caller: &C,
     requested_topic: &DeleteRecordsTopic,
 ) -> Result<Vec<Result<Offset, ResponseError>>, TopicError> {
-    let topic = find::by_name(caller, &requested_topic.name).await?;
+    let topic = find::topic_by_name(caller, &requested_topic.name).await?;
     if !topic.is_local() {
-        return Err(TopicError::read_only(
+        return Err(TopicError::read_only_topic(
             &topic,
             "to delete records, connect to the region that published them",
         ));
@@ -389,8 +403,8 @@ async fn trim_topic<C: Caller>(
     let mut trim_cursor = Cursor::start(topic.stream().id);
     let low_watermarks = requested_topic.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
         let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-        let LaneOffsets { start_offset, end_offset, .. } = extent_of(lane, &extents)?;
-        let requested_topic = if entry.offset == HIGH_WATERMARK {
+        let LaneOffsets { start_offset, end_offset, .. } = lane_extent(lane, &extents)?;
+        let requested_topic = if entry.offset == DELETE_ALL_OFFSET {
             Some(end_offset)
         } else {
             u64::try_from(entry.offset).ok().map(Offset)
@@ -408,7 +422,7 @@ async fn trim_topic<C: Caller>(
     if trim_cursor.lanes().next().is_some() {
         let stream = Some(stream_ref(topic.stream().name.as_str()));
         let request = v1::TrimStreamRequest { stream, before: trim_cursor.to_bytes().into() };
-        caller.call(request).await?;
+        caller.call_rpc(request).await?;
     }
     Ok(low_watermarks)
 }
@@ -446,7 +460,7 @@ mod tests {
         assert_eq!(partitions(&creatable_topic("a", 6, 3)), Ok(6));
         assert_eq!([0, -2, 1025].map(|count| error_code(&creatable_topic("a", count, 1))), [37; 3]);
         assert_eq!([0, -2].map(|replicas| error_code(&creatable_topic("a", 1, replicas))), [38; 2]);
-        let assigned = |items: &[(i32, i32)]| {
+        let topic_with_assignments = |items: &[(i32, i32)]| {
             let items = items.iter().map(|(partition, broker)| {
                 CreatableReplicaAssignment::default()
                     .with_partition_index(*partition)
@@ -454,18 +468,18 @@ mod tests {
             });
             creatable_topic("a", -1, -1).with_assignments(items.collect())
         };
-        assert_eq!(partitions(&assigned(&[(1, 1), (0, 1)])), Ok(2));
+        assert_eq!(partitions(&topic_with_assignments(&[(1, 1), (0, 1)])), Ok(2));
         for invalid_assignment in [&[(1, 1)][..], &[(0, 1), (0, 1)], &[(0, 7)]] {
-            assert_eq!(error_code(&assigned(invalid_assignment)), 39, "{invalid_assignment:?}");
+            assert_eq!(error_code(&topic_with_assignments(invalid_assignment)), 39, "{invalid_assignment:?}");
         }
-        assert_eq!(error_code(&assigned(&[(0, 1)]).with_num_partitions(1)), 42);
+        assert_eq!(error_code(&topic_with_assignments(&[(0, 1)]).with_num_partitions(1)), 42);
     }
 
     #[tokio::test]
     async fn creates_stream_and_rejects_duplicate_name() {
         let backend = FakeBackend::default();
         let handler_backend = backend.clone();
-        backend.on(move |request: v1::CreateStreamRequest| {
+        backend.on_rpc(move |request: v1::CreateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!(settings.retention_ms, Some(60_000));
             handler_backend.create_stream(&request.stream.unwrap().stream, settings.partitions);
@@ -474,15 +488,17 @@ mod tests {
         let config = |name: &'static str, value: &'static str| {
             CreatableTopicConfig::default().with_name(name.into()).with_value(Some(value.into()))
         };
-        let orders = || creatable_topic("orders", 2, 1).with_configs(vec![config("retention.ms", "60000")]);
+        let orders_topic =
+            || creatable_topic("orders", 2, 1).with_configs(vec![config("retention.ms", "60000")]);
         let topics = vec![
-            orders(),
+            orders_topic(),
             creatable_topic("a/b", 1, 1),
             creatable_topic("c", 1, 1).with_configs(vec![config("x", "1")]),
         ];
         let send_create = async |topics: Vec<CreatableTopic>| {
             let response =
-                create_all(&backend.caller(), CreateTopicsRequest::default().with_topics(topics)).await;
+                create_all_topics(&backend.caller(), CreateTopicsRequest::default().with_topics(topics))
+                    .await;
             (2..=7).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             response.topics
         };
@@ -490,43 +506,51 @@ mod tests {
         assert_eq!(create_result.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
         let topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
         assert_eq!((create_result[0].topic_id, create_result[0].num_partitions), (topic.id(), 2));
-        let duplicates = send_create(vec![orders(), creatable_topic("eu.orders", 1, 1)]).await;
-        assert_eq!(duplicates.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [36, 36]);
+        let duplicate_topic_results =
+            send_create(vec![orders_topic(), creatable_topic("eu.orders", 1, 1)]).await;
+        assert_eq!(
+            duplicate_topic_results.iter().map(|topic| topic.error_code).collect::<Vec<_>>(),
+            [36, 36]
+        );
     }
 
     #[tokio::test]
     async fn stopping_node_returns_not_controller() {
         let backend = FakeBackend::default();
-        backend.on(|_: v1::CreateStreamRequest| {
+        backend.on_rpc(|_: v1::CreateStreamRequest| {
             Err::<v1::CreateStreamResponse, _>(ApiError::new(Reason::NotReady, "this node is stopping"))
         });
         let request = CreateTopicsRequest::default().with_topics(vec![creatable_topic("orders", 1, 1)]);
-        let response = create_all(&backend.caller(), request).await;
+        let response = create_all_topics(&backend.caller(), request).await;
         assert_eq!(response.topics[0].error_code, ResponseError::NotController.code());
     }
 
     #[tokio::test]
     async fn deletes_only_local_topic() {
         let backend = FakeBackend::default();
-        let orders = backend.create_stream("orders", 1);
-        backend.on(move |request: v1::DeleteStreamRequest| {
-            assert_eq!((request.stream_id, request.timeout_ms), (orders.id.0, 500));
+        let orders_stream = backend.create_stream("orders", 1);
+        backend.on_rpc(move |request: v1::DeleteStreamRequest| {
+            assert_eq!((request.stream_id, request.timeout_ms), (orders_stream.id.0, 500));
             Ok(v1::DeleteStreamResponse::default())
         });
         let local_topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
-        let by_id = |id| DeleteTopicState::default().with_topic_id(id);
-        let by_name = |name| DeleteTopicState::default().with_name(Some(topic_name(name)));
-        let topics =
-            vec![by_id(local_topic.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
+        let delete_by_id = |id| DeleteTopicState::default().with_topic_id(id);
+        let delete_state_by_name = |name| DeleteTopicState::default().with_name(Some(topic_name(name)));
+        let topics = vec![
+            delete_by_id(local_topic.id()),
+            delete_state_by_name("eu.orders"),
+            delete_state_by_name("none"),
+            delete_by_id(Uuid::from_u128(7)),
+        ];
         let request = DeleteTopicsRequest::default().with_topics(topics).with_timeout_ms(500);
-        let response = delete_all(&backend.caller(), request).await;
+        let response = delete_requested_topics(&backend.caller(), request).await;
         response.encode(&mut BytesMut::new(), 6).unwrap();
         let results = response.responses.iter().map(|entry| entry.error_code);
         assert_eq!(results.collect::<Vec<_>>(), [0, 29, 3, 100]);
         assert_eq!(response.responses[0].name, Some(topic_name("orders")));
         let names = vec![topic_name("orders")];
         let request = DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(500);
-        let response = delete_all(&backend.caller(), request).await;
+        let response = delete_requested_topics(&backend.caller(), request).await;
         response.encode(&mut BytesMut::new(), 1).unwrap();
         assert_eq!(response.responses[0].error_code, 0);
     }
@@ -542,17 +566,19 @@ mod tests {
             };
             backend.append(lane, batch(&["a"])).unwrap();
             backend.enable_compaction("users");
-            backend.on(move |_: v1::GetStreamRequest| {
+            backend.on_rpc(move |_: v1::GetStreamRequest| {
                 let labels = [("kafka.cleanup.policy".to_owned(), policy.to_owned())].into();
                 let settings = Some(v1::StreamSettings { labels, ..Default::default() });
                 let stream = Some(v1::Stream { settings, ..Default::default() });
                 Ok(v1::GetStreamResponse { stream })
             });
-            backend.on(|_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
-            let items = vec![DeleteRecordsPartition::default().with_offset(HIGH_WATERMARK)];
-            let topic = DeleteRecordsTopic::default().with_name(topic_name("users")).with_partitions(items);
+            backend.on_rpc(|_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
+            let partitions = vec![DeleteRecordsPartition::default().with_offset(DELETE_ALL_OFFSET)];
+            let topic =
+                DeleteRecordsTopic::default().with_name(topic_name("users")).with_partitions(partitions);
             let response =
-                trim_all(&backend.caller(), DeleteRecordsRequest::default().with_topics(vec![topic])).await;
+                trim_all_topics(&backend.caller(), DeleteRecordsRequest::default().with_topics(vec![topic]))
+                    .await;
             assert_eq!(response.topics[0].partitions[0].error_code, error, "{policy}");
             assert_eq!(
                 backend.calls().iter().any(|path| path.ends_with("/TrimStream")),
@@ -570,27 +596,28 @@ mod tests {
             let lane = Lane { stream: stream.id, partition, origin: LOCAL_ORIGIN };
             backend.append(lane, batch(&["a", "b", "c"])).unwrap();
         }
-        backend.on(move |request: v1::TrimStreamRequest| {
+        backend.on_rpc(move |request: v1::TrimStreamRequest| {
             let trim_cursor = Cursor::from_bytes(&request.before).unwrap();
             let lanes = trim_cursor.lanes().map(|(lane, next)| (lane.partition.0, lane.origin, next.0));
             assert_eq!(lanes.collect::<Vec<_>>(), [(0, LOCAL_ORIGIN, 3), (1, LOCAL_ORIGIN, 2)]);
             Ok(v1::TrimStreamResponse {})
         });
-        let offsets = [(0, HIGH_WATERMARK), (1, 2), (2, 0), (3, 4), (4, 0), (3, -7)];
+        let offsets = [(0, DELETE_ALL_OFFSET), (1, 2), (2, 0), (3, 4), (4, 0), (3, -7)];
         let partitions = offsets.map(|(partition, offset)| {
             DeleteRecordsPartition::default().with_partition_index(partition).with_offset(offset)
         });
-        let topic = |name| {
+        let delete_records_topic = |name| {
             DeleteRecordsTopic::default().with_name(topic_name(name)).with_partitions(partitions.to_vec())
         };
-        let request = DeleteRecordsRequest::default().with_topics(vec![topic("orders"), topic("eu.orders")]);
-        let response = trim_all(&backend.caller(), request).await;
+        let request = DeleteRecordsRequest::default()
+            .with_topics(vec![delete_records_topic("orders"), delete_records_topic("eu.orders")]);
+        let response = trim_all_topics(&backend.caller(), request).await;
         (0..=2).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
-        let results = |index: usize| {
+        let topic_results = |index: usize| {
             let partitions = response.topics[index].partitions.iter();
             partitions.map(|entry| (entry.error_code, entry.low_watermark)).collect::<Vec<_>>()
         };
-        assert_eq!(results(0), [(0, 3), (0, 2), (0, 0), (1, -1), (3, -1), (1, -1)]);
-        assert_eq!(results(1), [(29, -1); 6]);
+        assert_eq!(topic_results(0), [(0, 3), (0, 2), (0, 0), (1, -1), (3, -1), (1, -1)]);
+        assert_eq!(topic_results(1), [(29, -1); 6]);
     }
 }

@@ -17,7 +17,7 @@ use meridian_wire::v1;
 
 use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
-use super::settings::{self, ConfigEntry, Configs};
+use super::settings::{self, ConfigEntry, ConfigValues};
 use super::{TopicError, find, group_configs, join_bounded, stream_catalog};
 use crate::Caller;
 use crate::session::Session;
@@ -25,11 +25,11 @@ use crate::session::Session;
 /// Resource types (Kafka's `ConfigResource.Type`).
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
-const RESOURCE_GROUP: i8 = 32;
-/// Sources of a value (Kafka's `ConfigSource`).
+const RESOURCE_TYPE_GROUP: i8 = 32;
+/// Kafka's `ConfigSource` code for a value that is set on the topic.
 const SOURCE_TOPIC: i8 = 1;
-const SOURCE_DEFAULT: i8 = 5;
-const SOURCE_GROUP: i8 = 8;
+const CONFIG_SOURCE_DEFAULT: i8 = 5;
+const CONFIG_SOURCE_GROUP: i8 = 8;
 
 /// Handles DescribeConfigs.
 pub(crate) async fn describe_configs<C: Caller>(
@@ -45,58 +45,65 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
     request.resources.retain(|item| seen_resources.insert((item.resource_type, item.resource_name.clone())));
     let config_lookup =
         join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
-    let results = request.resources.into_iter().zip(config_lookup).map(|(resource, config_lookup)| {
-        let result = DescribeConfigsResult::default()
-            .with_resource_type(resource.resource_type)
-            .with_resource_name(resource.resource_name);
-        let (configs, is_read_only) = match config_lookup {
-            Ok(config_lookup) => config_lookup,
-            Err(rejection) => {
-                return result.with_error_code(rejection.code()).with_error_message(rejection.into_message());
-            }
-        };
-        // An empty key list requests all keys, as a null list does.
-        let requested_keys = resource.configuration_keys.filter(|requested_keys| !requested_keys.is_empty());
-        let is_requested = |item: &ConfigEntry| {
-            requested_keys
-                .as_ref()
-                .is_none_or(|requested_keys| requested_keys.iter().any(|key| **key == *item.name))
-        };
-        let explicit_source =
-            if resource.resource_type == RESOURCE_GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
-        let entries = configs.into_iter().filter(is_requested).map(|item| {
-            let documentation =
-                request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
-            config_result(item, explicit_source, request.include_synonyms)
-                .with_read_only(is_read_only)
-                .with_documentation(documentation)
+    let resource_results =
+        request.resources.into_iter().zip(config_lookup).map(|(resource, config_lookup)| {
+            let result = DescribeConfigsResult::default()
+                .with_resource_type(resource.resource_type)
+                .with_resource_name(resource.resource_name);
+            let (configs, is_read_only) = match config_lookup {
+                Ok(config_lookup) => config_lookup,
+                Err(rejection) => {
+                    return result
+                        .with_error_code(rejection.code())
+                        .with_error_message(rejection.into_message());
+                }
+            };
+            // An empty key list requests all keys, as a null list does.
+            let requested_keys =
+                resource.configuration_keys.filter(|requested_keys| !requested_keys.is_empty());
+            let is_requested = |item: &ConfigEntry| {
+                requested_keys
+                    .as_ref()
+                    .is_none_or(|requested_keys| requested_keys.iter().any(|key| **key == *item.name))
+            };
+            let explicit_source = if resource.resource_type == RESOURCE_TYPE_GROUP {
+                CONFIG_SOURCE_GROUP
+            } else {
+                SOURCE_TOPIC
+            };
+            let entries = configs.into_iter().filter(is_requested).map(|item| {
+                let documentation =
+                    request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
+                config_result(item, explicit_source, request.include_synonyms)
+                    .with_read_only(is_read_only)
+                    .with_documentation(documentation)
+            });
+            result.with_error_message(None).with_configs(entries.collect())
         });
-        result.with_error_message(None).with_configs(entries.collect())
-    });
-    DescribeConfigsResponse::default().with_results(results.collect())
+    DescribeConfigsResponse::default().with_results(resource_results.collect())
 }
 
 /// Returns the `ConfigSource` of a topic's configuration value.
 pub(super) const fn config_source(config: &ConfigEntry) -> i8 {
-    if config.is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT }
+    if config.is_set { SOURCE_TOPIC } else { CONFIG_SOURCE_DEFAULT }
 }
 
 fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> DescribeConfigsResourceResult {
     let to_str_bytes = |value: &str| Some(StrBytes::from_string(value.to_owned()));
     let name = StrBytes::from_static_str(config.name);
-    let synonym = |value: &str, source| {
+    let build_synonym = |value: &str, source| {
         DescribeConfigsSynonym::default()
             .with_name(name.clone())
             .with_value(to_str_bytes(value))
             .with_source(source)
     };
-    let explicit_synonym = config.is_set.then(|| synonym(&config.value, set_source));
-    let default = config.default.as_deref().map(|default| synonym(default, SOURCE_DEFAULT));
+    let explicit_synonym = config.is_set.then(|| build_synonym(&config.value, set_source));
+    let default = config.default.as_deref().map(|default| build_synonym(default, CONFIG_SOURCE_DEFAULT));
     let synonyms = explicit_synonym.into_iter().chain(default).filter(|_| with_synonyms).collect();
     DescribeConfigsResourceResult::default()
         .with_name(name.clone())
         .with_value(to_str_bytes(&config.value))
-        .with_config_source(if config.is_set { set_source } else { SOURCE_DEFAULT })
+        .with_config_source(if config.is_set { set_source } else { CONFIG_SOURCE_DEFAULT })
         .with_synonyms(synonyms)
         .with_config_type(config.kind as i8)
 }
@@ -110,14 +117,14 @@ async fn read_configs<C: Caller>(
     let name = resource.resource_name.as_str();
     match resource.resource_type {
         RESOURCE_TOPIC => {
-            let topic = find::by_name(caller, name).await?;
+            let topic = find::topic_by_name(caller, name).await?;
             let settings = match topic.is_internal() {
                 true => v1::StreamSettings::default(),
                 false => stream_catalog::get_stream(caller, &topic).await?.1,
             };
-            Ok((settings::describe(&settings, replica_count(&cluster)), !topic.is_local()))
+            Ok((settings::describe_topic_config(&settings, replica_count(&cluster)), !topic.is_local()))
         }
-        RESOURCE_GROUP => Ok((group_configs::describe(caller, name).await?, false)),
+        RESOURCE_TYPE_GROUP => Ok((group_configs::describe_share_group_config(caller, name).await?, false)),
         // An empty name requests the dynamic defaults for all brokers, of which there are none.
         RESOURCE_BROKER if name.is_empty() => Ok((Vec::new(), true)),
         RESOURCE_BROKER
@@ -140,7 +147,7 @@ struct ConfigAlteration {
     resource_type: i8,
     name: StrBytes,
     /// Whether configuration keys that are not in `changes` revert to their defaults.
-    replace_all: bool,
+    resets_unlisted_keys: bool,
     /// The key, operation and value of each change.
     changes: Vec<(StrBytes, i8, Option<StrBytes>)>,
 }
@@ -151,17 +158,22 @@ pub(crate) async fn alter_configs<C: Caller>(
     _version: i16,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
-    let alteration = request.resources.into_iter().map(|item| ConfigAlteration {
+    let alterations = request.resources.into_iter().map(|item| ConfigAlteration {
         resource_type: item.resource_type,
         name: item.resource_name,
-        replace_all: true,
-        changes: item.configs.into_iter().map(|config| (config.name, settings::SET, config.value)).collect(),
+        resets_unlisted_keys: true,
+        changes: item
+            .configs
+            .into_iter()
+            .map(|config| (config.name, settings::OPERATION_SET, config.value))
+            .collect(),
     });
-    let alter_results = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
-    let responses = alter_results.into_iter().map(|(alteration, error, message)| {
+    let alter_results =
+        apply_config_alterations(session.caller(), alterations.collect(), request.validate_only).await;
+    let responses = alter_results.into_iter().map(|(alterations, error, message)| {
         alter_configs_response::AlterConfigsResourceResponse::default()
-            .with_resource_type(alteration.resource_type)
-            .with_resource_name(alteration.name)
+            .with_resource_type(alterations.resource_type)
+            .with_resource_name(alterations.name)
             .with_error_code(error)
             .with_error_message(message)
     });
@@ -174,29 +186,30 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
     _version: i16,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
-    let alteration = request.resources.into_iter().map(|item| ConfigAlteration {
+    let alterations = request.resources.into_iter().map(|item| ConfigAlteration {
         resource_type: item.resource_type,
         name: item.resource_name,
-        replace_all: false,
+        resets_unlisted_keys: false,
         changes: item
             .configs
             .into_iter()
             .map(|config| (config.name, config.config_operation, config.value))
             .collect(),
     });
-    let alter_results = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
-    let responses = alter_results.into_iter().map(|(alteration, error, message)| {
+    let alter_results =
+        apply_config_alterations(session.caller(), alterations.collect(), request.validate_only).await;
+    let responses = alter_results.into_iter().map(|(alterations, error, message)| {
         incremental_alter_configs_response::AlterConfigsResourceResponse::default()
-            .with_resource_type(alteration.resource_type)
-            .with_resource_name(alteration.name)
+            .with_resource_type(alterations.resource_type)
+            .with_resource_name(alterations.name)
             .with_error_code(error)
             .with_error_message(message)
     });
     IncrementalAlterConfigsResponse::default().with_responses(responses.collect())
 }
 
-/// Applies the alterations, and returns each with its error code and message.
-async fn alter_all<C: Caller>(
+/// Applies each configuration alteration, and returns each alteration with its error code and error message.
+async fn apply_config_alterations<C: Caller>(
     caller: &C,
     alterations: Vec<ConfigAlteration>,
     validate_only: bool,
@@ -208,7 +221,7 @@ async fn alter_all<C: Caller>(
     let results =
         alterations.into_iter().zip(alter_results).map(|(alteration, alter_results)| match alter_results {
             Ok(()) => (alteration, 0, None),
-            Err(rejection) => (alteration, rejection.controller_code(), rejection.into_message()),
+            Err(rejection) => (alteration, rejection.controller_error_code(), rejection.into_message()),
         });
     results.collect()
 }
@@ -218,12 +231,12 @@ async fn alter_resource<C: Caller>(
     alteration: &ConfigAlteration,
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    if alteration.resource_type == RESOURCE_GROUP {
-        return group_configs::alter(
+    if alteration.resource_type == RESOURCE_TYPE_GROUP {
+        return group_configs::alter_group_configs(
             caller,
             &alteration.name,
             &alteration.changes,
-            alteration.replace_all,
+            alteration.resets_unlisted_keys,
             validate_only,
         )
         .await;
@@ -233,17 +246,20 @@ async fn alter_resource<C: Caller>(
              its node.toml";
         return Err(TopicError::new(ResponseError::InvalidRequest, message));
     }
-    let topic = find::by_name(caller, &alteration.name).await?;
+    let topic = find::topic_by_name(caller, &alteration.name).await?;
     if !topic.is_local() {
-        return Err(TopicError::read_only(
+        return Err(TopicError::read_only_topic(
             &topic,
             "configure the topic that has the same name as the stream; that topic's settings apply to all regions",
         ));
     }
     let (stream, mut settings) = stream_catalog::get_stream(caller, &topic).await?;
     let previous_settings = settings.clone();
-    let mut configs =
-        if alteration.replace_all { Configs::new() } else { settings::read_topic_configs(&settings) };
+    let mut configs = if alteration.resets_unlisted_keys {
+        ConfigValues::new()
+    } else {
+        settings::read_topic_configs(&settings)
+    };
     let apply_change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
         settings::apply_config_change(&mut configs, name, *operation, value.as_deref())
     };
@@ -274,14 +290,14 @@ mod tests {
     fn fake_backend() -> FakeBackend {
         let backend = FakeBackend::default();
         backend.create_stream("orders", 2);
-        backend.on(|request: v1::GetStreamRequest| {
+        backend.on_rpc(|request: v1::GetStreamRequest| {
             let settings =
                 v1::StreamSettings { partitions: 2, retention_ms: Some(60_000), ..Default::default() };
             let (name, settings) = (request.stream, Some(settings));
             let stream = Some(v1::Stream { name, settings, version: 5, ..v1::Stream::default() });
             Ok(v1::GetStreamResponse { stream })
         });
-        backend.on(|request: v1::UpdateStreamRequest| {
+        backend.on_rpc(|request: v1::UpdateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!((request.expected_version, settings.partitions), (5, 2));
             assert_eq!(settings.retention_ms, Some(120_000));
@@ -292,21 +308,21 @@ mod tests {
 
     #[tokio::test]
     async fn describes_topic_and_broker_configs() {
-        let resource = |resource_type, name: &'static str| {
+        let build_resource = |resource_type, name: &'static str| {
             DescribeConfigsResource::default()
                 .with_resource_type(resource_type)
                 .with_resource_name(name.into())
                 .with_configuration_keys(None)
         };
-        let retention =
-            resource(RESOURCE_TOPIC, "eu.orders").with_configuration_keys(Some(vec!["retention.ms".into()]));
+        let retention_resource = build_resource(RESOURCE_TOPIC, "eu.orders")
+            .with_configuration_keys(Some(vec!["retention.ms".into()]));
         let resources = vec![
-            resource(RESOURCE_TOPIC, "orders"),
-            retention,
-            resource(RESOURCE_BROKER, "1"),
-            resource(RESOURCE_BROKER, "9"),
-            resource(RESOURCE_TOPIC, "none"),
-            resource(8, "1"),
+            build_resource(RESOURCE_TOPIC, "orders"),
+            retention_resource,
+            build_resource(RESOURCE_BROKER, "1"),
+            build_resource(RESOURCE_BROKER, "9"),
+            build_resource(RESOURCE_TOPIC, "none"),
+            build_resource(8, "1"),
         ];
         let request = DescribeConfigsRequest::default().with_resources(resources).with_include_synonyms(true);
         let response = describe(&fake_backend().caller(), request).await;
@@ -323,40 +339,43 @@ mod tests {
             )
         };
         assert_eq!(config_value(0, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, false, 2));
-        assert_eq!(config_value(0, "cleanup.policy"), ("delete".to_owned(), SOURCE_DEFAULT, false, 1));
+        assert_eq!(config_value(0, "cleanup.policy"), ("delete".to_owned(), CONFIG_SOURCE_DEFAULT, false, 1));
         assert_eq!(config_value(1, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, true, 2));
         assert_eq!(response.results[1].configs.len(), 1);
         assert_eq!(
             config_value(2, "auto.create.topics.enable"),
-            ("false".to_owned(), SOURCE_DEFAULT, true, 1)
+            ("false".to_owned(), CONFIG_SOURCE_DEFAULT, true, 1)
         );
     }
 
     #[tokio::test]
     async fn altering_topic_updates_stream_settings() {
-        let alteration =
-            |resource_type, name: &'static str, replace_all, key: &'static str, value: &'static str| {
-                ConfigAlteration {
-                    resource_type,
-                    name: name.into(),
-                    replace_all,
-                    changes: vec![(key.into(), settings::SET, Some(value.into()))],
-                }
-            };
+        let build_alteration = |resource_type,
+                                name: &'static str,
+                                resets_unlisted_keys,
+                                key: &'static str,
+                                value: &'static str| {
+            ConfigAlteration {
+                resource_type,
+                name: name.into(),
+                resets_unlisted_keys,
+                changes: vec![(key.into(), settings::OPERATION_SET, Some(value.into()))],
+            }
+        };
         let alterations = vec![
-            alteration(RESOURCE_TOPIC, "orders", false, "retention.ms", "120000"),
-            alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TOPIC, "orders", false, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "120000"),
             // The value is unchanged, so no update is sent.
-            alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "60000"),
-            alteration(RESOURCE_TOPIC, "orders", false, "retention.s", "1"),
-            alteration(RESOURCE_TOPIC, "eu.orders", false, "retention.ms", "120000"),
-            alteration(RESOURCE_BROKER, "1", false, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "60000"),
+            build_alteration(RESOURCE_TOPIC, "orders", false, "retention.s", "1"),
+            build_alteration(RESOURCE_TOPIC, "eu.orders", false, "retention.ms", "120000"),
+            build_alteration(RESOURCE_BROKER, "1", false, "retention.ms", "120000"),
         ];
         let backend = fake_backend();
-        let alter_results = alter_all(&backend.caller(), alterations, false).await;
+        let alter_results = apply_config_alterations(&backend.caller(), alterations, false).await;
         let errors = alter_results.iter().map(|(_, error, message)| (*error, message.is_some()));
-        let expected = [(0, false), (0, false), (0, false), (40, true), (29, true), (42, true)];
-        assert_eq!(errors.collect::<Vec<_>>(), expected);
+        let expected_errors = [(0, false), (0, false), (0, false), (40, true), (29, true), (42, true)];
+        assert_eq!(errors.collect::<Vec<_>>(), expected_errors);
         let update_calls = backend.calls().into_iter().filter(|path| path.ends_with("/UpdateStream"));
         assert_eq!(update_calls.count(), 2);
     }

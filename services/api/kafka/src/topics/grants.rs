@@ -21,25 +21,25 @@ use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use meridian_wire::v1;
 
 use super::TopicError;
-use super::operations::{ALL, ANY, CREATE, DESCRIBE, IDEMPOTENT_WRITE, READ, WRITE};
+use super::operations::{ANY, CREATE, IDEMPOTENT_WRITE, OPERATION_ALL, OPERATION_DESCRIBE, READ, WRITE};
 use crate::group_ids;
 
 /// Resource types (Kafka's `ResourceType`).
 pub(super) const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_GROUP: i8 = 3;
-const RESOURCE_CLUSTER: i8 = 4;
-/// Name pattern types (Kafka's `PatternType`).
-const PATTERN_MATCH: i8 = 2;
+const RESOURCE_TYPE_CLUSTER: i8 = 4;
+/// Values of Kafka's `PatternType`, which says how an ACL's resource name is matched.
+const PATTERN_TYPE_MATCH: i8 = 2;
 const PATTERN_LITERAL: i8 = 3;
 const PATTERN_PREFIXED: i8 = 4;
 /// The only supported `AclPermissionType`.
-const ALLOW: i8 = 3;
+const PERMISSION_ALLOW: i8 = 3;
 
 /// Matches all topics, groups or hosts.
 const WILDCARD: &str = "*";
 
 const ROLE_OPERATIONS: [(&str, i8); 4] =
-    [("viewer", DESCRIBE), ("publisher", WRITE), ("consumer", READ), ("developer", ALL)];
+    [("viewer", OPERATION_DESCRIBE), ("publisher", WRITE), ("consumer", READ), ("developer", OPERATION_ALL)];
 
 /// An ALLOW ACL that applies to all hosts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,8 +54,8 @@ pub(super) struct Acl {
 impl Acl {
     /// Every ACL applies to all hosts.
     pub const HOST: &'static str = WILDCARD;
-    /// Every ACL is an ALLOW.
-    pub const PERMISSION: i8 = ALLOW;
+    /// The Kafka permission type of every ACL. Grants can only allow access, so it is never DENY.
+    pub const PERMISSION_TYPE: i8 = PERMISSION_ALLOW;
 }
 
 /// Converts Kafka's `User:ada` to `user:ada`. Service principals such as `service:billing` have the same form in both.
@@ -86,8 +86,9 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     };
     match (scope.split_once('@'), scope.strip_suffix('*')) {
         (Some((stream, group)), _) => {
-            // A group that is named `*` must not appear as the wildcard.
-            let id = group_ids::kafka_id_for(group);
+            // If the group's Kafka ID is `*`, use its Meridian name instead, so that the ACL is not read as a wildcard
+            // for all groups.
+            let id = group_ids::kafka_group_id_for(group);
             vec![
                 build_acl(RESOURCE_TOPIC, PATTERN_LITERAL, stream),
                 build_acl(RESOURCE_GROUP, PATTERN_LITERAL, if id == WILDCARD { group } else { id.as_str() }),
@@ -137,17 +138,17 @@ impl AclFilter {
         let field_matches = |requested: i8, actual: i8| requested == ANY || requested == actual;
         let name_matches = |name: &String| match (self.pattern_type, acl.pattern_type) {
             // MATCH selects every ACL that would apply to a resource with this name.
-            (PATTERN_MATCH, PATTERN_PREFIXED) => name.starts_with(&acl.name),
-            (PATTERN_MATCH, _) => *name == acl.name || acl.name == WILDCARD,
+            (PATTERN_TYPE_MATCH, PATTERN_PREFIXED) => name.starts_with(&acl.name),
+            (PATTERN_TYPE_MATCH, _) => *name == acl.name || acl.name == WILDCARD,
             _ => *name == acl.name,
         };
         field_matches(self.resource_type, acl.resource_type)
-            && (self.pattern_type == PATTERN_MATCH || field_matches(self.pattern_type, acl.pattern_type))
+            && (self.pattern_type == PATTERN_TYPE_MATCH || field_matches(self.pattern_type, acl.pattern_type))
             && self.name.as_ref().is_none_or(name_matches)
             && self.principal.as_ref().is_none_or(|principal| *principal == native_principal(&acl.principal))
             && self.host.as_ref().is_none_or(|host| host == WILDCARD)
             && field_matches(self.operation, acl.operation)
-            && field_matches(self.permission, ALLOW)
+            && field_matches(self.permission, PERMISSION_ALLOW)
     }
 }
 
@@ -161,41 +162,43 @@ pub(super) fn grants_for(
     tenant: &str,
 ) -> Result<Vec<v1::Grant>, TopicError> {
     let principal = native_principal(&acl.principal);
-    if acl.permission_type != ALLOW {
-        return invalid_request(
+    if acl.permission_type != PERMISSION_ALLOW {
+        return fail_with_invalid_request(
             "DENY ACLs are not supported: remove the grants that allow the operation instead",
         );
     }
     if &*acl.host != WILDCARD {
-        return invalid_request("host-specific ACLs are not supported: omit the host");
+        return fail_with_invalid_request("host-specific ACLs are not supported: omit the host");
     }
     if principal == "user:*" {
-        return invalid_request("wildcard principals are not supported: specify each principal");
+        return fail_with_invalid_request("wildcard principals are not supported: specify each principal");
     }
-    let related_acls = |resource_type: i8, operation: i8| -> Vec<&AclCreation> {
-        let is_related = |other_acl: &&AclCreation| {
+    let find_related_acls = |resource_type: i8, operation: i8| -> Vec<&AclCreation> {
+        let is_related_acl = |other_acl: &&AclCreation| {
             (other_acl.resource_type, other_acl.operation, other_acl.permission_type)
-                == (resource_type, operation, ALLOW)
+                == (resource_type, operation, PERMISSION_ALLOW)
                 && other_acl.principal == acl.principal
         };
-        creations.iter().filter(is_related).collect()
+        creations.iter().filter(is_related_acl).collect()
     };
-    let (topics, groups) = (related_acls(RESOURCE_TOPIC, READ), related_acls(RESOURCE_GROUP, READ));
-    let is_read = acl.operation == READ || acl.resource_type == RESOURCE_GROUP;
+    let (topics, groups) = (find_related_acls(RESOURCE_TOPIC, READ), find_related_acls(RESOURCE_GROUP, READ));
+    let is_read_acl = acl.operation == READ || acl.resource_type == RESOURCE_GROUP;
     match (acl.resource_type, acl.operation) {
         (RESOURCE_TOPIC, CREATE)
-            if related_acls(RESOURCE_TOPIC, WRITE)
+            if find_related_acls(RESOURCE_TOPIC, WRITE)
                 .iter()
                 .any(|other_acl| other_acl.resource_name == acl.resource_name) =>
         {
-            // Accept CREATE without a grant, because `kafka-acls --producer` always adds it for brokers that create a
-            // topic on the first write.
+            // Accept a CREATE ACL, but create no grant for it. `kafka-acls --producer` always adds this ACL, because
+            // Kafka brokers can create a topic on the first write.
             return Ok(Vec::new());
         }
         // Every principal that can write can also write idempotently.
-        (RESOURCE_CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
-        (RESOURCE_TOPIC | RESOURCE_GROUP, _) if is_read && !can_be_paired(&topics, &groups) => {
-            return invalid_request(
+        (RESOURCE_TYPE_CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
+        (RESOURCE_TOPIC | RESOURCE_GROUP, _)
+            if is_read_acl && !is_expressible_as_grants(&topics, &groups) =>
+        {
+            return fail_with_invalid_request(
                 "an ACL for a specific group requires a specific topic: use literal names for the group \
                  and the topic, or allow every group with `*`",
             );
@@ -203,9 +206,11 @@ pub(super) fn grants_for(
         (RESOURCE_TOPIC, _) => {}
         // A group ACL needs no grant of its own. A named group is included in the grants for the request's topics, and
         // every topic grant already allows the wildcard group.
-        (RESOURCE_GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
+        (RESOURCE_GROUP, READ | OPERATION_DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => {
+            return Ok(Vec::new());
+        }
         (RESOURCE_GROUP, _) => {
-            return invalid_request(
+            return fail_with_invalid_request(
                 "cannot create an ACL for a specific group without a topic ACL in the same request \
                  (`kafka-acls` sends them separately). Use `meridian grant create PRINCIPAL consumer \
                  TOPIC@GROUP` instead. To allow every group, use group `*`, or create only the topic's \
@@ -213,14 +218,14 @@ pub(super) fn grants_for(
             );
         }
         _ => {
-            return invalid_request(
+            return fail_with_invalid_request(
                 "ACLs are supported only for topics and groups; for other resources see `meridian grant \
                  create --help`",
             );
         }
     }
     let Some((role, _)) = ROLE_OPERATIONS.iter().find(|(_, operation)| *operation == acl.operation) else {
-        return invalid_request(
+        return fail_with_invalid_request(
             "topic ACLs support only READ, WRITE, DESCRIBE and ALL; ALL includes creating, altering and \
              deleting the topic",
         );
@@ -228,17 +233,17 @@ pub(super) fn grants_for(
     let name = acl.resource_name.as_str();
     let resources = match acl.resource_pattern_type {
         PATTERN_LITERAL
-            if is_read && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) =>
+            if is_read_acl && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) =>
         {
             let mut resources = Vec::new();
             for group in &groups {
-                resources.push(format!("{name}@{}", group_ids::name_of(&group.resource_name)?));
+                resources.push(format!("{name}@{}", group_ids::parse_group_name(&group.resource_name)?));
             }
             resources
         }
         PATTERN_LITERAL => vec![name.to_owned()],
         PATTERN_PREFIXED => vec![format!("{name}*")],
-        _ => return invalid_request("the pattern type of an ACL must be LITERAL or PREFIXED"),
+        _ => return fail_with_invalid_request("the pattern type of an ACL must be LITERAL or PREFIXED"),
     };
     let build_grant = |resources: String| v1::Grant {
         principal: principal.clone(),
@@ -248,7 +253,7 @@ pub(super) fn grants_for(
     Ok(resources.into_iter().map(build_grant).collect())
 }
 
-fn invalid_request<T>(message: &str) -> Result<T, TopicError> {
+fn fail_with_invalid_request<T>(message: &str) -> Result<T, TopicError> {
     Err(TopicError::new(ResponseError::InvalidRequest, message))
 }
 
@@ -256,12 +261,14 @@ fn is_wildcard(acl: &AclCreation) -> bool {
     acl.resource_pattern_type == PATTERN_LITERAL && &*acl.resource_name == WILDCARD
 }
 
-/// Whether grants can allow exactly these groups to read exactly these topics.
-fn can_be_paired(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
-    let is_specific = |acl: &&AclCreation| acl.resource_pattern_type == PATTERN_LITERAL && !is_wildcard(acl);
+/// Whether the topic and group ACLs can be expressed exactly as Meridian grants. They can if there are no group ACLs,
+/// if one group is the wildcard, or if every topic and group is a literal name.
+fn is_expressible_as_grants(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
+    let names_one_resource =
+        |acl: &&AclCreation| acl.resource_pattern_type == PATTERN_LITERAL && !is_wildcard(acl);
     groups.is_empty()
         || groups.iter().any(|group| is_wildcard(group))
-        || topics.iter().chain(groups).all(is_specific)
+        || topics.iter().chain(groups).all(names_one_resource)
 }
 
 #[cfg(test)]
@@ -278,24 +285,24 @@ mod tests {
             .with_principal("User:ada".into())
             .with_host(WILDCARD.into())
             .with_operation(operation)
-            .with_permission_type(ALLOW)
+            .with_permission_type(PERMISSION_ALLOW)
     }
 
-    /// Returns the role and resource of the grants for each ACL of a request.
+    /// Converts each ACL in `creations` to its grants, formatted as "role resource", or to a Kafka error code.
     fn grants_of_request(creations: &[AclCreation]) -> Vec<Result<Vec<String>, i16>> {
         let grants = creations.iter().map(|acl| grants_for(acl, creations, "shop"));
         let summarise = |grant: v1::Grant| {
             assert_eq!(grant.principal, "user:ada");
             format!("{} {}", grant.role, grant.resource)
         };
-        let summarise = grants.map(|grants| match grants {
+        let summaries = grants.map(|grants| match grants {
             Ok(grants) => Ok(grants.into_iter().map(summarise).collect()),
             Err(error) => Err(error.code()),
         });
-        summarise.collect()
+        summaries.collect()
     }
 
-    fn ok_grants(grants: &[&str]) -> Result<Vec<String>, i16> {
+    fn accepted_with_grants(grants: &[&str]) -> Result<Vec<String>, i16> {
         Ok(grants.iter().map(|grant| (*grant).to_owned()).collect())
     }
 
@@ -304,10 +311,10 @@ mod tests {
         for (acl, grant) in [
             (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ), "consumer shop/orders"),
             (acl(RESOURCE_TOPIC, PATTERN_PREFIXED, "or", WRITE), "publisher shop/or*"),
-            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", DESCRIBE), "viewer shop/*"),
-            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", ALL), "developer shop/orders"),
+            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", OPERATION_DESCRIBE), "viewer shop/*"),
+            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", OPERATION_ALL), "developer shop/orders"),
         ] {
-            assert_eq!(grants_of_request(std::slice::from_ref(&acl)), [ok_grants(&[grant])]);
+            assert_eq!(grants_of_request(std::slice::from_ref(&acl)), [accepted_with_grants(&[grant])]);
             let grants = grants_for(&acl, &[], "shop").unwrap();
             let expected = Acl {
                 resource_type: RESOURCE_TOPIC,
@@ -323,56 +330,61 @@ mod tests {
 
     #[test]
     fn combined_acls_grant_no_more_than_requested() {
-        let topic = |operation| acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", operation);
+        let topic_acl = |operation| acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", operation);
         let group = |name| acl(RESOURCE_GROUP, PATTERN_LITERAL, name, READ);
-        let no_grants = ok_grants(&[]);
-        let rejection: Result<Vec<String>, i16> = Err(42);
-        let group_consumer_grants = ok_grants(&["consumer shop/orders@billing"]);
-        let viewer_grants = ok_grants(&["viewer shop/orders"]);
+        let no_grants = accepted_with_grants(&[]);
+        let invalid_request_error: Result<Vec<String>, i16> = Err(42);
+        let group_consumer_grants = accepted_with_grants(&["consumer shop/orders@billing"]);
+        let viewer_grants = accepted_with_grants(&["viewer shop/orders"]);
         assert_eq!(
-            grants_of_request(&[topic(READ), topic(DESCRIBE), group("billing")]),
+            grants_of_request(&[topic_acl(READ), topic_acl(OPERATION_DESCRIBE), group("billing")]),
             [group_consumer_grants, viewer_grants.clone(), no_grants.clone()]
         );
         assert_eq!(
             grants_of_request(&[
-                topic(WRITE),
-                topic(DESCRIBE),
-                topic(CREATE),
-                acl(RESOURCE_CLUSTER, PATTERN_LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
+                topic_acl(WRITE),
+                topic_acl(OPERATION_DESCRIBE),
+                topic_acl(CREATE),
+                acl(RESOURCE_TYPE_CLUSTER, PATTERN_LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
             ]),
-            [ok_grants(&["publisher shop/orders"]), viewer_grants, no_grants.clone(), no_grants.clone()]
+            [
+                accepted_with_grants(&["publisher shop/orders"]),
+                viewer_grants,
+                no_grants.clone(),
+                no_grants.clone()
+            ]
         );
         assert_eq!(
-            grants_of_request(&[topic(READ), group("*")]),
-            [ok_grants(&["consumer shop/orders"]), no_grants.clone()]
+            grants_of_request(&[topic_acl(READ), group("*")]),
+            [accepted_with_grants(&["consumer shop/orders"]), no_grants.clone()]
         );
         assert_eq!(grants_of_request(&[group("*")]), [no_grants], "the tool asks for its topic by itself");
         let all_topics = acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", READ);
         assert_eq!(
             grants_of_request(&[all_topics, group("billing")]),
-            [rejection.clone(), rejection.clone()]
+            [invalid_request_error.clone(), invalid_request_error.clone()]
         );
         assert_eq!(
-            grants_of_request(&[group("billing"), topic(CREATE)]),
-            [rejection.clone(), rejection.clone()]
+            grants_of_request(&[group("billing"), topic_acl(CREATE)]),
+            [invalid_request_error.clone(), invalid_request_error.clone()]
         );
-        let deny_acl = topic(READ).with_permission_type(2);
-        let host_specific_acl = topic(READ).with_host("10.0.0.1".into());
-        let any_user_acl = topic(READ).with_principal("User:*".into());
+        let deny_acl = topic_acl(READ).with_permission_type(2);
+        let host_specific_acl = topic_acl(READ).with_host("10.0.0.1".into());
+        let any_user_acl = topic_acl(READ).with_principal("User:*".into());
         assert_eq!(
             grants_of_request(&[deny_acl, host_specific_acl, any_user_acl]),
-            [rejection.clone(), rejection.clone(), rejection]
+            [invalid_request_error.clone(), invalid_request_error.clone(), invalid_request_error]
         );
     }
 
     #[test]
     fn grant_uses_native_group_name() {
-        let requested = [
+        let requested_acls = [
             acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ),
             acl(RESOURCE_GROUP, PATTERN_LITERAL, "my group", READ),
         ];
         let resource = "shop/orders@_kafka.my_20group";
-        assert_eq!(grants_of_request(&requested)[0], Ok(vec![format!("consumer {resource}")]));
+        assert_eq!(grants_of_request(&requested_acls)[0], Ok(vec![format!("consumer {resource}")]));
         let grant =
             v1::Grant { principal: "user:ada".into(), role: "consumer".into(), resource: resource.into() };
         assert_eq!(acls_of(&grant, "shop")[1].name, "my group");
@@ -380,17 +392,17 @@ mod tests {
 
     #[test]
     fn filter_selects_matching_acls() {
-        let grant = |role: &str, resource: &str| v1::Grant {
+        let new_grant = |role: &str, resource: &str| v1::Grant {
             principal: "service:billing".into(),
             role: role.into(),
             resource: resource.into(),
         };
         let acls: Vec<Acl> = [
-            grant("consumer", "shop/orders@mail"),
-            grant("publisher", "shop/or*"),
-            grant("viewer", "shop/*"),
-            grant("owner", "shop/orders"),
-            grant("developer", "cluster"),
+            new_grant("consumer", "shop/orders@mail"),
+            new_grant("publisher", "shop/or*"),
+            new_grant("viewer", "shop/*"),
+            new_grant("owner", "shop/orders"),
+            new_grant("developer", "cluster"),
         ]
         .iter()
         .flat_map(|grant| acls_of(grant, "shop"))
@@ -414,7 +426,7 @@ mod tests {
             .with_resource_name_filter(Some("orders".into()));
         assert_eq!(matching_acls(&topics), ["orders"]);
         assert_eq!(
-            matching_acls(&topics.clone().with_pattern_type_filter(PATTERN_MATCH)),
+            matching_acls(&topics.clone().with_pattern_type_filter(PATTERN_TYPE_MATCH)),
             ["orders", "or", "*"]
         );
         assert_eq!(matching_acls(&match_all_request.clone().with_operation(WRITE)), ["or"]);

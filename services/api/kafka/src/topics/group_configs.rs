@@ -2,14 +2,14 @@
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
-use meridian_coordination::queue_settings::{check_lease, check_tries};
+use meridian_coordination::queue_settings::{check_lease_duration, check_max_tries};
 use meridian_wire::{Reason, v1};
 
 use super::TopicError;
 use super::permissions::check_permission;
-use super::settings::{ConfigEntry, ConfigType, DELETE, SET};
+use super::settings::{ConfigEntry, ConfigType, DELETE_CONFIG_OPERATION, OPERATION_SET};
 use crate::groups::{
-    list_queue_settings, prepare_preset_queue, put_queue_settings, store_preset, stored_preset,
+    list_queue_settings, prepare_preset_queue, put_queue_settings, store_share_group_settings, stored_preset,
 };
 use crate::topic::internal::SHARE_STATE_STREAM;
 use crate::{Caller, group_ids};
@@ -18,16 +18,19 @@ const OFFSET_RESET_CONFIG: &str = "share.auto.offset.reset";
 const LOCK_DURATION_CONFIG: &str = "share.record.lock.duration.ms";
 const DELIVERY_LIMIT_CONFIG: &str = "share.delivery.count.limit";
 const ISOLATION_LEVEL_CONFIG: &str = "share.isolation.level";
-/// The permission to change a queue.
+/// The permission required to change a work queue's settings.
 const CONSUME_PERMISSION: &str = "consume";
 /// The only supported offset reset policy for new queues.
-const EARLIEST: &str = "earliest";
+const EARLIEST_RESET_POLICY: &str = "earliest";
 /// The only isolation level that queues support.
 const READ_COMMITTED: &str = "read_committed";
 
 /// Returns a share group's configuration. If the group has several queues, the values come from the first.
-pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<ConfigEntry>, TopicError> {
-    let name = group_ids::name_of(id)?;
+pub(super) async fn describe_share_group_config<C: Caller>(
+    caller: &C,
+    id: &str,
+) -> Result<Vec<ConfigEntry>, TopicError> {
+    let name = group_ids::parse_group_name(id)?;
     let queue = match list_queue_settings(caller, name.as_str()).await?.into_iter().next() {
         Some((_, settings)) => Some(settings),
         None => stored_preset(caller, &name).await?,
@@ -36,7 +39,7 @@ pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<Conf
         (
             OFFSET_RESET_CONFIG,
             ConfigType::Text,
-            EARLIEST,
+            EARLIEST_RESET_POLICY,
             None,
             "A new share group starts at the earliest retained event.",
         ),
@@ -80,7 +83,7 @@ pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<Conf
 
 /// Applies `(key, operation, value)` changes to a share group. With `replace_all`, keys that are not listed revert to
 /// their defaults.
-pub(super) async fn alter<C: Caller>(
+pub(super) async fn alter_group_configs<C: Caller>(
     caller: &C,
     id: &str,
     changes: &[(StrBytes, i8, Option<StrBytes>)],
@@ -99,43 +102,45 @@ pub(super) async fn alter<C: Caller>(
     if queue_changes == QueueChanges::default() {
         return Ok(());
     }
-    let name = group_ids::name_of(id)?;
+    let name = group_ids::parse_group_name(id)?;
     let mut queues = list_queue_settings(caller, name.as_str()).await?;
     let preset_settings = stored_preset(caller, &name).await?;
-    let sets_value =
+    let sets_nonzero_value =
         [queue_changes.lease_ms, queue_changes.max_tries].into_iter().flatten().any(|number| number > 0);
-    let needs_new_preset = queues.is_empty() && preset_settings.is_none() && sets_value;
-    // A client without permission to store the group's initial queue settings in the catalog can store them in a
-    // placeholder queue instead, if it has a grant on `SHARE_STATE_STREAM`.
-    let may_use_placeholder = needs_new_preset && caller.cached_stream(SHARE_STATE_STREAM).is_some();
+    let needs_initial_settings = queues.is_empty() && preset_settings.is_none() && sets_nonzero_value;
+    // The group's initial queue settings are normally stored in the catalog. A client that lacks permission for that
+    // can store the settings in a placeholder queue instead, which needs a grant on `SHARE_STATE_STREAM`.
+    let may_use_placeholder_queue =
+        needs_initial_settings && caller.cached_stream(SHARE_STATE_STREAM).is_some();
     if validate_only {
         for (stream, _) in &queues {
             check_permission(caller, CONSUME_PERMISSION, &format!("{stream}@{name}")).await?;
         }
-        if may_use_placeholder {
+        if may_use_placeholder_queue {
             check_permission(caller, CONSUME_PERMISSION, &format!("{SHARE_STATE_STREAM}@{name}")).await?;
-        } else if queues.is_empty() && (needs_new_preset || preset_settings.is_some()) {
+        } else if queues.is_empty() && (needs_initial_settings || preset_settings.is_some()) {
             check_permission(caller, CONSUME_PERMISSION, "*").await?;
         }
         return Ok(());
     }
-    if needs_new_preset || preset_settings.is_some() {
+    if needs_initial_settings || preset_settings.is_some() {
         let mut preset_settings = preset_settings.unwrap_or_default();
         queue_changes.apply_to(&mut preset_settings);
-        let result = store_preset(caller, &name, preset_settings).await;
+        let result = store_share_group_settings(caller, &name, preset_settings).await;
         let reason = result.as_ref().err().map(|error| error.reason);
         let (is_denied, has_old_nodes) =
             (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
-        let result = if needs_new_preset && has_old_nodes || may_use_placeholder && is_denied {
+        let result = if needs_initial_settings && has_old_nodes || may_use_placeholder_queue && is_denied {
             prepare_preset_queue(caller).await.map(|placeholder| queues.push(placeholder))
         } else if is_denied && !queues.is_empty() {
-            // Ignore the denied preset update, because the client can still change the group's existing queues.
+            // The client may not store the preset (the settings for the group's future queues). Ignore the denial,
+            // because the client can still change the group's existing queues.
             Ok(())
         } else {
             result
         };
         result.map_err(|mut error| {
-            if needs_new_preset {
+            if needs_initial_settings {
                 error.message = format!(
                     "cannot store the settings of share group {id}, which has not subscribed to a topic yet. \
                      Start a member first, or use `meridian queue create STREAM {name}`. Cause: {}",
@@ -159,25 +164,26 @@ struct QueueChanges {
 impl QueueChanges {
     fn record_change(&mut self, config_key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
         let value = match operation {
-            SET => Some(value.ok_or_else(|| format!("{config_key} requires a value"))?.trim()),
-            DELETE => None,
+            OPERATION_SET => Some(value.ok_or_else(|| format!("{config_key} requires a value"))?.trim()),
+            DELETE_CONFIG_OPERATION => None,
             _ => return Err(format!("{config_key} is not a list: it can only be set or deleted")),
         };
-        let number = |check: fn(u32, &str) -> Result<(), String>| match value.map(str::parse::<u32>) {
+        let parse_number = |check: fn(u32, &str) -> Result<(), String>| match value.map(str::parse::<u32>) {
             None => Ok(Some(0)),
             Some(Ok(number)) if number > 0 => check(number, config_key).map(|()| Some(number)),
             Some(_) => Err(format!("{config_key} must be an integer above 0")),
         };
         match config_key {
             LOCK_DURATION_CONFIG => {
-                self.lease_ms = number(|ms, config_key| check_lease(ms.into(), config_key))?
+                self.lease_ms = parse_number(|ms, config_key| check_lease_duration(ms.into(), config_key))?
             }
-            DELIVERY_LIMIT_CONFIG => self.max_tries = number(check_tries)?,
-            OFFSET_RESET_CONFIG if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
+            DELIVERY_LIMIT_CONFIG => self.max_tries = parse_number(check_max_tries)?,
+            OFFSET_RESET_CONFIG
+                if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST_RESET_POLICY)) => {}
             OFFSET_RESET_CONFIG => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
-                    "a new share group always starts at the {EARLIEST} event. To start elsewhere, use \
+                    "a new share group always starts at the {EARLIEST_RESET_POLICY} event. To start elsewhere, use \
                      {advice}. A queue created with `meridian queue create` ignores the share group's \
                      settings, so also pass --max-tries (instead of {DELIVERY_LIMIT_CONFIG}) and --lease \
                      (instead of {LOCK_DURATION_CONFIG})"
@@ -214,25 +220,25 @@ mod tests {
     async fn validate_only_needs_the_permission_of_the_change() {
         for (granted_resource, is_allowed) in [("shop/orders@mails", true), ("shop/orders@other", false)] {
             let backend = FakeBackend::default();
-            backend.on(|_: v1::WhoAmIRequest| {
+            backend.on_rpc(|_: v1::WhoAmIRequest| {
                 Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..Default::default() })
             });
-            backend.on(|_: v1::ListGroupsRequest| {
+            backend.on_rpc(|_: v1::ListGroupsRequest| {
                 let stream = Some(v1::StreamRef { stream: "orders".into(), ..Default::default() });
                 let groups = vec![v1::GroupSummary { stream, is_queue: true, ..Default::default() }];
                 Ok(v1::ListGroupsResponse { groups, ..Default::default() })
             });
-            backend.on(|_: v1::GetGroupRequest| {
+            backend.on_rpc(|_: v1::GetGroupRequest| {
                 let group = v1::Group { queue: Some(Default::default()), ..Default::default() };
                 Ok(v1::GetGroupResponse { group: Some(group) })
             });
-            backend.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
-            backend.on(move |request: v1::CheckAccessRequest| {
+            backend.on_rpc(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
+            backend.on_rpc(move |request: v1::CheckAccessRequest| {
                 let allowed = request.permission == "consume" && request.resource == granted_resource;
                 Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
             });
-            let changes = [(LOCK_DURATION_CONFIG.into(), SET, Some("15000".into()))];
-            let result = alter(&backend.caller(), "mails", &changes, false, true).await;
+            let changes = [(LOCK_DURATION_CONFIG.into(), OPERATION_SET, Some("15000".into()))];
+            let result = alter_group_configs(&backend.caller(), "mails", &changes, false, true).await;
             assert_eq!(result.is_ok(), is_allowed, "{granted_resource}");
         }
     }
@@ -241,19 +247,19 @@ mod tests {
     async fn creates_placeholder_queue_only_with_old_nodes() {
         for has_old_nodes in [false, true] {
             let backend = FakeBackend::default();
-            backend.on(|_: v1::ListGroupsRequest| Ok(Default::default()));
-            backend.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
-            backend.on(|_: v1::CreateStreamRequest| Ok(Default::default()));
-            backend.on(|_: v1::PutQueueRequest| Ok(Default::default()));
-            backend.on(move |request: v1::PutShareGroupSettingsRequest| {
+            backend.on_rpc(|_: v1::ListGroupsRequest| Ok(Default::default()));
+            backend.on_rpc(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
+            backend.on_rpc(|_: v1::CreateStreamRequest| Ok(Default::default()));
+            backend.on_rpc(|_: v1::PutQueueRequest| Ok(Default::default()));
+            backend.on_rpc(move |request: v1::PutShareGroupSettingsRequest| {
                 assert_eq!(request.settings.unwrap().lease_ms, 15_000);
                 if has_old_nodes {
                     return Err(meridian_wire::ApiError::new(Reason::CatalogRefused, "upgrade the node"));
                 }
                 Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });
-            let changes = [(LOCK_DURATION_CONFIG.into(), SET, Some("15000".into()))];
-            alter(&backend.caller(), "mails", &changes, false, false).await.unwrap();
+            let changes = [(LOCK_DURATION_CONFIG.into(), OPERATION_SET, Some("15000".into()))];
+            alter_group_configs(&backend.caller(), "mails", &changes, false, false).await.unwrap();
             assert_eq!(backend.calls().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
         }
     }
@@ -271,16 +277,16 @@ mod tests {
             ("other", "x"),
         ];
         for (key, value) in invalid_config_error {
-            assert!(queue_changes.record_change(key, SET, Some(value)).is_err(), "{key}");
+            assert!(queue_changes.record_change(key, OPERATION_SET, Some(value)).is_err(), "{key}");
         }
         for (key, value) in [(OFFSET_RESET_CONFIG, "earliest"), (ISOLATION_LEVEL_CONFIG, "read_committed")] {
             assert_eq!(
-                (queue_changes.record_change(key, SET, Some(value)), &queue_changes),
+                (queue_changes.record_change(key, OPERATION_SET, Some(value)), &queue_changes),
                 (Ok(()), &QueueChanges::default())
             );
         }
-        queue_changes.record_change(LOCK_DURATION_CONFIG, SET, Some("15000")).unwrap();
-        queue_changes.record_change(DELIVERY_LIMIT_CONFIG, DELETE, None).unwrap();
+        queue_changes.record_change(LOCK_DURATION_CONFIG, OPERATION_SET, Some("15000")).unwrap();
+        queue_changes.record_change(DELIVERY_LIMIT_CONFIG, DELETE_CONFIG_OPERATION, None).unwrap();
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
         queue_changes.apply_to(&mut settings);
         assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
@@ -288,8 +294,9 @@ mod tests {
 
     #[test]
     fn offset_reset_error_names_queue_create_flags() {
-        let message =
-            QueueChanges::default().record_change(OFFSET_RESET_CONFIG, SET, Some("latest")).unwrap_err();
+        let message = QueueChanges::default()
+            .record_change(OFFSET_RESET_CONFIG, OPERATION_SET, Some("latest"))
+            .unwrap_err();
         for part in ["queue create --from", "--max-tries for share.delivery", "--lease for share.record"] {
             assert!(message.contains(part), "{message}");
         }

@@ -30,11 +30,11 @@ use crate::{Caller, ClusterInfo, error_codes};
 /// Maximum number of partitions in one page of DescribeTopicPartitions.
 const MAX_PAGE_PARTITIONS: i32 = 2000;
 /// The DescribeCluster endpoint type for brokers, the only one supported.
-const BROKER_ENDPOINT: i8 = 1;
+const BROKER_ENDPOINT_TYPE: i8 = 1;
 const NO_LEADER: BrokerId = BrokerId(-1);
 
 /// Handles Metadata.
-pub(crate) async fn metadata<C: Caller>(
+pub(crate) async fn handle_metadata<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: MetadataRequest,
@@ -53,7 +53,7 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
         for topic in names::listed_topics(&caller.streams()).values() {
             topics.push(
                 topic_metadata(topic, &cluster)
-                    .with_topic_authorized_operations(permissions.topic_operations(topic).await),
+                    .with_topic_authorized_operations(permissions.allowed_topic_operations(topic).await),
             );
         }
     } else {
@@ -71,7 +71,7 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
         for (requested_topics, lookup_result) in requested_topics.into_iter().zip(lookup_result) {
             topics.push(match lookup_result {
                 Ok(topic) => topic_metadata(&topic, &cluster)
-                    .with_topic_authorized_operations(permissions.topic_operations(&topic).await),
+                    .with_topic_authorized_operations(permissions.allowed_topic_operations(&topic).await),
                 Err(error) => MetadataResponseTopic::default()
                     .with_error_code(error.code())
                     .with_name(requested_topics.name)
@@ -81,7 +81,7 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
     }
     let permissions = Permissions::load(caller, request.include_cluster_authorized_operations)
         .await
-        .cluster_operations()
+        .allowed_cluster_operations()
         .await;
     MetadataResponse::default()
         .with_brokers(brokers(&cluster))
@@ -100,8 +100,9 @@ async fn find_or_create<C: Caller>(
 ) -> Result<Topic, ResponseError> {
     let lookup_result = find_topic_locally(caller, requested);
     let is_missing = matches!(lookup_result, Err(ResponseError::UnknownTopicOrPartition));
-    // Never auto-create a name such as `eu.orders`: it would permanently hide eu's part of a later stream `orders`.
-    // Kafka's internal topics, such as `__transaction_state`, would never contain what their readers expect.
+    // Never auto-create two kinds of name. A name with a region prefix, such as `eu.orders`, would permanently hide
+    // the events from `eu` of a stream `orders` that is created later. One of Kafka's internal topics, such as
+    // `__transaction_state`, would never contain what its readers expect.
     let is_reserved = |name: &TopicName| {
         let prefix = name.split_once('.').map(|(prefix, _)| prefix);
         name.starts_with("__") || cluster.regions.iter().any(|region| Some(region.as_str()) == prefix)
@@ -112,9 +113,9 @@ async fn find_or_create<C: Caller>(
     };
     // Query the catalog before creating the topic, because a lookup fails immediately if the catalog has no leader,
     // whereas a creation would wait for one.
-    match find::by_name(caller, &name).await {
+    match find::topic_by_name(caller, &name).await {
         Err(error) if error.reason == Reason::StreamNotFound => {}
-        lookup_result => return lookup_result.map_err(|error| lookup_error(&error)),
+        lookup_result => return lookup_result.map_err(|error| to_metadata_error(&error)),
     }
     match admin::create_default_topic(caller, name).await {
         Ok(()) => find_topic_locally(caller, requested),
@@ -123,20 +124,20 @@ async fn find_or_create<C: Caller>(
     }
 }
 
-/// Looks up a topic in local state only, as a Kafka broker does, because later requests on the connection wait for this
-/// response.
+/// Looks up a topic in this node's local state only, as a Kafka broker does. A remote lookup would delay every later
+/// request on the connection.
 fn find_topic_locally<C: Caller>(
     caller: &C,
     requested: &MetadataRequestTopic,
 ) -> Result<Topic, ResponseError> {
     if !requested.topic_id.is_nil() {
-        return find::by_id(caller, requested.topic_id).ok_or(ResponseError::UnknownTopicId);
+        return find::topic_by_id(caller, requested.topic_id).ok_or(ResponseError::UnknownTopicId);
     }
     let name = requested.name.as_ref().map_or("", |name| name.as_str());
-    find::by_name_locally(caller, name).map_err(|error| lookup_error(&error))
+    find::by_name_locally(caller, name).map_err(|error| to_metadata_error(&error))
 }
 
-fn lookup_error(error: &ApiError) -> ResponseError {
+fn to_metadata_error(error: &ApiError) -> ResponseError {
     // LEADER_NOT_AVAILABLE is the only retriable error that all clients accept in Metadata.
     if error.reason.is_passing() { ResponseError::LeaderNotAvailable } else { error_codes::error(error) }
 }
@@ -156,7 +157,8 @@ fn topic_name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
-/// Returns a partition's error code and leader: the first node, or LEADER_NOT_AVAILABLE if there is none.
+/// Returns a partition's error code and leader. The leader is the first of `nodes`. If `nodes` is empty, the error is
+/// LEADER_NOT_AVAILABLE.
 fn error_and_leader(nodes: &[BrokerId]) -> (i16, BrokerId) {
     match nodes.first() {
         Some(leader) => (0, *leader),
@@ -191,7 +193,7 @@ pub(crate) async fn describe_cluster<C: Caller>(
 ) -> DescribeClusterResponse {
     let caller = session.caller();
     let cluster = caller.cluster_info();
-    if request.endpoint_type != BROKER_ENDPOINT {
+    if request.endpoint_type != BROKER_ENDPOINT_TYPE {
         let message = "controller endpoints are not supported: send controller requests to any broker";
         return DescribeClusterResponse::default()
             .with_error_code(ResponseError::MismatchedEndpointType.code())
@@ -200,7 +202,7 @@ pub(crate) async fn describe_cluster<C: Caller>(
     }
     let permissions = Permissions::load(caller, request.include_cluster_authorized_operations)
         .await
-        .cluster_operations()
+        .allowed_cluster_operations()
         .await;
     let brokers = brokers(&cluster).into_iter().map(|broker| {
         DescribeClusterBroker::default()
@@ -259,10 +261,10 @@ async fn describe_page<C: Caller>(
             return response.with_next_cursor(Some(page_cursor(name, first_partition)));
         }
         let topic_entry = DescribeTopicPartitionsResponseTopic::default().with_name(Some(topic_name(name)));
-        let topic = match find::by_name(caller, name).await {
+        let topic = match find::topic_by_name(caller, name).await {
             Ok(topic) => topic,
             Err(error) => {
-                response.topics.push(topic_entry.with_error_code(error_codes::code(&error)));
+                response.topics.push(topic_entry.with_error_code(error_codes::kafka_error_code(&error)));
                 continue;
             }
         };
@@ -272,7 +274,7 @@ async fn describe_page<C: Caller>(
         let topic_entry = topic_entry
             .with_topic_id(topic.id())
             .with_is_internal(topic.is_hidden())
-            .with_topic_authorized_operations(permissions.topic_operations(&topic).await)
+            .with_topic_authorized_operations(permissions.allowed_topic_operations(&topic).await)
             .with_partitions(
                 (first_partition..end_partition)
                     .map(|partition| partition_description(&topic, partition, &cluster))
@@ -354,8 +356,11 @@ mod tests {
                 if version == 0 { &all_topics[..] } else { &no_topics[..] },
                 "{version}"
             );
-            let by_name = ["orders", "none", "orders"].map(request_topic).to_vec();
-            assert_eq!(topic_summaries(&backend, version, Some(by_name)).await, ["orders 0", "none 3"]);
+            let topics_by_name = ["orders", "none", "orders"].map(request_topic).to_vec();
+            assert_eq!(
+                topic_summaries(&backend, version, Some(topics_by_name)).await,
+                ["orders 0", "none 3"]
+            );
         }
     }
 
@@ -363,17 +368,18 @@ mod tests {
     async fn auto_creates_only_if_node_and_client_allow() {
         let backend = FakeBackend::default();
         let handler_backend = backend.clone();
-        backend.on(move |request: v1::CreateStreamRequest| {
+        backend.on_rpc(move |request: v1::CreateStreamRequest| {
             handler_backend
                 .create_stream(&request.stream.unwrap().stream, request.settings.unwrap().partitions);
             Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
         });
-        let by_name = || Some(["eu.bills", "shop.orders"].map(request_topic).to_vec());
-        assert_eq!(topic_summaries(&backend, 12, by_name()).await, ["eu.bills 3", "shop.orders 3"]);
+        let topics_by_name = || Some(["eu.bills", "shop.orders"].map(request_topic).to_vec());
+        assert_eq!(topic_summaries(&backend, 12, topics_by_name()).await, ["eu.bills 3", "shop.orders 3"]);
         backend.enable_auto_create();
-        let request = MetadataRequest::default().with_topics(by_name()).with_allow_auto_topic_creation(false);
+        let request =
+            MetadataRequest::default().with_topics(topics_by_name()).with_allow_auto_topic_creation(false);
         assert_eq!(build_metadata(&backend.caller(), 12, request).await.topics[1].error_code, 3);
-        assert_eq!(topic_summaries(&backend, 12, by_name()).await, ["eu.bills 3", "shop.orders 0"]);
+        assert_eq!(topic_summaries(&backend, 12, topics_by_name()).await, ["eu.bills 3", "shop.orders 0"]);
         assert_eq!(
             topic_summaries(&backend, 12, Some(vec![request_topic("__transaction_state")])).await,
             ["__transaction_state 3"]
@@ -395,8 +401,9 @@ mod tests {
         let backend = FakeBackend::default();
         let topic = Topic::for_origin(backend.create_stream("orders", 3), REMOTE_ORIGIN).unwrap();
         let topic_ids = [topic.id(), Uuid::from_u128(7)];
-        let requested = topic_ids.map(|id| MetadataRequestTopic::default().with_topic_id(id).with_name(None));
-        let request = MetadataRequest::default().with_topics(Some(requested.to_vec()));
+        let requested_topics =
+            topic_ids.map(|id| MetadataRequestTopic::default().with_topic_id(id).with_name(None));
+        let request = MetadataRequest::default().with_topics(Some(requested_topics.to_vec()));
         let response = build_metadata(&backend.caller(), 12, request).await;
         response.encode(&mut BytesMut::new(), 12).unwrap();
         let [known_topic, unknown_topic] = &response.topics[..] else { panic!("{:?}", response.topics) };
@@ -413,7 +420,7 @@ mod tests {
     #[tokio::test]
     async fn paginates_partitions() {
         let backend = FakeBackend::default();
-        backend.on(|_: v1::WhoAmIRequest| Ok(v1::WhoAmIResponse::default()));
+        backend.on_rpc(|_: v1::WhoAmIRequest| Ok(v1::WhoAmIResponse::default()));
         for (name, partitions) in [("a", 3), ("b", 2), ("c", 1)] {
             backend.create_stream(name, partitions);
         }

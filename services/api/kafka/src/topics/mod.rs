@@ -31,11 +31,11 @@ mod time_search;
 pub use settings::topic_rules;
 
 /// Maximum number of items of one request that are processed concurrently.
-const MAX_CONCURRENCY: usize = 16;
+const MAX_CONCURRENT_ITEMS: usize = 16;
 
-/// Runs up to `MAX_CONCURRENCY` futures at a time and returns their outputs in order.
+/// Runs up to `MAX_CONCURRENT_ITEMS` futures at a time and returns their outputs in order.
 fn join_bounded<F: Future>(futures: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
-    stream::iter(futures).buffered(MAX_CONCURRENCY).collect()
+    stream::iter(futures).buffered(MAX_CONCURRENT_ITEMS).collect()
 }
 
 /// A Kafka error with a message for the client.
@@ -51,7 +51,7 @@ impl TopicError {
     }
 
     /// Creates the error for an attempt to modify another region's topic or the internal topic.
-    fn read_only(topic: &names::Topic, advice: &str) -> Self {
+    fn read_only_topic(topic: &names::Topic, advice: &str) -> Self {
         if topic.is_internal() {
             return Self::new(ResponseError::TopicAuthorizationFailed, internal::READ_ONLY_MESSAGE);
         }
@@ -77,7 +77,7 @@ impl TopicError {
 
     /// Returns the error code for a controller request, where NOT_CONTROLLER is the only transient error that clients
     /// retry.
-    fn controller_code(&self) -> i16 {
+    fn controller_error_code(&self) -> i16 {
         match self.error {
             ResponseError::NotLeaderOrFollower => ResponseError::NotController.code(),
             error => error.code(),

@@ -28,13 +28,13 @@ use crate::{Caller, LaneOffsets, error_codes};
 /// Special timestamp values in ListOffsets requests.
 const LATEST_TIMESTAMP: i64 = -1;
 const EARLIEST_TIMESTAMP: i64 = -2;
-const MAX_TIMESTAMP: i64 = -3;
+const MAX_TIMESTAMP_SENTINEL: i64 = -3;
 const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
 const LATEST_TIERED_TIMESTAMP: i64 = -5;
-/// The isolation level at which a partition ends at the first open transaction.
+/// Kafka's `read_committed` isolation level, at which a reader sees a partition only up to its first open transaction.
 const READ_COMMITTED: i8 = 1;
 /// First ListOffsets version whose response has the leader epoch.
-const FIRST_EPOCH_VERSION: i16 = 4;
+const MIN_VERSION_WITH_EPOCH: i16 = 4;
 /// How far a producer's clock may be ahead of the receiving node's.
 const MAX_CLOCK_SKEW_MS: i64 = 1000;
 
@@ -66,13 +66,13 @@ async fn topic_offsets<C: Caller>(
     caller: &C,
     gap_notices: &GapNotices,
     options: (i16, bool),
-    requested: &ListOffsetsTopic,
+    requested_topic: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
-    let result = lookup_offsets(caller, gap_notices, options, requested).await;
+    let result = lookup_offsets(caller, gap_notices, options, requested_topic).await;
     let partitions = result.unwrap_or_else(|error| {
-        requested.partitions.iter().map(|partition| error_response(partition, error)).collect()
+        requested_topic.partitions.iter().map(|partition| error_response(partition, error)).collect()
     });
-    ListOffsetsTopicResponse::default().with_name(requested.name.clone()).with_partitions(partitions)
+    ListOffsetsTopicResponse::default().with_name(requested_topic.name.clone()).with_partitions(partitions)
 }
 
 fn error_response(requested: &ListOffsetsPartition, error: ResponseError) -> ListOffsetsPartitionResponse {
@@ -90,10 +90,11 @@ async fn lookup_offsets<C: Caller>(
     // All searches start from the earliest requested timestamp and read forward.
     let earliest_timestamp =
         requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
-    let since = earliest_timestamp
+    let search_start_time = earliest_timestamp
         .map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
-    let (topic, mut extents) =
-        topic_extents(caller, &requested.name, since).await.map_err(|error| error_codes::error(&error))?;
+    let (topic, mut extents) = topic_extents(caller, &requested.name, search_start_time)
+        .await
+        .map_err(|error| error_codes::error(&error))?;
     if is_read_committed {
         for extent in extents.values_mut() {
             (extent.end_offset, extent.offset_at_time) = (
@@ -109,7 +110,7 @@ async fn lookup_offsets<C: Caller>(
             true => extent_for(&topic, partition, &extents),
             false => Err(ResponseError::InvalidRequest),
         };
-        let extent = extent.map(|extent| after_reported_gap(extent, gap_notices));
+        let extent = extent.map(|extent| skip_reported_gap(extent, gap_notices));
         lookups.push(find_offset(caller, extent, partition.timestamp));
     }
     let result =
@@ -119,7 +120,7 @@ async fn lookup_offsets<C: Caller>(
                     .with_partition_index(partition.partition_index)
                     .with_offset(offset)
                     .with_timestamp(timestamp)
-                    .with_leader_epoch(if version >= FIRST_EPOCH_VERSION {
+                    .with_leader_epoch(if version >= MIN_VERSION_WITH_EPOCH {
                         topic.leader_epoch()
                     } else {
                         -1
@@ -135,30 +136,34 @@ async fn topic_extents<C: Caller>(
     caller: &C,
     name: &str,
     since: Option<Timestamp>,
-) -> Result<(Topic, Extents), ApiError> {
-    let topic = find::by_name(caller, name).await?;
+) -> Result<(Topic, ExtentsByLane), ApiError> {
+    let topic = find::topic_by_name(caller, name).await?;
     let extents = extents_by_lane(internal::extents(caller, topic.stream(), since).await?);
     Ok((topic, extents))
 }
 
-/// The extents of a stream, by lane.
-pub(super) type Extents = HashMap<Lane, LaneOffsets>;
+/// The offset range (extent) of each lane of a stream.
+pub(super) type ExtentsByLane = HashMap<Lane, LaneOffsets>;
 
-pub(super) fn extents_by_lane(extents: Vec<LaneOffsets>) -> Extents {
+pub(super) fn extents_by_lane(extents: Vec<LaneOffsets>) -> ExtentsByLane {
     extents.into_iter().map(|extent| (extent.lane, extent)).collect()
 }
 
 fn extent_for(
     topic: &Topic,
-    requested: &ListOffsetsPartition,
-    extents: &Extents,
+    requested_partition: &ListOffsetsPartition,
+    extents: &ExtentsByLane,
 ) -> Result<LaneOffsets, ResponseError> {
-    let lane = topic.lane(requested.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    topic.epoch_error(requested.current_leader_epoch).map_or_else(|| extent_of(lane, extents), Err)
+    let lane =
+        topic.lane(requested_partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    topic
+        .epoch_error(requested_partition.current_leader_epoch)
+        .map_or_else(|| lane_extent(lane, extents), Err)
 }
 
-/// Moves the extent's start past a gap that was reported to the client, so that its offset reset skips the gap.
-fn after_reported_gap(extent: LaneOffsets, gap_notices: &GapNotices) -> LaneOffsets {
+/// Moves the start of `extent` past a gap that was reported to the client, so that the client's offset reset skips the
+/// gap.
+fn skip_reported_gap(extent: LaneOffsets, gap_notices: &GapNotices) -> LaneOffsets {
     let Some(resume_offset) = gap_notices.take_resume_offset(extent.lane) else { return extent };
     let start_offset = extent.start_offset.max(resume_offset.min(extent.end_offset));
     LaneOffsets {
@@ -168,7 +173,7 @@ fn after_reported_gap(extent: LaneOffsets, gap_notices: &GapNotices) -> LaneOffs
     }
 }
 
-/// Returns the offset and timestamp for a lookup, with -1 for a missing value.
+/// Returns the offset and timestamp that `ListOffsets` reports for `requested_timestamp`, with -1 for a missing value.
 async fn find_offset<C: Caller>(
     caller: &C,
     extent: Result<LaneOffsets, ResponseError>,
@@ -180,7 +185,7 @@ async fn find_offset<C: Caller>(
         EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => {
             return Ok((extent.start_offset.0.cast_signed(), -1));
         }
-        MAX_TIMESTAMP => time_lookup::max_timestamp_event(caller, extent).await?,
+        MAX_TIMESTAMP_SENTINEL => time_lookup::max_timestamp_event(caller, extent).await?,
         // There is no tiered storage.
         LATEST_TIERED_TIMESTAMP => None,
         0.. => time_lookup::first_event_since(caller, extent, requested_timestamp).await?,
@@ -193,7 +198,7 @@ async fn find_offset<C: Caller>(
 }
 
 /// Returns a lane's extent, or a retriable error if no reachable node has the lane.
-pub(super) fn extent_of(lane: Lane, extents: &Extents) -> Result<LaneOffsets, ResponseError> {
+pub(super) fn lane_extent(lane: Lane, extents: &ExtentsByLane) -> Result<LaneOffsets, ResponseError> {
     extents.get(&lane).copied().ok_or(ResponseError::NotLeaderOrFollower)
 }
 
@@ -204,11 +209,14 @@ pub(crate) async fn offset_for_leader_epoch<C: Caller>(
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let caller = session.caller();
-    let topics = request.topics.iter().map(|topic| epoch_ends(caller, topic)).collect();
+    let topics = request.topics.iter().map(|topic| topic_epoch_ends(caller, topic)).collect();
     OffsetForLeaderEpochResponse::default().with_topics(join_bounded(topics).await)
 }
 
-async fn epoch_ends<C: Caller>(caller: &C, requested: &OffsetForLeaderTopic) -> OffsetForLeaderTopicResult {
+async fn topic_epoch_ends<C: Caller>(
+    caller: &C,
+    requested: &OffsetForLeaderTopic,
+) -> OffsetForLeaderTopicResult {
     let extents_lookup =
         topic_extents(caller, &requested.topic, None).await.map_err(|error| error_codes::error(&error));
     let partitions = requested.partitions.iter().map(|partition| {
@@ -230,21 +238,22 @@ async fn epoch_ends<C: Caller>(caller: &C, requested: &OffsetForLeaderTopic) -> 
         .with_partitions(partitions.collect())
 }
 
-/// Returns the requested epoch and its end offset, or `None` if there was no such epoch.
+/// Returns the leader epoch that the client asked about, and the offset at which that epoch ends. Returns `None` if
+/// there was no such epoch.
 fn epoch_end(
     topic: &Topic,
-    requested: &OffsetForLeaderPartition,
-    extents: &Extents,
+    partition_request: &OffsetForLeaderPartition,
+    extents: &ExtentsByLane,
 ) -> Result<Option<(i32, Offset)>, ResponseError> {
-    let lane = topic.lane(requested.partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if let Some(error) = topic.epoch_error(requested.current_leader_epoch) {
+    let lane = topic.lane(partition_request.partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    if let Some(error) = topic.epoch_error(partition_request.current_leader_epoch) {
         return Err(error);
     }
-    let (extent, epoch) = (extent_of(lane, extents)?, topic.leader_epoch());
-    Ok(match requested.leader_epoch {
+    let (extent, epoch) = (lane_extent(lane, extents)?, topic.leader_epoch());
+    Ok(match partition_request.leader_epoch {
         requested_epoch if requested_epoch == epoch => Some((epoch, extent.end_offset)),
-        // Treat leader epoch 0, which no region ever has, as the current epoch. Clients without epoch support commit
-        // epoch 0, and resuming from their offsets skips no events.
+        // Clients without epoch support commit leader epoch 0, which no region ever has. Treat 0 as the current epoch,
+        // because resuming from such a client's offsets skips no events.
         0 => Some((0, extent.end_offset)),
         // An earlier leader epoch means that the client last read before the region was restored. Those events are in
         // other lanes, so the client continues at the start of the current lane.
@@ -306,7 +315,7 @@ mod tests {
                 (0, EARLIEST_TIMESTAMP, 0, -1),
                 (0, 2, 1, 2),
                 (0, 4, -1, -1),
-                (0, MAX_TIMESTAMP, 2, 3),
+                (0, MAX_TIMESTAMP_SENTINEL, 2, 3),
                 (1, LATEST_TIMESTAMP, 0, -1),
                 (1, 2, -1, -1),
             ] {
@@ -315,14 +324,14 @@ mod tests {
             }
         }
         let error_result = |error| (error, -1, -1, -1);
-        let with_duplicate = query_offsets(
+        let results_with_duplicate = query_offsets(
             &backend,
             4,
             "orders",
             &[(0, LATEST_TIMESTAMP), (0, EARLIEST_TIMESTAMP), (2, LATEST_TIMESTAMP)],
         )
         .await;
-        assert_eq!(with_duplicate, [(0, 4, -1, 1), error_result(42), error_result(3)]);
+        assert_eq!(results_with_duplicate, [(0, 4, -1, 1), error_result(42), error_result(3)]);
         assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST_TIMESTAMP)]).await, [(0, 0, -1, 1)]);
         assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST_TIMESTAMP)]).await, [error_result(3)]);
         backend.trim(lane, Offset(2));
@@ -358,7 +367,8 @@ mod tests {
         assert_eq!(query_epoch_end(0, 3), Ok(Some((0, Offset(9)))));
         assert_eq!(query_epoch_end(4, -1), Ok(None));
         assert_eq!(query_epoch_end(1, 1), Err(ResponseError::FencedLeaderEpoch));
-        let unavailable = epoch_end(&topic, &OffsetForLeaderPartition::default(), &Extents::new());
-        assert_eq!(unavailable, Err(ResponseError::NotLeaderOrFollower));
+        let result_without_extents =
+            epoch_end(&topic, &OffsetForLeaderPartition::default(), &ExtentsByLane::new());
+        assert_eq!(result_without_extents, Err(ResponseError::NotLeaderOrFollower));
     }
 }

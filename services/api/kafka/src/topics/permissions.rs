@@ -6,16 +6,17 @@ use meridian_wire::v1;
 use super::TopicError;
 use super::names::Topic;
 use super::operations::{
-    ALTER, ALTER_CONFIGS, CREATE, DELETE, DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE, READ, WRITE,
+    ALTER, ALTER_CONFIGS, CREATE, DELETE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE, OPERATION_DESCRIBE, READ, WRITE,
 };
 use crate::Caller;
 
-/// The mask to report if the client did not request it or the backend cannot determine it.
+/// The authorised-operations bit mask to report if the client did not request the operations, or the backend cannot
+/// determine them.
 pub(super) const UNKNOWN_OPERATIONS: i32 = i32::MIN;
 
 /// The Kafka topic operations that each native permission allows.
 const TOPIC_OPERATIONS: [(&str, &[i8]); 4] = [
-    ("view", &[DESCRIBE, DESCRIBE_CONFIGS]),
+    ("view", &[OPERATION_DESCRIBE, DESCRIBE_CONFIGS]),
     ("publish", &[WRITE]),
     ("consume", &[READ]),
     ("manage-streams", &[CREATE, DELETE, ALTER, ALTER_CONFIGS]),
@@ -33,7 +34,8 @@ const fn operation_mask(operations: &[i8]) -> i32 {
 /// Computes a client's authorized operations on topics and on the cluster.
 pub(super) struct Permissions<'a, C> {
     caller: &'a C,
-    /// The client's tenant. Empty if it has several, or if the operations were not requested.
+    /// The client's tenant. Empty if the client has several tenants, or did not ask which operations it is authorized
+    /// to perform.
     tenant: String,
     /// Mask of the operations that are allowed on every topic.
     all_topics_mask: i32,
@@ -44,32 +46,38 @@ impl<'a, C: Caller> Permissions<'a, C> {
     pub(super) async fn load(caller: &'a C, is_requested: bool) -> Self {
         let mut permissions = Self { caller, tenant: String::new(), all_topics_mask: 0 };
         if is_requested {
-            let identity = caller.call(v1::WhoAmIRequest {}).await;
+            let identity = caller.call_rpc(v1::WhoAmIRequest {}).await;
             permissions.tenant = identity.map(|identity| identity.tenant).unwrap_or_default();
         }
         if !permissions.tenant.is_empty() {
-            permissions.all_topics_mask = permissions.pattern_operations("*").await;
+            permissions.all_topics_mask = permissions.allowed_operations_for_pattern("*").await;
         }
         permissions
     }
 
     /// Returns the operations allowed on a topic. Another region's topic is read-only.
-    pub(super) async fn topic_operations(&self, topic: &Topic) -> i32 {
+    pub(super) async fn allowed_topic_operations(&self, topic: &Topic) -> i32 {
         match self.stream_operations(topic.stream().name.as_str()).await {
             UNKNOWN_OPERATIONS => UNKNOWN_OPERATIONS,
             allowed_mask if topic.is_local() => allowed_mask,
-            allowed_mask => allowed_mask & operation_mask(&[READ, DESCRIBE, DESCRIBE_CONFIGS]),
+            allowed_mask => allowed_mask & operation_mask(&[READ, OPERATION_DESCRIBE, DESCRIBE_CONFIGS]),
         }
     }
 
-    /// Returns the operations allowed on a stream's local topic, which need not exist.
+    /// Returns a bit mask of the operations that the client may perform on the topic for this region's events of stream
+    /// `name`. The topic need not exist.
     pub(super) async fn stream_operations(&self, name: &str) -> i32 {
-        if self.tenant.is_empty() { UNKNOWN_OPERATIONS } else { self.pattern_operations(name).await }
+        if self.tenant.is_empty() {
+            UNKNOWN_OPERATIONS
+        } else {
+            self.allowed_operations_for_pattern(name).await
+        }
     }
 
-    /// Returns the operations allowed on the cluster. Every client may describe it, and may write idempotently wherever
-    /// it may write.
-    pub(super) async fn cluster_operations(&self) -> i32 {
+    /// Returns the bit mask of the operations that the client may perform on the cluster. The mask always includes
+    /// DESCRIBE and IDEMPOTENT_WRITE, because any client may describe the cluster, and idempotent writes need only
+    /// permission to write to the topic.
+    pub(super) async fn allowed_cluster_operations(&self) -> i32 {
         if self.tenant.is_empty() {
             return UNKNOWN_OPERATIONS;
         }
@@ -77,10 +85,10 @@ impl<'a, C: Caller> Permissions<'a, C> {
             if self.is_allowed("manage-access", "cluster").await { operation_mask(&[ALTER]) } else { 0 };
         alter_mask
             | (self.all_topics_mask & operation_mask(&[CREATE]))
-            | operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE])
+            | operation_mask(&[OPERATION_DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE])
     }
 
-    async fn pattern_operations(&self, pattern: &str) -> i32 {
+    async fn allowed_operations_for_pattern(&self, pattern: &str) -> i32 {
         let resource = format!("{}/{pattern}", self.tenant);
         let mut allowed_mask = self.all_topics_mask;
         for (permission, operations) in TOPIC_OPERATIONS {
@@ -98,7 +106,7 @@ impl<'a, C: Caller> Permissions<'a, C> {
             permission: permission.to_owned(),
             resource: resource.to_owned(),
         };
-        let response = self.caller.call(request).await;
+        let response = self.caller.call_rpc(request).await;
         response.is_ok_and(|response| response.allowed)
     }
 }
@@ -120,13 +128,13 @@ pub(super) async fn check_permission<C: Caller>(
     permission: &str,
     resource: &str,
 ) -> Result<(), TopicError> {
-    let identity = caller.call(v1::WhoAmIRequest {}).await?;
+    let identity = caller.call_rpc(v1::WhoAmIRequest {}).await?;
     let request = v1::CheckAccessRequest {
         principal: String::new(),
         permission: permission.to_owned(),
         resource: format!("{}/{resource}", identity.tenant),
     };
-    let response = caller.call(request).await?;
+    let response = caller.call_rpc(request).await?;
     match response.allowed {
         true => Ok(()),
         false => Err(TopicError::new(ResponseError::TopicAuthorizationFailed, response.why)),
@@ -142,10 +150,10 @@ mod tests {
     async fn authorized_operations_follow_grants() {
         let backend = FakeBackend::default();
         let orders = backend.create_stream("orders", 1);
-        backend.on(|_: v1::WhoAmIRequest| {
+        backend.on_rpc(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
-        backend.on(|request: v1::CheckAccessRequest| {
+        backend.on_rpc(|request: v1::CheckAccessRequest| {
             let allowed = matches!(
                 (request.permission.as_str(), request.resource.as_str()),
                 ("view", "shop/*") | ("view" | "publish", "shop/orders")
@@ -154,14 +162,24 @@ mod tests {
         });
         let caller = backend.caller();
         let permissions = Permissions::load(&caller, true).await;
-        let (view, write) = (operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS]), operation_mask(&[WRITE]));
-        assert_eq!(permissions.topic_operations(&Topic::local(orders.clone()).unwrap()).await, view | write);
+        let (view, write) =
+            (operation_mask(&[OPERATION_DESCRIBE, DESCRIBE_CONFIGS]), operation_mask(&[WRITE]));
         assert_eq!(
-            permissions.topic_operations(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await,
+            permissions.allowed_topic_operations(&Topic::local(orders.clone()).unwrap()).await,
+            view | write
+        );
+        assert_eq!(
+            permissions.allowed_topic_operations(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await,
             view
         );
         assert_eq!(permissions.stream_operations("other").await, view);
-        assert_eq!(permissions.cluster_operations().await, view | operation_mask(&[IDEMPOTENT_WRITE]));
-        assert_eq!(Permissions::load(&caller, false).await.cluster_operations().await, UNKNOWN_OPERATIONS);
+        assert_eq!(
+            permissions.allowed_cluster_operations().await,
+            view | operation_mask(&[IDEMPOTENT_WRITE])
+        );
+        assert_eq!(
+            Permissions::load(&caller, false).await.allowed_cluster_operations().await,
+            UNKNOWN_OPERATIONS
+        );
     }
 }

@@ -28,7 +28,7 @@ pub(crate) async fn describe_producers<C: Caller>(
 }
 
 async fn describe_topic<C: Caller>(caller: &C, requested: &TopicRequest) -> TopicResponse {
-    let topic = find::by_name(caller, &requested.name).await.map_err(TopicError::from);
+    let topic = find::topic_by_name(caller, &requested.name).await.map_err(TopicError::from);
     let lookups =
         requested.partition_indexes.iter().map(|index| partition_producers(caller, &topic, *index)).collect();
     let partitions =

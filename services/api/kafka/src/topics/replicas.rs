@@ -46,22 +46,22 @@ mod tests {
     #[test]
     fn lists_leader_first_or_falls_back_to_any_broker() {
         let backend = FakeBackend::default();
-        let broker = |node| Broker { node: NodeId(node), host: "localhost".into(), port: 9092 };
+        let build_broker = |node| Broker { node: NodeId(node), host: "localhost".into(), port: 9092 };
         let cluster =
-            ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
+            ClusterInfo { brokers: [2, 3, 5, 7].map(build_broker).into(), ..backend.caller().cluster_info() };
         let partition_leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
-        let orders = Arc::new(StreamView {
+        let orders_stream = Arc::new(StreamView {
             partition_leaders,
             ..StreamView::clone(&backend.create_stream("orders", 3))
         });
         let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));
-        let broker_ids = |broker_ids: [i32; 3]| broker_ids.map(BrokerId).to_vec();
-        let local_topic = Topic::local(orders.clone()).unwrap();
+        let broker_ids = |ids: [i32; 3]| ids.map(BrokerId).to_vec();
+        let local_topic = Topic::local(orders_stream.clone()).unwrap();
         assert_eq!(
             nodes(&local_topic),
             [broker_ids([5, 7, 2]), broker_ids([3, 5, 7]), broker_ids([5, 7, 2])]
         );
-        let remote_topic = Topic::for_origin(orders, REMOTE_ORIGIN).unwrap();
+        let remote_topic = Topic::for_origin(orders_stream, REMOTE_ORIGIN).unwrap();
         assert_eq!(
             nodes(&remote_topic),
             [broker_ids([2, 3, 5]), broker_ids([3, 5, 7]), broker_ids([5, 7, 2])]

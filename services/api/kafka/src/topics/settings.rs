@@ -23,7 +23,7 @@ pub(super) const DEFAULT_PARTITIONS: u32 = 4;
 const MIN_RETENTION_MS: u64 = 60_000;
 
 /// Explicitly set configuration values, by Kafka name.
-pub(super) type Configs = BTreeMap<String, String>;
+pub(super) type ConfigValues = BTreeMap<String, String>;
 
 /// The type of a configuration value (Kafka's `ConfigDef.Type`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ struct ConfigDef {
     documentation: &'static str,
 }
 
-const fn define(
+const fn define_config(
     name: &'static str,
     kind: ConfigType,
     default: Option<&'static str>,
@@ -54,14 +54,14 @@ const fn define(
     ConfigDef { name, kind, default, documentation }
 }
 
-const fn define_ignored(name: &'static str, kind: ConfigType) -> ConfigDef {
-    define(name, kind, None, "Tunes Kafka's storage engine. Has no effect in Meridian.")
+const fn define_ignored_setting(name: &'static str, kind: ConfigType) -> ConfigDef {
+    define_config(name, kind, None, "Tunes Kafka's storage engine. Has no effect in Meridian.")
 }
 
 /// Defines a durability or retention setting that has no effect, because Meridian's guarantees are always at least as
 /// strong.
 const fn define_always_satisfied(name: &'static str) -> ConfigDef {
-    define(
+    define_config(
         name,
         ConfigType::Long,
         None,
@@ -71,128 +71,138 @@ const fn define_always_satisfied(name: &'static str) -> ConfigDef {
 
 const CLEANUP_POLICY: &str = "cleanup.policy";
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
-const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const COMPRESSION_TYPE: &str = "compression.type";
 const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
-const MAX_COMPACTION_LAG: &str = "max.compaction.lag.ms";
-const REMOTE_STORAGE: &str = "remote.storage.enable";
+const MAX_COMPACTION_LAG_KEY: &str = "max.compaction.lag.ms";
+const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
 /// Kafka's value for "no limit".
-const UNLIMITED: &str = "9223372036854775807";
+const UNLIMITED_CONFIG_VALUE: &str = "9223372036854775807";
 /// Kafka's default `max.message.bytes`: a batch with one event of about 1 MiB, which every stream accepts.
 const DEFAULT_MAX_MESSAGE_BYTES: &str = "1048588";
-const RETENTION_MS: &str = "retention.ms";
-const RETENTION_BYTES: &str = "retention.bytes";
+const RETENTION_MS_KEY: &str = "retention.ms";
+const RETENTION_BYTES_KEY: &str = "retention.bytes";
 
 /// All Kafka topic configuration keys, sorted by name.
 const CONFIG_DEFS: &[ConfigDef] = &[
-    define(
+    define_config(
         CLEANUP_POLICY,
         ConfigType::List,
         Some("delete"),
         "With compact alone, Meridian retains all events, and readers can request the latest event of each key.",
     ),
-    define_ignored("compression.gzip.level", ConfigType::Int),
-    define_ignored("compression.lz4.level", ConfigType::Int),
-    define(
+    define_ignored_setting("compression.gzip.level", ConfigType::Int),
+    define_ignored_setting("compression.lz4.level", ConfigType::Int),
+    define_config(
         COMPRESSION_TYPE,
         ConfigType::Text,
         Some("producer"),
         "Compression codec for storing batches from Kafka producers. To keep the codec that the producer \
          chose, specify `producer`.",
     ),
-    define_ignored("compression.zstd.level", ConfigType::Int),
+    define_ignored_setting("compression.zstd.level", ConfigType::Int),
     define_always_satisfied("delete.retention.ms"),
-    define_ignored("file.delete.delay.ms", ConfigType::Long),
+    define_ignored_setting("file.delete.delay.ms", ConfigType::Long),
     define_always_satisfied("flush.messages"),
     define_always_satisfied("flush.ms"),
-    define_ignored("follower.replication.throttled.replicas", ConfigType::List),
-    define_ignored("index.interval.bytes", ConfigType::Int),
-    define_ignored("leader.replication.throttled.replicas", ConfigType::List),
-    define_ignored("local.retention.bytes", ConfigType::Long),
-    define_ignored("local.retention.ms", ConfigType::Long),
-    define(MAX_COMPACTION_LAG, ConfigType::Long, None, "Always unlimited: compaction never removes events."),
-    define(
-        MAX_MESSAGE_BYTES,
+    define_ignored_setting("follower.replication.throttled.replicas", ConfigType::List),
+    define_ignored_setting("index.interval.bytes", ConfigType::Int),
+    define_ignored_setting("leader.replication.throttled.replicas", ConfigType::List),
+    define_ignored_setting("local.retention.bytes", ConfigType::Long),
+    define_ignored_setting("local.retention.ms", ConfigType::Long),
+    define_config(
+        MAX_COMPACTION_LAG_KEY,
+        ConfigType::Long,
+        None,
+        "Always unlimited: compaction never removes events.",
+    ),
+    define_config(
+        MAX_MESSAGE_BYTES_KEY,
         ConfigType::Int,
         Some(DEFAULT_MAX_MESSAGE_BYTES),
         "Maximum batch size in bytes, capped at 8 MiB. If this is unset, a batch larger than the default \
          is accepted as long as none of its events exceeds 1 MiB.",
     ),
-    define_ignored("message.downconversion.enable", ConfigType::Boolean),
-    define_ignored("message.format.version", ConfigType::Text),
-    define(
+    define_ignored_setting("message.downconversion.enable", ConfigType::Boolean),
+    define_ignored_setting("message.format.version", ConfigType::Text),
+    define_config(
         TIMESTAMP_AFTER_MAX_MS,
         ConfigType::Long,
-        Some(UNLIMITED),
+        Some(UNLIMITED_CONFIG_VALUE),
         "Maximum time in milliseconds that an event's timestamp may be ahead of the node's clock.",
     ),
-    define(
+    define_config(
         TIMESTAMP_BEFORE_MAX_MS,
         ConfigType::Long,
-        Some(UNLIMITED),
+        Some(UNLIMITED_CONFIG_VALUE),
         "Maximum time in milliseconds that an event's timestamp may be behind the node's clock.",
     ),
-    define(
+    define_config(
         TIMESTAMP_DIFFERENCE_MAX_MS,
         ConfigType::Long,
         None,
         "Default for message.timestamp.before.max.ms and message.timestamp.after.max.ms.",
     ),
-    define(
+    define_config(
         TIMESTAMP_TYPE,
         ConfigType::Text,
         Some("CreateTime"),
         "Always CreateTime: events keep the timestamp that the producer set.",
     ),
-    define_ignored("min.cleanable.dirty.ratio", ConfigType::Double),
+    define_ignored_setting("min.cleanable.dirty.ratio", ConfigType::Double),
     define_always_satisfied("min.compaction.lag.ms"),
-    define(
+    define_config(
         MIN_INSYNC_REPLICAS,
         ConfigType::Int,
         Some("1"),
         "Regardless of this value, an event is acknowledged once a majority of its replicas has synced \
          it to disk.",
     ),
-    define_ignored("preallocate", ConfigType::Boolean),
-    define_ignored("remote.log.copy.disable", ConfigType::Boolean),
-    define_ignored("remote.log.delete.on.disable", ConfigType::Boolean),
-    define(REMOTE_STORAGE, ConfigType::Boolean, None, "Always false: tiered storage is not supported."),
-    define(
-        RETENTION_BYTES,
+    define_ignored_setting("preallocate", ConfigType::Boolean),
+    define_ignored_setting("remote.log.copy.disable", ConfigType::Boolean),
+    define_ignored_setting("remote.log.delete.on.disable", ConfigType::Boolean),
+    define_config(
+        REMOTE_STORAGE_ENABLE,
+        ConfigType::Boolean,
+        None,
+        "Always false: tiered storage is not supported.",
+    ),
+    define_config(
+        RETENTION_BYTES_KEY,
         ConfigType::Long,
         Some("-1"),
         "Bytes to retain per partition for each publishing region, or -1 for no limit.",
     ),
-    define(
-        RETENTION_MS,
+    define_config(
+        RETENTION_MS_KEY,
         ConfigType::Long,
         Some("-1"),
         "Time in milliseconds to retain an event after the cluster received it, or -1 for no limit.",
     ),
-    define_ignored("segment.bytes", ConfigType::Int),
-    define_ignored("segment.index.bytes", ConfigType::Int),
-    define_ignored("segment.jitter.ms", ConfigType::Long),
-    define_ignored("segment.ms", ConfigType::Long),
-    define_ignored("unclean.leader.election.enable", ConfigType::Boolean),
+    define_ignored_setting("segment.bytes", ConfigType::Int),
+    define_ignored_setting("segment.index.bytes", ConfigType::Int),
+    define_ignored_setting("segment.jitter.ms", ConfigType::Long),
+    define_ignored_setting("segment.ms", ConfigType::Long),
+    define_ignored_setting("unclean.leader.election.enable", ConfigType::Boolean),
 ];
 
-/// Operations of IncrementalAlterConfigs.
-pub(super) const SET: i8 = 0;
-pub(super) const DELETE: i8 = 1;
-const APPEND: i8 = 2;
-const SUBTRACT: i8 = 3;
+/// The operation codes in an IncrementalAlterConfigs request.
+pub(super) const OPERATION_SET: i8 = 0;
+pub(super) const DELETE_CONFIG_OPERATION: i8 = 1;
+const CONFIG_OP_APPEND: i8 = 2;
+const CONFIG_OPERATION_SUBTRACT: i8 = 3;
 
-fn find_def(name: &str) -> Result<&'static ConfigDef, String> {
+fn find_config_def(name: &str) -> Result<&'static ConfigDef, String> {
     let definition = CONFIG_DEFS.iter().find(|definition| definition.name == name);
     definition.ok_or_else(|| format!("unknown topic configuration {name:?}"))
 }
 
-fn validate(name: &str, value: &str, replica_count: usize) -> Result<(), String> {
+fn validate_config_value(name: &str, value: &str, replica_count: usize) -> Result<(), String> {
     let invalid_value_error = |reason: &str| Err(format!("invalid value {value:?} for {name}: {reason}"));
-    let (is_valid, expected) = match find_def(name)?.kind {
+    let (is_valid, expected) = match find_config_def(name)?.kind {
         ConfigType::Boolean => (value.parse::<bool>().is_ok(), "true or false"),
         ConfigType::Int => (value.parse::<i32>().is_ok(), "a 32-bit integer"),
         ConfigType::Long => (value.parse::<i64>().is_ok(), "an integer"),
@@ -206,7 +216,7 @@ fn validate(name: &str, value: &str, replica_count: usize) -> Result<(), String>
         TIMESTAMP_TYPE if value != "CreateTime" => invalid_value_error(
             "only CreateTime is supported: events keep the timestamp that the producer set",
         ),
-        MAX_MESSAGE_BYTES => value.parse::<MaxMessageBytes>().map(drop).or_else(invalid_value_error),
+        MAX_MESSAGE_BYTES_KEY => value.parse::<MaxMessageBytes>().map(drop).or_else(invalid_value_error),
         COMPRESSION_TYPE if value != "producer" && parse_codec(value).is_none() => {
             invalid_value_error("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
         }
@@ -215,11 +225,11 @@ fn validate(name: &str, value: &str, replica_count: usize) -> Result<(), String>
         {
             invalid_value_error("expected 0 or more milliseconds")
         }
-        MAX_COMPACTION_LAG if numeric_value != i64::MAX => invalid_value_error(
+        MAX_COMPACTION_LAG_KEY if numeric_value != i64::MAX => invalid_value_error(
             "compaction never removes superseded events; to remove old events, set \
              cleanup.policy=compact,delete and retention.ms",
         ),
-        REMOTE_STORAGE if value == "true" => {
+        REMOTE_STORAGE_ENABLE if value == "true" => {
             invalid_value_error("tiered storage is not supported; all events are stored on the nodes")
         }
         MIN_INSYNC_REPLICAS if !(1..=majority(replica_count) as i64).contains(&numeric_value) => {
@@ -243,15 +253,18 @@ fn parse_codec(value: &str) -> Option<Codec> {
     Codec::ALL.into_iter().find(|codec| name(*codec) == value)
 }
 
-/// Reads the rules for Kafka producers from a stream's labels.
+/// Reads the rules for batches from Kafka producers (compaction, codec and timestamp limits) from a stream's labels.
 pub fn topic_rules(labels: &BTreeMap<String, String>) -> TopicRules {
-    let value = |name: &str| labels.get(&format!("{LABEL_PREFIX}{name}")).map(String::as_str);
-    let read_limit_ms = |name: &str| value(name).filter(|value| *value != UNLIMITED)?.parse::<u64>().ok();
+    let label_value = |name: &str| labels.get(&format!("{LABEL_PREFIX}{name}")).map(String::as_str);
+    let read_limit_ms =
+        |name: &str| label_value(name).filter(|value| *value != UNLIMITED_CONFIG_VALUE)?.parse::<u64>().ok();
     TopicRules {
         is_compacted: CleanupPolicy::effective(labels, false).compact,
-        codec: value(COMPRESSION_TYPE).and_then(parse_codec),
-        max_past_ms: read_limit_ms(TIMESTAMP_BEFORE_MAX_MS).or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
-        max_future_ms: read_limit_ms(TIMESTAMP_AFTER_MAX_MS).or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
+        codec: label_value(COMPRESSION_TYPE).and_then(parse_codec),
+        max_timestamp_age_ms: read_limit_ms(TIMESTAMP_BEFORE_MAX_MS)
+            .or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
+        max_timestamp_ahead_ms: read_limit_ms(TIMESTAMP_AFTER_MAX_MS)
+            .or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
     }
 }
 
@@ -263,28 +276,30 @@ pub(super) fn cleanup_policy(settings: &v1::StreamSettings) -> CleanupPolicy {
 /// Raises a retention limit to the minimum that a stream supports. This is compatible with Kafka, which also keeps
 /// events past the limit until its next retention check.
 fn clamp_retention(name: &str, retention_limit: u64) -> u64 {
-    retention_limit.max(if name == RETENTION_MS { MIN_RETENTION_MS } else { 1 })
+    retention_limit.max(if name == RETENTION_MS_KEY { MIN_RETENTION_MS } else { 1 })
 }
 
 /// Returns the explicitly set configuration of a stream's topic.
-pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> Configs {
+pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues {
     let label_configs = settings.labels.iter().filter_map(|(key, value)| {
-        let definition = find_def(key.strip_prefix(LABEL_PREFIX)?).ok()?;
+        let definition = find_config_def(key.strip_prefix(LABEL_PREFIX)?).ok()?;
         Some((definition.name.to_owned(), value.clone()))
     });
-    let mut configs: Configs = label_configs.collect();
+    let mut configs: ConfigValues = label_configs.collect();
     for (name, effective_limit) in
-        [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)]
+        [(RETENTION_MS_KEY, settings.retention_ms), (RETENTION_BYTES_KEY, settings.retention_bytes)]
     {
         let Some(effective_limit) = effective_limit else { continue };
-        // Report the requested value if it was raised to the minimum.
-        let requested = configs.get(name).and_then(|requested| requested.parse().ok());
-        let effective_limit = requested
-            .filter(|requested| clamp_retention(name, *requested) == effective_limit)
+        // If the requested retention was raised to the minimum, report the value that the client requested, not the
+        // raised value.
+        let requested_limit = configs.get(name).and_then(|requested_limit| requested_limit.parse().ok());
+        let effective_limit = requested_limit
+            .filter(|requested_limit| clamp_retention(name, *requested_limit) == effective_limit)
             .unwrap_or(effective_limit);
         configs.insert(name.to_owned(), effective_limit.min(i64::MAX.cast_unsigned()).to_string());
     }
-    // A retention limit that was set through another API adds `delete` to the policy.
+    // Report the effective cleanup policy, which includes `delete` if a retention limit was set through a non-Kafka
+    // API.
     let policy = cleanup_policy(settings);
     if policy != CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)) {
         configs.insert(CLEANUP_POLICY.to_owned(), policy.to_string());
@@ -292,37 +307,36 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> Configs {
     configs
 }
 
-/// Replaces the topic configuration in `settings`. `replicas` is the replication factor.
+/// Replaces the topic configuration in `settings` with `configs`. `replica_count` is the replication factor.
 ///
 /// # Errors
 /// A message that names the invalid value and what is expected.
 pub(super) fn write_topic_configs(
-    configs: &Configs,
+    configs: &ConfigValues,
     settings: &mut v1::StreamSettings,
     replica_count: usize,
 ) -> Result<(), String> {
-    // Validate only changed values. Earlier releases accepted more, and those values must not block other changes.
+    // Validate only the changed values. A stored value that an earlier release accepted may now be invalid, and must
+    // not block changes to other settings.
     let previous_configs = read_topic_configs(settings);
     let mut changed_configs =
         configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
-    changed_configs.try_for_each(|(name, value)| validate(name, value, replica_count))?;
+    changed_configs.try_for_each(|(name, value)| validate_config_value(name, value, replica_count))?;
     let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)).delete;
-    let retention_limit = |name: &str| {
-        let retention_limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
-        retention_limit
-            .and_then(|retention_limit| u64::try_from(retention_limit).ok())
-            .filter(|_| !retains_all)
+    let retention_limit_of = |name: &str| {
+        let limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
+        limit.and_then(|limit| u64::try_from(limit).ok()).filter(|_| !retains_all)
     };
-    let effective_limit =
-        |name: &str| retention_limit(name).map(|retention_limit| clamp_retention(name, retention_limit));
+    let effective_limit = |name: &str| retention_limit_of(name).map(|limit| clamp_retention(name, limit));
     (settings.retention_ms, settings.retention_bytes) =
-        (effective_limit(RETENTION_MS), effective_limit(RETENTION_BYTES));
+        (effective_limit(RETENTION_MS_KEY), effective_limit(RETENTION_BYTES_KEY));
     settings
         .labels
-        .retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_def(name).is_err()));
+        .retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_config_def(name).is_err()));
     for (name, value) in configs {
-        let is_exact = retention_limit(name).is_some() && retention_limit(name) == effective_limit(name);
-        if !matches!(name.as_str(), RETENTION_MS | RETENTION_BYTES) || !is_exact {
+        let equals_effective_limit =
+            retention_limit_of(name).is_some() && retention_limit_of(name) == effective_limit(name);
+        if !matches!(name.as_str(), RETENTION_MS_KEY | RETENTION_BYTES_KEY) || !equals_effective_limit {
             settings.labels.insert(format!("{LABEL_PREFIX}{name}"), value.clone());
         }
     }
@@ -334,25 +348,25 @@ pub(super) fn write_topic_configs(
 /// # Errors
 /// If the key is unknown, the value is missing, or the operation does not suit the key's type.
 pub(super) fn apply_config_change(
-    configs: &mut Configs,
+    configs: &mut ConfigValues,
     name: &str,
     operation: i8,
     value: Option<&str>,
 ) -> Result<(), String> {
-    let definition = find_def(name)?;
-    if operation == DELETE {
+    let definition = find_config_def(name)?;
+    if operation == DELETE_CONFIG_OPERATION {
         configs.remove(name);
         return Ok(());
     }
     let value = value
         .ok_or_else(|| format!("{name} requires a value; to restore the default, delete the setting"))?;
     let value = match operation {
-        SET => value.trim().to_owned(),
-        APPEND | SUBTRACT if definition.kind == ConfigType::List => {
+        OPERATION_SET => value.trim().to_owned(),
+        CONFIG_OP_APPEND | CONFIG_OPERATION_SUBTRACT if definition.kind == ConfigType::List => {
             let current_list =
                 configs.get(name).map(String::as_str).or(definition.default).unwrap_or_default();
             let mut items: Vec<&str> = split_list(current_list).filter(|part| !part.is_empty()).collect();
-            if operation == SUBTRACT {
+            if operation == CONFIG_OPERATION_SUBTRACT {
                 items.retain(|item| !split_list(value).any(|part| part == *item));
             } else {
                 for part in split_list(value) {
@@ -382,7 +396,7 @@ pub(super) struct ConfigEntry {
 }
 
 /// Returns the configuration to report for a stream's topic.
-pub(super) fn describe(settings: &v1::StreamSettings, replica_count: usize) -> Vec<ConfigEntry> {
+pub(super) fn describe_topic_config(settings: &v1::StreamSettings, replica_count: usize) -> Vec<ConfigEntry> {
     let mut configs = read_topic_configs(settings);
     let config_entries = CONFIG_DEFS.iter().filter_map(|definition| {
         let default = match definition.name {
@@ -390,9 +404,12 @@ pub(super) fn describe(settings: &v1::StreamSettings, replica_count: usize) -> V
             _ => definition.default.map(str::to_owned),
         };
         let explicit_value = match definition.name {
-            MAX_MESSAGE_BYTES => message_bytes(&settings.labels).map(|bytes| bytes.to_string()),
-            // An earlier release or a label may have stored an invalid value. The default then applies.
-            name => configs.remove(name).filter(|value| validate(name, value, replica_count).is_ok()),
+            MAX_MESSAGE_BYTES_KEY => message_bytes(&settings.labels).map(|bytes| bytes.to_string()),
+            // The stored value may be invalid if an earlier release wrote it, or if it was set directly as a label.
+            // Use the default in that case.
+            name => {
+                configs.remove(name).filter(|value| validate_config_value(name, value, replica_count).is_ok())
+            }
         };
         let is_set = explicit_value.is_some();
         let value = explicit_value.or_else(|| default.clone())?;
@@ -410,7 +427,7 @@ pub(super) fn describe(settings: &v1::StreamSettings, replica_count: usize) -> V
 
 /// Returns the read-only broker configuration that Kafka tools request. It describes the defaults for new topics.
 pub(super) fn broker_configs(replica_count: usize, cluster: &ClusterInfo) -> Vec<ConfigEntry> {
-    let to_owned_string = |to_owned_string: &str| to_owned_string.to_owned();
+    let to_owned_string = |text: &str| text.to_owned();
     let entries = [
         (
             "auto.create.topics.enable",
@@ -504,16 +521,16 @@ mod tests {
 
     #[test]
     fn clamps_low_retention_but_reports_requested_value() {
-        let requested = configs(&[(RETENTION_MS, "1000"), (RETENTION_BYTES, "0")]);
+        let requested = configs(&[(RETENTION_MS_KEY, "1000"), (RETENTION_BYTES_KEY, "0")]);
         let mut settings = v1::StreamSettings::default();
         write_topic_configs(&requested, &mut settings, 3).unwrap();
         assert_eq!((settings.retention_ms, settings.retention_bytes), (Some(60_000), Some(1)));
         assert_eq!(read_topic_configs(&settings), requested);
         settings.retention_ms = Some(90_000);
-        assert_eq!(read_topic_configs(&settings)[RETENTION_MS], "90000");
+        assert_eq!(read_topic_configs(&settings)[RETENTION_MS_KEY], "90000");
     }
 
-    fn configs(entries: &[(&str, &str)]) -> Configs {
+    fn configs(entries: &[(&str, &str)]) -> ConfigValues {
         entries.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
@@ -556,7 +573,7 @@ mod tests {
             Ok(Some(604_800_000))
         );
         assert_eq!(effective_limit(&[("retention.ms", "-1")]), Ok(None));
-        // A retention that is later set on the stream takes effect.
+        // If a retention time is later set on a compacted stream, the cleanup policy becomes `compact,delete`.
         let mut compacted_settings = settings_with(&[("cleanup.policy", "compact")]).unwrap();
         compacted_settings.retention_ms = Some(60_000);
         let config_entries = configs(&[("cleanup.policy", "compact,delete"), ("retention.ms", "60000")]);
@@ -582,7 +599,10 @@ mod tests {
             assert!(error.contains(reason), "{error}");
         }
         assert!(settings_with(&[("min.insync.replicas", "2")]).is_ok());
-        assert!(validate("min.insync.replicas", "2", 1).is_err(), "one node cannot keep two replicas");
+        assert!(
+            validate_config_value("min.insync.replicas", "2", 1).is_err(),
+            "one node cannot keep two replicas"
+        );
     }
 
     #[test]
@@ -591,20 +611,23 @@ mod tests {
             configs(&[("kafka.max.message.bytes", "10485760"), ("kafka.max.compaction.lag.ms", "5")]);
         let mut settings = v1::StreamSettings { labels, ..Default::default() };
         let mut entries = read_topic_configs(&settings);
-        apply_config_change(&mut entries, RETENTION_MS, SET, Some("60000")).unwrap();
+        apply_config_change(&mut entries, RETENTION_MS_KEY, OPERATION_SET, Some("60000")).unwrap();
         write_topic_configs(&entries, &mut settings, 3).unwrap();
-        let config_entries = describe(&settings, 3);
-        let value =
+        let config_entries = describe_topic_config(&settings, 3);
+        let find_config_value =
             |name| config_entries.iter().find(|item| item.name == name).map(|item| item.value.as_str());
-        assert_eq!((value(MAX_MESSAGE_BYTES), value(MAX_COMPACTION_LAG)), (Some("8388608"), None));
+        assert_eq!(
+            (find_config_value(MAX_MESSAGE_BYTES_KEY), find_config_value(MAX_COMPACTION_LAG_KEY)),
+            (Some("8388608"), None)
+        );
     }
 
     #[test]
     fn caps_max_message_bytes_but_stores_requested_value() {
         for (configured_value, effective_limit) in [("1000", 1000), ("10485760", BATCH_BYTES)] {
-            let settings = settings_with(&[(MAX_MESSAGE_BYTES, configured_value)]).unwrap();
+            let settings = settings_with(&[(MAX_MESSAGE_BYTES_KEY, configured_value)]).unwrap();
             assert_eq!(message_bytes(&settings.labels), Some(effective_limit));
-            assert_eq!(read_topic_configs(&settings)[MAX_MESSAGE_BYTES], configured_value);
+            assert_eq!(read_topic_configs(&settings)[MAX_MESSAGE_BYTES_KEY], configured_value);
         }
     }
 
@@ -613,55 +636,60 @@ mod tests {
         let mut entries = configs(&[("flush.ms", "9")]);
         let mut apply_change =
             |name, operation, value| apply_config_change(&mut entries, name, operation, value);
-        apply_change("cleanup.policy", APPEND, Some("compact")).unwrap();
-        apply_change("retention.ms", SET, Some(" 60000 ")).unwrap();
-        apply_change("flush.ms", DELETE, None).unwrap();
-        assert!(apply_change("flush.ms", APPEND, Some("1")).unwrap_err().contains("not a list"));
-        assert!(apply_change("flush.ms", SET, None).unwrap_err().contains("requires a value"));
-        assert!(apply_change("flush", DELETE, None).is_err());
+        apply_change("cleanup.policy", CONFIG_OP_APPEND, Some("compact")).unwrap();
+        apply_change("retention.ms", OPERATION_SET, Some(" 60000 ")).unwrap();
+        apply_change("flush.ms", DELETE_CONFIG_OPERATION, None).unwrap();
+        assert!(apply_change("flush.ms", CONFIG_OP_APPEND, Some("1")).unwrap_err().contains("not a list"));
+        assert!(apply_change("flush.ms", OPERATION_SET, None).unwrap_err().contains("requires a value"));
+        assert!(apply_change("flush", DELETE_CONFIG_OPERATION, None).is_err());
         assert_eq!(entries, configs(&[("cleanup.policy", "delete,compact"), ("retention.ms", "60000")]));
-        super::apply_config_change(&mut entries, "cleanup.policy", APPEND, Some("delete")).unwrap();
+        super::apply_config_change(&mut entries, "cleanup.policy", CONFIG_OP_APPEND, Some("delete")).unwrap();
         assert_eq!(entries["cleanup.policy"], "delete,compact");
-        super::apply_config_change(&mut entries, "cleanup.policy", SUBTRACT, Some("delete")).unwrap();
+        super::apply_config_change(&mut entries, "cleanup.policy", CONFIG_OPERATION_SUBTRACT, Some("delete"))
+            .unwrap();
         assert_eq!(entries["cleanup.policy"], "compact");
     }
 
     #[test]
     fn describes_explicit_and_default_values() {
         let settings = settings_with(&[("retention.ms", "60000"), ("flush.ms", "9")]).unwrap();
-        let config_entries = describe(&settings, 3);
-        let value = |name| {
+        let config_entries = describe_topic_config(&settings, 3);
+        let look_up_config = |name| {
             config_entries
                 .iter()
                 .find(|item| item.name == name)
                 .map(|item| (item.value.as_str(), item.is_set))
         };
-        assert_eq!(value("retention.ms"), Some(("60000", true)));
-        assert_eq!(value("flush.ms"), Some(("9", true)));
-        assert_eq!(value("cleanup.policy"), Some(("delete", false)));
-        assert_eq!(value("min.insync.replicas"), Some(("2", false)));
-        assert_eq!(value("segment.ms"), None);
+        assert_eq!(look_up_config("retention.ms"), Some(("60000", true)));
+        assert_eq!(look_up_config("flush.ms"), Some(("9", true)));
+        assert_eq!(look_up_config("cleanup.policy"), Some(("delete", false)));
+        assert_eq!(look_up_config("min.insync.replicas"), Some(("2", false)));
+        assert_eq!(look_up_config("segment.ms"), None);
         assert!(CONFIG_DEFS.is_sorted_by_key(|definition| definition.name));
-        assert_eq!(value("max.message.bytes"), Some(("1048588", false)));
+        assert_eq!(look_up_config("max.message.bytes"), Some(("1048588", false)));
     }
 
     #[test]
     fn derives_topic_rules_from_labels() {
-        let rules = |entries: &[(&str, &str)]| topic_rules(&settings_with(entries).unwrap().labels);
+        let derive_rules = |entries: &[(&str, &str)]| topic_rules(&settings_with(entries).unwrap().labels);
         assert_eq!(
-            rules(&[
+            derive_rules(&[
                 (CLEANUP_POLICY, "delete"),
                 (COMPRESSION_TYPE, "producer"),
-                (TIMESTAMP_BEFORE_MAX_MS, UNLIMITED)
+                (TIMESTAMP_BEFORE_MAX_MS, UNLIMITED_CONFIG_VALUE)
             ]),
             TopicRules::default()
         );
         assert!(
-            rules(&[(CLEANUP_POLICY, "compact")]).is_compacted
-                && rules(&[(CLEANUP_POLICY, "delete, compact")]).is_compacted
+            derive_rules(&[(CLEANUP_POLICY, "compact")]).is_compacted
+                && derive_rules(&[(CLEANUP_POLICY, "delete, compact")]).is_compacted
         );
-        assert_eq!(rules(&[(COMPRESSION_TYPE, "uncompressed")]).codec, Some(Codec::None));
-        let time_limited_rules = rules(&[(TIMESTAMP_DIFFERENCE_MAX_MS, "9"), (TIMESTAMP_AFTER_MAX_MS, "5")]);
-        assert_eq!((time_limited_rules.max_past_ms, time_limited_rules.max_future_ms), (Some(9), Some(5)));
+        assert_eq!(derive_rules(&[(COMPRESSION_TYPE, "uncompressed")]).codec, Some(Codec::None));
+        let time_limited_rules =
+            derive_rules(&[(TIMESTAMP_DIFFERENCE_MAX_MS, "9"), (TIMESTAMP_AFTER_MAX_MS, "5")]);
+        assert_eq!(
+            (time_limited_rules.max_timestamp_age_ms, time_limited_rules.max_timestamp_ahead_ms),
+            (Some(9), Some(5))
+        );
     }
 }

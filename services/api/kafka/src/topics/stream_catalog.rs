@@ -13,13 +13,13 @@ pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
 /// Returns a topic's stream and its settings.
 ///
 /// # Errors
-/// As `GetStream`.
+/// Any error of the `GetStream` call, or INTERNAL if the response has no settings.
 pub(super) async fn get_stream<C: Caller>(
     caller: &C,
     topic: &Topic,
 ) -> Result<(v1::Stream, v1::StreamSettings), ApiError> {
     let request = v1::GetStreamRequest { stream: Some(stream_ref(topic.stream().name.as_str())) };
-    let response = caller.call(request).await?;
+    let response = caller.call_rpc(request).await?;
     let mut stream = response.stream.unwrap_or_default();
     let settings = stream.settings.take();
     let settings = settings.ok_or_else(|| ApiError::new(Reason::Internal, "the stream has no settings"))?;
@@ -42,5 +42,5 @@ pub(super) async fn update_settings<C: Caller>(
         has_region_retention: true,
         has_min_regions: true,
     };
-    caller.call(request).await.map(drop)
+    caller.call_rpc(request).await.map(drop)
 }

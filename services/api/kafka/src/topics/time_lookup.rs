@@ -14,18 +14,19 @@ use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, error_codes};
 
 /// Bytes per read in the search for the highest timestamp.
 const SCAN_READ_BYTES: usize = 256 << 10;
-/// Approximate number of trailing events that are scanned for a first guess at the highest timestamp.
-const TAIL_EVENTS: u64 = 100;
+/// Approximate number of events at the end of a lane that are scanned to get a first estimate of the lane's highest
+/// timestamp.
+const TAIL_SCAN_EVENTS: u64 = 100;
 /// The search for the highest timestamp fails with REQUEST_TIMED_OUT after this time.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns the first event with a timestamp of at least `time`.
+/// Returns the first event with a timestamp of at least `min_timestamp`.
 pub(super) async fn first_event_since<C: Caller>(
     caller: &C,
     extent: LaneOffsets,
     min_timestamp: i64,
 ) -> Result<Option<TimestampedOffset>, ResponseError> {
-    let mut search = TimestampSearch::since(
+    let mut search = TimestampSearch::first_event_since(
         min_timestamp,
         extent.offset_at_time.unwrap_or(extent.end_offset),
         extent.end_offset,
@@ -40,10 +41,11 @@ pub(super) async fn first_event_since<C: Caller>(
     }
 }
 
-/// Returns the first event with the highest timestamp.
+/// Returns the first event with the highest timestamp in the offset range `extent`.
 ///
-/// The lane's index usually points to the right batch, but that batch may be a transaction marker, deleted, or past the
-/// extent. The search therefore continues while the index shows that a higher timestamp may exist.
+/// The lane's index usually points to the batch with that event, but the indexed batch may be a transaction marker,
+/// deleted, or past the end of the range. The search therefore continues while the index shows that a higher timestamp
+/// may exist.
 pub(super) async fn max_timestamp_event<C: Caller>(
     caller: &C,
     extent: LaneOffsets,
@@ -54,8 +56,8 @@ pub(super) async fn max_timestamp_event<C: Caller>(
             return Ok(None);
         }
         let mut max_timestamp_so_far = None;
-        let max_timestamp_offset = offset_at(caller, lane, None).await?.unwrap_or(end_offset);
-        for guessed_offset in [max_timestamp_offset, Offset(end_offset.0.saturating_sub(TAIL_EVENTS))] {
+        let max_timestamp_offset = offset_at_time(caller, lane, None).await?.unwrap_or(end_offset);
+        for guessed_offset in [max_timestamp_offset, Offset(end_offset.0.saturating_sub(TAIL_SCAN_EVENTS))] {
             if guessed_offset < end_offset {
                 scan_batches(caller, extent, guessed_offset.max(start_offset), &mut max_timestamp_so_far)
                     .await?;
@@ -64,10 +66,11 @@ pub(super) async fn max_timestamp_event<C: Caller>(
         let mut next_offset = start_offset;
         while next_offset < end_offset {
             if let Some(TimestampedOffset { offset, timestamp }) = max_timestamp_so_far {
-                // Among equal timestamps, the first event wins.
-                let time = Timestamp(timestamp.cast_unsigned() + u64::from(next_offset > offset));
-                next_offset =
-                    next_offset.max(offset_at(caller, lane, Some(time)).await?.unwrap_or(end_offset));
+                // The first event with the highest timestamp wins. Before the best event so far, look for an equal or
+                // later timestamp; after that event, only for a later one.
+                let search_timestamp = Timestamp(timestamp.cast_unsigned() + u64::from(next_offset > offset));
+                next_offset = next_offset
+                    .max(offset_at_time(caller, lane, Some(search_timestamp)).await?.unwrap_or(end_offset));
             }
             if next_offset < end_offset {
                 next_offset = scan_batches(caller, extent, next_offset, &mut max_timestamp_so_far).await?;
@@ -78,7 +81,7 @@ pub(super) async fn max_timestamp_event<C: Caller>(
     tokio::time::timeout(SCAN_TIMEOUT, search).await.unwrap_or(Err(ResponseError::RequestTimedOut))
 }
 
-async fn offset_at<C: Caller>(
+async fn offset_at_time<C: Caller>(
     caller: &C,
     lane: Lane,
     time: Option<Timestamp>,
@@ -105,7 +108,7 @@ async fn scan_batches<C: Caller>(
         {
             continue;
         }
-        let records = decode(clear_transactional_flag(batch.clone()), &Limits::STORED)
+        let records = decode(clear_transactional_flag(batch.clone()), &Limits::FOR_STORED_BATCHES)
             .map_err(|_| ResponseError::KafkaStorageError)?;
         let events = records
             .filter(|record| (extent.start_offset..extent.end_offset).contains(&record.offset))

@@ -1,9 +1,9 @@
 //! A state machine that finds an event by timestamp. The caller performs the reads.
 //!
-//! The backend indexes events by receive time, but Kafka clients search by the event's own timestamp, which is no
-//! later. So the search starts at the first event received since that time and scans forward, which is exact. If that
-//! takes too long, as with history imported from another cluster, it bisects on the assumption that timestamps
-//! increase.
+//! The backend indexes events by receive time, but Kafka clients search by the event's own timestamp, which is no later
+//! than its receive time. The search therefore starts at the first event received at or after the requested time, and
+//! scans forward. This gives an exact result. If the scan takes too long, as with history imported from another
+//! cluster, the search switches to bisection, which assumes that timestamps increase.
 
 use bytes::Bytes;
 use meridian_batch::{BatchView, Limits, clear_transactional_flag, decode};
@@ -35,7 +35,8 @@ enum SearchStage {
         next_offset: Offset,
         reads_left: u32,
     },
-    /// The event is between `low` and `high`. It may not exist if `high` is the end of the lane.
+    /// Binary search for the first matching event, which is between `low` and `high`. If `high` is the end of the lane,
+    /// there may be no matching event.
     Bisect {
         low: Offset,
         high: Offset,
@@ -50,7 +51,7 @@ enum SearchStage {
 impl TimestampSearch {
     /// Starts a search for the first event at or after the timestamp, between `from` and the end offset. No event
     /// before `from` may match.
-    pub fn since(target_timestamp: i64, from: Offset, end_offset: Offset) -> Self {
+    pub fn first_event_since(target_timestamp: i64, from: Offset, end_offset: Offset) -> Self {
         let stage = if from < end_offset {
             SearchStage::Scan { next_offset: from, reads_left: MAX_SCAN_READS }
         } else {
@@ -59,7 +60,7 @@ impl TimestampSearch {
         Self { target_timestamp, end_offset, stage }
     }
 
-    /// Returns the result, or `None` while more reads are needed.
+    /// Returns `None` while more reads are needed, and `Some(None)` if the search has ended without finding an event.
     pub fn result(&self) -> Option<Option<TimestampedOffset>> {
         if let SearchStage::Done(found_event) = self.stage { Some(found_event) } else { None }
     }
@@ -73,7 +74,8 @@ impl TimestampSearch {
     fn next_offset(&self) -> Offset {
         match self.stage {
             SearchStage::Scan { next_offset, .. } | SearchStage::FinalBatch { next_offset } => next_offset,
-            // Check the last event first, because usually no event is late enough.
+            // Probe the lane's last event before bisecting, because usually no event is as recent as the target
+            // timestamp.
             SearchStage::Bisect { high, .. } if high == self.end_offset => Offset(self.end_offset.0 - 1),
             SearchStage::Bisect { low, high } => low.plus((high.0 - low.0) / 2),
             SearchStage::Done(_) => self.end_offset,
@@ -127,7 +129,7 @@ impl TimestampSearch {
 
     /// Returns the first event in a batch that is at or after both the search time and `from`.
     fn first_match(&self, batch: &Bytes, from: Offset) -> Option<TimestampedOffset> {
-        let records = decode(clear_transactional_flag(batch.clone()), &Limits::STORED).ok()?;
+        let records = decode(clear_transactional_flag(batch.clone()), &Limits::FOR_STORED_BATCHES).ok()?;
         let mut timestamped_offsets = records.map(|record| TimestampedOffset {
             offset: record.offset,
             timestamp: record.event.timestamp.0.cast_signed(),
@@ -181,20 +183,26 @@ mod tests {
     #[test]
     fn finds_first_event_with_unordered_timestamps() {
         let lane = build_lane(&[&[100, 400], &[250], &[300, 500]]);
-        let since = |time, from| run_search(TimestampSearch::since(time, Offset(from), Offset(5)), &lane).0;
-        assert_eq!(since(50, 0), Some((0, 100)));
-        assert_eq!(since(150, 0), Some((1, 400)));
-        assert_eq!(since(401, 0), Some((4, 500)));
-        assert_eq!(since(501, 0), None);
-        // Start in the middle of a batch, even after a matching event, and after the last batch.
-        assert_eq!((since(50, 1), since(450, 4), since(50, 5)), (Some((1, 400)), Some((4, 500)), None));
+        let search_since = |time, from| {
+            run_search(TimestampSearch::first_event_since(time, Offset(from), Offset(5)), &lane).0
+        };
+        assert_eq!(search_since(50, 0), Some((0, 100)));
+        assert_eq!(search_since(150, 0), Some((1, 400)));
+        assert_eq!(search_since(401, 0), Some((4, 500)));
+        assert_eq!(search_since(501, 0), None);
+        // Start the search in the middle of a batch (twice, once just after a matching event), and then after the last
+        // batch.
+        assert_eq!(
+            (search_since(50, 1), search_since(450, 4), search_since(50, 5)),
+            (Some((1, 400)), Some((4, 500)), None)
+        );
     }
 
     #[test]
     fn searches_long_lane_in_few_reads() {
-        let times: Vec<[u64; 3]> =
+        let batch_timestamps: Vec<[u64; 3]> =
             (0..10_000).map(|index| [index * 10, index * 10 + 3, index * 10 + 6]).collect();
-        let lane = build_lane(&times.iter().map(<[u64; 3]>::as_slice).collect::<Vec<_>>());
+        let lane = build_lane(&batch_timestamps.iter().map(<[u64; 3]>::as_slice).collect::<Vec<_>>());
         let end = Offset(30_000);
         for (time, expected) in [
             (0, Some((0, 0))),
@@ -204,7 +212,8 @@ mod tests {
             (99_996, Some((29_999, 99_996))),
             (99_997, None),
         ] {
-            let (actual, reads) = run_search(TimestampSearch::since(time, Offset::ZERO, end), &lane);
+            let (actual, reads) =
+                run_search(TimestampSearch::first_event_since(time, Offset::ZERO, end), &lane);
             assert_eq!(actual, expected, "{time}");
             assert!(reads <= 40, "{time}: {reads}");
         }

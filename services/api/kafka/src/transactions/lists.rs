@@ -30,7 +30,7 @@ const STATE_NAMES: [(State, &str); 6] = [
     (State::Aborted, "CompleteAbort"),
 ];
 /// Kafka states that never occur in Meridian.
-const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
+const KAFKA_ONLY_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 fn state_name(transaction: &v1::StoredTransaction) -> StrBytes {
     let name =
@@ -80,10 +80,10 @@ pub(crate) async fn list_transactions<C: Caller>(
             .with_transaction_state(state_name(&transaction))
             .with_transactional_id(TransactionalId(StrBytes::from_string(transaction.id)))
     });
-    let is_known = |name: &str| {
-        UNUSED_STATES.contains(&name) || STATE_NAMES.iter().any(|(_, known_name)| *known_name == name)
+    let is_known_state = |name: &str| {
+        KAFKA_ONLY_STATES.contains(&name) || STATE_NAMES.iter().any(|(_, known_name)| *known_name == name)
     };
-    let unknown_states = request.state_filters.iter().filter(|name| !is_known(name)).cloned().collect();
+    let unknown_states = request.state_filters.iter().filter(|name| !is_known_state(name)).cloned().collect();
     let response = ListTransactionsResponse::default().with_error_code(error_code);
     response.with_transaction_states(states.collect()).with_unknown_state_filters(unknown_states)
 }
@@ -96,7 +96,7 @@ pub(crate) async fn describe_transactions<C: Caller>(
 ) -> DescribeTransactionsResponse {
     let (caller, ids) = (session.caller(), request.transactional_ids);
     let transactions = fetch_transactions(caller, ids.iter().map(|id| id.to_string()).collect()).await;
-    let states = ids.into_iter().map(|id| {
+    let transaction_states = ids.into_iter().map(|id| {
         let lookup_result = transactions.as_ref().map_err(|error| *error).and_then(|transactions| {
             transactions
                 .iter()
@@ -120,21 +120,21 @@ pub(crate) async fn describe_transactions<C: Caller>(
             .with_producer_epoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX))
             .with_topics(visible_topics(caller, &transaction.lanes))
     });
-    DescribeTransactionsResponse::default().with_transaction_states(states.collect())
+    DescribeTransactionsResponse::default().with_transaction_states(transaction_states.collect())
 }
 
 /// Groups lanes by topic, omitting topics that the client cannot see.
 fn visible_topics<C: Caller>(caller: &C, lanes: &[v1::Lane]) -> Vec<described::TopicData> {
     let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
     for lane in lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()) {
-        if let Some(topic) = find::by_lane(caller, lane.stream, lane.origin) {
+        if let Some(topic) = find::topic_for_lane(caller, lane.stream, lane.origin) {
             topics.entry(topic.name()).or_default().push(lane.partition.0.cast_signed());
         }
     }
-    let topic = |(name, partitions)| {
+    let to_topic = |(name, partitions)| {
         described::TopicData::default()
             .with_topic(TopicName(StrBytes::from_string(name)))
             .with_partitions(partitions)
     };
-    topics.into_iter().map(topic).collect()
+    topics.into_iter().map(to_topic).collect()
 }

@@ -27,12 +27,13 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, error_codes, group_ids};
 
-/// The node that coordinates this group name also coordinates the tenant's transactions, so directing clients there
-/// saves a hop.
+/// The group name used to find the coordinator for transactions. The node that coordinates this name also coordinates
+/// the tenant's transactions, so directing clients to that node saves a hop.
 pub(crate) const COORDINATOR_KEY: &str = "transactions";
-/// First request versions whose clients understand PRODUCER_FENCED.
-const INIT_FENCED_MIN_VERSION: i16 = 4;
-const FENCED_MIN_VERSION: i16 = 2;
+/// The first version of InitProducerId whose clients understand PRODUCER_FENCED. `TXN_FENCED_MIN_VERSION` is the equivalent
+/// for the other transaction requests.
+const INIT_PRODUCER_FENCED_VERSION: i16 = 4;
+const TXN_FENCED_MIN_VERSION: i16 = 2;
 
 /// A transactional producer, as identified in its request.
 pub(crate) struct TransactionalProducer<'a> {
@@ -48,7 +49,7 @@ impl TransactionalProducer<'_> {
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub async fn send<C: Caller>(
+    pub async fn send_operation<C: Caller>(
         &self,
         caller: &C,
         operation: Ask,
@@ -88,7 +89,8 @@ fn error_code<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
 }
 
-/// Initialises a transactional id and returns the producer that now owns it. `unused_id` must be a new producer id.
+/// Initialises a transactional id and returns the producer that now owns the id. `unused_id` is a freshly allocated
+/// producer id, for use if the transactional id needs a new one.
 ///
 /// # Errors
 /// The Kafka error to return to the client.
@@ -96,21 +98,25 @@ pub(crate) async fn init_transactional_producer<C: Caller>(
     caller: &C,
     version: i16,
     (transactional_id, request): (&str, &InitProducerIdRequest),
-    unused_id: i64,
+    unused_producer_id: i64,
 ) -> Result<v1::TransactionProducer, ResponseError> {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
     let producer = TransactionalProducer {
         transactional_id,
         id,
         epoch,
-        supports_fenced_error: version >= INIT_FENCED_MIN_VERSION,
+        supports_fenced_error: version >= INIT_PRODUCER_FENCED_VERSION,
     };
     let init_operation = Init {
         timeout_ms: u32::try_from(request.transaction_timeout_ms).unwrap_or(0),
-        unused_producer: unused_id,
+        unused_producer: unused_producer_id,
         max_timeout_ms: caller.cluster_info().max_transaction_timeout_ms,
     };
-    producer.send(caller, Ask::Init(init_operation)).await?.producer.ok_or(ResponseError::UnknownServerError)
+    producer
+        .send_operation(caller, Ask::Init(init_operation))
+        .await?
+        .producer
+        .ok_or(ResponseError::UnknownServerError)
 }
 
 /// Handles AddPartitionsToTxn. Either all partitions are added or none.
@@ -121,7 +127,7 @@ pub(crate) async fn add_partitions<C: Caller>(
 ) -> AddPartitionsToTxnResponse {
     let (caller, mut lanes) = (session.caller(), Vec::new());
     for topic in &request.v3_and_below_topics {
-        lanes.push(lanes_of(caller, topic).await);
+        lanes.push(resolve_requested_lanes(caller, topic).await);
     }
     let resolved_lanes: Result<Vec<v1::Lane>, _> =
         lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
@@ -129,10 +135,12 @@ pub(crate) async fn add_partitions<C: Caller>(
         transactional_id: &request.v3_and_below_transactional_id,
         id: request.v3_and_below_producer_id,
         epoch: request.v3_and_below_producer_epoch,
-        supports_fenced_error: version >= FENCED_MIN_VERSION,
+        supports_fenced_error: version >= TXN_FENCED_MIN_VERSION,
     };
     let add_result = match resolved_lanes {
-        Ok(lanes) => producer.send(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop),
+        Ok(lanes) => {
+            producer.send_operation(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop)
+        }
         Err(_) => Err(ResponseError::OperationNotAttempted),
     };
     let topics = request.v3_and_below_topics.iter().zip(lanes).map(|(topic, lanes)| {
@@ -146,11 +154,11 @@ pub(crate) async fn add_partitions<C: Caller>(
     AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(topics.collect())
 }
 
-async fn lanes_of<C: Caller>(
+async fn resolve_requested_lanes<C: Caller>(
     caller: &C,
     requested: &AddPartitionsToTxnTopic,
 ) -> Vec<Result<Lane, ResponseError>> {
-    let topic = match find::by_name(caller, &requested.name).await {
+    let topic = match find::topic_by_name(caller, &requested.name).await {
         Err(error) if error.reason.is_passing() => Err(ResponseError::CoordinatorLoadInProgress),
         Err(error) => Err(error_codes::error(&error)),
         // Another region's topic is read-only. This error makes the producer abort the transaction and continue.
@@ -165,23 +173,23 @@ async fn lanes_of<C: Caller>(
     requested.partitions.iter().map(lane).collect()
 }
 
-/// Handles AddOffsetsToTxn, which starts a transaction. The group is recorded and authorized later, when the offsets
-/// arrive.
-pub(crate) async fn add_offsets<C: Caller>(
+/// Handles AddOffsetsToTxn, which starts a transaction. The consumer group is added to the transaction, and access to
+/// it is checked, only when the producer commits the offsets.
+pub(crate) async fn add_offsets_to_txn<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let (id, epoch, supports_fenced_error) =
-        (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
+        (request.producer_id, request.producer_epoch, version >= TXN_FENCED_MIN_VERSION);
     let producer = TransactionalProducer {
         transactional_id: &request.transactional_id,
         id,
         epoch,
         supports_fenced_error,
     };
-    let add_result = match group_ids::name_of(&request.group_id) {
-        Ok(_) => producer.send(session.caller(), Ask::Add(Add::default())).await,
+    let add_result = match group_ids::parse_group_name(&request.group_id) {
+        Ok(_) => producer.send_operation(session.caller(), Ask::Add(Add::default())).await,
         Err(_) => Err(ResponseError::InvalidGroupId),
     };
     AddOffsetsToTxnResponse::default().with_error_code(error_code(&add_result))
@@ -194,21 +202,21 @@ pub(crate) async fn end_txn<C: Caller>(
     request: EndTxnRequest,
 ) -> EndTxnResponse {
     let (id, epoch, supports_fenced_error) =
-        (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
+        (request.producer_id, request.producer_epoch, version >= TXN_FENCED_MIN_VERSION);
     let producer = TransactionalProducer {
         transactional_id: &request.transactional_id,
         id,
         epoch,
         supports_fenced_error,
     };
-    let result = producer.send(session.caller(), Ask::Commit(request.committed)).await;
+    let result = producer.send_operation(session.caller(), Ask::Commit(request.committed)).await;
     EndTxnResponse::default().with_error_code(error_code(&result))
 }
 
-/// Returns the lanes in which unfinished transactions have pending offsets for a group.
+/// Returns the lanes for which an unfinished transaction holds offsets that it will commit for `group`.
 ///
 /// # Errors
-/// If the backend is unavailable.
+/// Fails if the backend is unavailable.
 pub(crate) async fn pending_offset_lanes<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
     let operation = Some(Ask::MovingGroup(group.to_owned()));
     let response = caller

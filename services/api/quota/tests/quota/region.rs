@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_quota::{REPORT_INTERVAL, REPORT_TTL, RateCounter, RateShare, RefillClock};
+use meridian_quota::{DEBT_REPORT_INTERVAL, DEBT_REPORT_TTL, RateCounter, RateShare, RefillClock};
 use proptest::prelude::*;
 
 const LIMIT_PER_SECOND: u64 = 1_000_000;
@@ -14,18 +14,18 @@ struct Scenario {
     /// The time of each node's first report, in milliseconds.
     first_report_ms: Vec<u64>,
     /// Network delay of a report.
-    delay_ms: u64,
+    report_delay_ms: u64,
     /// One in this many reports is lost.
     lose_one_report_in: u64,
     batch_size: u64,
 }
 
-fn scenarios() -> impl Strategy<Value = Scenario> {
+fn scenario_strategy() -> impl Strategy<Value = Scenario> {
     let first_report_ms = prop::collection::vec((0..40u64).prop_map(|phase| phase * STEP_MS), 2..6);
     (first_report_ms, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64]).prop_map(
-        |(first_report_ms, delay_ms, lose_one_report_in, batch_size)| Scenario {
+        |(first_report_ms, report_delay_ms, lose_one_report_in, batch_size)| Scenario {
             first_report_ms,
-            delay_ms,
+            report_delay_ms,
             lose_one_report_in,
             batch_size,
         },
@@ -35,7 +35,8 @@ fn scenarios() -> impl Strategy<Value = Scenario> {
 struct SimulatedNode {
     rate: RateCounter,
     clock: RefillClock,
-    /// Each peer's last reported debt, and when the report arrived.
+    /// Each peer's last reported debt (the quota units that it has consumed ahead of its rate), and when the report
+    /// arrived.
     peer_reports: Vec<Option<(f64, Duration)>>,
     /// Units that the node's clients are ready to send.
     offered_units: f64,
@@ -56,22 +57,23 @@ impl SimulationResult {
     }
 }
 
-/// Runs a scenario. Given a node and a second, `load` returns the offered load as a multiple of the limit, and
-/// `is_dead` whether the node is down.
+/// Runs a scenario. `offered_load(node, second)` returns the node's load as a multiple of the rate limit.
+/// `is_dead(node, second)` returns whether the node is down.
 fn simulate(
     scenario: &Scenario,
     offered_load: impl Fn(usize, u64) -> f64,
     is_dead: impl Fn(usize, u64) -> bool,
 ) -> SimulationResult {
     let node_count = scenario.first_report_ms.len();
-    let clock = RefillClock::new(RateShare::compute(LIMIT_PER_SECOND, 0.0, &[], node_count), Duration::ZERO);
-    let node = |_| SimulatedNode {
+    let clock =
+        RefillClock::new(RateShare::from_debts(LIMIT_PER_SECOND, 0.0, &[], node_count), Duration::ZERO);
+    let new_node = |_| SimulatedNode {
         rate: RateCounter::default(),
         clock,
         peer_reports: vec![None; node_count],
         offered_units: 0.0,
     };
-    let mut nodes: Vec<SimulatedNode> = (0..node_count).map(node).collect();
+    let mut nodes: Vec<SimulatedNode> = (0..node_count).map(new_node).collect();
     let mut simulation_result = SimulationResult {
         admitted_units: vec![vec![0; SIMULATED_SECONDS as usize]; node_count],
         throttled_batches: 0,
@@ -83,28 +85,28 @@ fn simulate(
             nodes[to].peer_reports[from] = Some((debt, now));
         }
         for (index, node) in nodes.iter_mut().enumerate().filter(|(index, _)| !is_dead(*index, second)) {
-            if millis % REPORT_INTERVAL.as_millis() as u64 == scenario.first_report_ms[index] {
+            if millis % DEBT_REPORT_INTERVAL.as_millis() as u64 == scenario.first_report_ms[index] {
                 let debt = node.clock.debt(node.rate.snapshot(), now);
                 let fresh_reports = node
                     .peer_reports
                     .iter()
                     .flatten()
-                    .filter(|(_, received_at)| now - *received_at < REPORT_TTL);
+                    .filter(|(_, received_at)| now - *received_at < DEBT_REPORT_TTL);
                 let peer_debts: Vec<f64> = fresh_reports.map(|(debt, _)| *debt).collect();
                 node.clock = node
                     .clock
-                    .with_share(RateShare::compute(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
+                    .with_share(RateShare::from_debts(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
                 for to in (0..node_count).filter(|to| *to != index) {
                     reports_sent += 1;
                     if reports_sent % scenario.lose_one_report_in != 0 {
-                        in_flight.push((millis + scenario.delay_ms, index, to, debt));
+                        in_flight.push((millis + scenario.report_delay_ms, index, to, debt));
                     }
                 }
             }
             node.offered_units += offered_load(index, second) * (LIMIT_PER_SECOND * STEP_MS) as f64 / 1000.0;
             while node.offered_units >= scenario.batch_size as f64 {
                 node.offered_units -= scenario.batch_size as f64;
-                if node.clock.throttle(node.rate.snapshot(), now).is_some() {
+                if node.clock.check_rate(node.rate.snapshot(), now).is_some() {
                     simulation_result.throttled_batches += 1;
                     continue;
                 }
@@ -116,7 +118,7 @@ fn simulate(
     simulation_result
 }
 
-fn never_dead(_: usize, _: u64) -> bool {
+fn no_node_is_dead(_: usize, _: u64) -> bool {
     false
 }
 
@@ -137,13 +139,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn single_loaded_node_gets_whole_limit(scenario in scenarios()) {
-        assert_near_limit(&simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.0 }, never_dead))?;
+    fn single_loaded_node_gets_whole_limit(scenario in scenario_strategy()) {
+        assert_near_limit(&simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.0 }, no_node_is_dead))?;
     }
 
     #[test]
-    fn saturated_nodes_get_equal_shares(scenario in scenarios()) {
-        let simulation_result = simulate(&scenario, |node, _| 2.0 + 4.0 * node as f64, never_dead);
+    fn saturated_nodes_get_equal_shares(scenario in scenario_strategy()) {
+        let simulation_result = simulate(&scenario, |node, _| 2.0 + 4.0 * node as f64, no_node_is_dead);
         assert_near_limit(&simulation_result)?;
         let equal_share = (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64 / scenario.first_report_ms.len() as f64;
         for node in &simulation_result.admitted_units {
@@ -152,30 +154,30 @@ proptest! {
     }
 
     #[test]
-    fn enforces_limit_when_load_moves(scenario in scenarios(), dwell_seconds in 1..8u64) {
+    fn enforces_limit_when_load_moves(scenario in scenario_strategy(), dwell_seconds in 1..8u64) {
         let node_count = scenario.first_report_ms.len() as u64;
-        assert_near_limit(&simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 10.0 } else { 0.0 }, never_dead))?;
+        assert_near_limit(&simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 10.0 } else { 0.0 }, no_node_is_dead))?;
     }
 
     #[test]
-    fn meets_small_demand_and_redistributes_rest(scenario in scenarios()) {
-        let simulation_result = simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.08 }, never_dead);
+    fn small_demand_is_met_and_unused_quota_is_redistributed(scenario in scenario_strategy()) {
+        let simulation_result = simulate(&scenario, |node, _| if node == 0 { 10.0 } else { 0.08 }, no_node_is_dead);
         assert_near_limit(&simulation_result)?;
         let offered_units = 0.08 * (LIMIT_PER_SECOND * SIMULATED_SECONDS) as f64;
         prop_assert!(simulation_result.admitted_units[1].iter().sum::<u64>() as f64 > 0.95 * offered_units);
     }
 
     #[test]
-    fn never_throttles_below_limit(scenario in scenarios(), dwell_seconds in 3..8u64) {
+    fn never_throttles_below_limit(scenario in scenario_strategy(), dwell_seconds in 3..8u64) {
         let node_count = scenario.first_report_ms.len() as u64;
-        let moving_load_result = simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 0.8 } else { 0.0 }, never_dead);
-        let single_node_result = simulate(&scenario, |node, _| if node == 0 { 0.95 } else { 0.0 }, never_dead);
-        let even_load_result = simulate(&scenario, |_, _| 0.9 / node_count as f64, never_dead);
+        let moving_load_result = simulate(&scenario, |node, second| if second / dwell_seconds % node_count == node as u64 { 0.8 } else { 0.0 }, no_node_is_dead);
+        let single_node_result = simulate(&scenario, |node, _| if node == 0 { 0.95 } else { 0.0 }, no_node_is_dead);
+        let even_load_result = simulate(&scenario, |_, _| 0.9 / node_count as f64, no_node_is_dead);
         prop_assert_eq!((moving_load_result.throttled_batches, single_node_result.throttled_batches, even_load_result.throttled_batches), (0, 0, 0));
     }
 
     #[test]
-    fn redistributes_share_of_dead_node(scenario in scenarios()) {
+    fn redistributes_share_of_dead_node(scenario in scenario_strategy()) {
         let simulation_result = simulate(&scenario, |_, _| 10.0, |node, second| node == 0 && second >= 20);
         for seconds in [4..20, 22..40] {
             let utilisation = simulation_result.utilisation(seconds);

@@ -13,7 +13,7 @@ pub struct GaugeSet<L, N>(Arc<Mutex<Vec<(L, N)>>>);
 
 impl<L, N> GaugeSet<L, N> {
     /// Replaces all series.
-    pub fn set(&self, series: Vec<(L, N)>) {
+    pub fn replace_series(&self, series: Vec<(L, N)>) {
         *self.0.lock() = series;
     }
 }

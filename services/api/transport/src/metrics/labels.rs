@@ -42,7 +42,7 @@ labels! {
         reason: String,
     }
 
-    /// An address that a node advertises.
+    /// The labels that identify one advertised address of a node.
     AddressLabel {
         /// The node's id.
         node: u32,
@@ -56,7 +56,7 @@ labels! {
         listener: &'static str,
     }
 
-    /// A certificate of a listener.
+    /// Identifies one of a listener's certificates.
     CertificateLabel {
         /// The listener's name: `client`, `peer` or `admin`.
         listener: &'static str,
@@ -82,7 +82,7 @@ labels! {
         stream: String,
     }
 
-    /// A consumer group or work queue. Each region may have its own with the same name.
+    /// Identifies a consumer group or work queue. Different regions may have separate groups with the same name.
     StreamGroupLabel {
         /// The stream that the group reads, formatted as in `StreamLabel`.
         stream: String,
@@ -98,7 +98,7 @@ labels! {
         quota: &'static str,
     }
 
-    /// A usage reconciliation check.
+    /// Identifies one of the checks that reconcile usage totals.
     CheckLabel {
         /// The name of the check: `gateways`, `regions`, `reports` or `invoices`.
         check: String,
@@ -112,7 +112,7 @@ labels! {
         budget: String,
     }
 
-    /// The trace of the event that an exemplar refers to.
+    /// The label of an OpenMetrics exemplar, which links a sample to an event's trace.
     TraceLabel {
         /// The trace id in hexadecimal.
         trace_id: String,

@@ -1,4 +1,4 @@
-//! A gauge without labels that is absent while its value is not known.
+//! A gauge without labels that is omitted from the exported metrics while its value is unknown.
 
 use std::fmt::Error;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! The node's Prometheus metrics, and the table of them that the manual and the tests of dashboards and alert rules
-//! use.
+//! The node's Prometheus metrics, and a table that describes them. The manual and the tests of dashboards and alert
+//! rules use that table.
 //!
-//! This module looks nothing up. Values that are computed at scrape time are set by the module that owns them.
+//! This module does not query other components. A metric that is computed at scrape time is set by the module that owns
+//! the value.
 
 pub mod gauge_set;
 pub mod labels;
@@ -15,7 +16,7 @@ pub use labels::{
     AddressLabel, BudgetLabel, CertificateLabel, CheckLabel, GroupLabel, ListenerLabel, NodeLabel,
     QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
 };
-pub use set_counter::SetCounter;
+pub use set_counter::SettableCounter;
 pub use table::{MetricDescription, Metrics, list_metrics};
 
 impl Metrics {

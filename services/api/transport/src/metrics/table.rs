@@ -1,9 +1,9 @@
-//! The table of all metrics. It generates `/metrics` and the manual's page, and dashboards and alert rules are checked
-//! against it.
+//! The table of all metrics. The `/metrics` output and the manual's metrics page are generated from this table, and
+//! dashboards and alert rules are checked against it.
 //!
 //! A row has a metric's name, type and help text. Names end with their base unit, `_bytes` or `_seconds`, followed by
-//! `_total` for counters. A released name is never removed: after a rename it moves to the `old` section and is still
-//! exported.
+//! `_total` for counters. A released name is never removed: after a rename, the old name moves to the `old` section and
+//! is still exported.
 
 use std::sync::atomic::AtomicU64;
 
@@ -30,7 +30,6 @@ pub struct MetricDescription {
     pub name: String,
     /// `counter`, `gauge` or `histogram`.
     pub kind: String,
-    /// The label names.
     pub label_names: &'static [&'static str],
     pub help: &'static str,
     /// The name that replaces this metric, if the metric is deprecated.
@@ -73,8 +72,8 @@ macro_rules! metrics {
 
         /// Returns the descriptions of all metrics.
         pub fn list_metrics() -> Vec<MetricDescription> {
-            let mut rows = vec![$(row::<$type>(stringify!($name), $help),)*];
-            let old = [$((row::<$old_type>(stringify!($old), ""), full_name(stringify!($renamed))),)*];
+            let mut rows = vec![$(describe_metric::<$type>(stringify!($name), $help),)*];
+            let old = [$((describe_metric::<$old_type>(stringify!($old), ""), prefixed_metric_name(stringify!($renamed))),)*];
             for (row, new_name) in old {
                 let now = rows.iter().find(|now| now.name.trim_end_matches("_total") == new_name);
                 let replacement_name = now.map(|now| now.name.clone());
@@ -239,7 +238,7 @@ fn build_info() -> Family<BuildLabel, Gauge> {
     build_info_gauge
 }
 
-/// Returns bucket bounds that double from `min_seconds` to 131,072 times that.
+/// Returns 18 histogram bucket bounds in seconds, starting at `min_seconds` and doubling each time.
 fn bucket_bounds(min_seconds: f64) -> impl Iterator<Item = f64> {
     exponential_buckets(min_seconds, 2.0, 18)
 }
@@ -249,12 +248,12 @@ fn duration_histogram(min_seconds: f64) -> Histogram {
 }
 
 /// Adds the `meridian_` prefix, except to Prometheus's standard `process_` metrics.
-fn full_name(name: &str) -> String {
+fn prefixed_metric_name(name: &str) -> String {
     if name.starts_with("process_") { name.to_owned() } else { format!("meridian_{name}") }
 }
 
 fn register(registry: &mut Registry, name: &str, help: &'static str, metric: &(impl Metric + Clone)) {
-    let (name, metric) = (full_name(name), metric.clone());
+    let (name, metric) = (prefixed_metric_name(name), metric.clone());
     // Strip the unit suffix, because the registry appends the unit to the name itself.
     if let Some(name) = name.strip_suffix("_bytes") {
         registry.register_with_unit(name, help, Unit::Bytes, metric);
@@ -265,9 +264,9 @@ fn register(registry: &mut Registry, name: &str, help: &'static str, metric: &(i
     }
 }
 
-/// A metric's type, with the labels that its series will have.
+/// A metric type that declares the label names of its series.
 trait LabelledMetric: TypedMetric {
-    const LABELS: &'static [&'static str] = &[];
+    const LABEL_NAMES: &'static [&'static str] = &[];
 }
 
 impl<N, A> LabelledMetric for Counter<N, A> {}
@@ -276,19 +275,19 @@ impl LabelledMetric for Histogram {}
 impl<S> LabelledMetric for HistogramWithExemplars<S> {}
 impl LabelledMetric for MaybeGauge {}
 impl<L: Labels, N> LabelledMetric for GaugeSet<L, N> {
-    const LABELS: &'static [&'static str] = L::NAMES;
+    const LABEL_NAMES: &'static [&'static str] = L::NAMES;
 }
 impl<L: Labels, M: TypedMetric> LabelledMetric for Family<L, M> {
-    const LABELS: &'static [&'static str] = L::NAMES;
+    const LABEL_NAMES: &'static [&'static str] = L::NAMES;
 }
 
-fn row<S: LabelledMetric>(name: &str, help: &'static str) -> MetricDescription {
+fn describe_metric<S: LabelledMetric>(name: &str, help: &'static str) -> MetricDescription {
     let kind = S::TYPE.as_str().to_owned();
     let suffix = if kind == "counter" { "_total" } else { "" };
     MetricDescription {
-        name: full_name(name) + suffix,
+        name: prefixed_metric_name(name) + suffix,
         kind,
-        label_names: S::LABELS,
+        label_names: S::LABEL_NAMES,
         help,
         replacement_name: None,
     }
@@ -302,23 +301,26 @@ mod tests {
 
     #[test]
     fn names_follow_prometheus_conventions() {
-        let rows = list_metrics();
-        let names: BTreeSet<&str> = rows.iter().map(|row| row.name.as_str()).collect();
-        assert_eq!(names.len(), rows.len(), "each once");
-        for row in rows.iter().filter(|row| row.replacement_name.is_none()) {
+        let metric_rows = list_metrics();
+        let names: BTreeSet<&str> = metric_rows.iter().map(|row| row.name.as_str()).collect();
+        assert_eq!(names.len(), metric_rows.len(), "each once");
+        for row in metric_rows.iter().filter(|row| row.replacement_name.is_none()) {
             let MetricDescription { name, kind, help, .. } = row;
             assert!(help.len() > 1 && !help.ends_with('.'), "{name}: the encoder ends each text with a stop");
             assert_eq!(kind == "counter", name.ends_with("_total"), "{name}");
             for unit in ["_ms", "_millis", "_us_", "_kb", "_percent"] {
                 assert!(!name.contains(unit), "{name}: seconds and bytes");
             }
-            let named_unit = ["bytes", "seconds"].iter().find(|unit| name.contains(**unit));
-            let base_name = name.trim_end_matches("_total");
-            assert!(named_unit.is_none_or(|unit| base_name.ends_with(unit)), "{name}: the unit comes last");
+            let unit_in_name = ["bytes", "seconds"].iter().find(|unit| name.contains(**unit));
+            let base_names = name.trim_end_matches("_total");
+            assert!(
+                unit_in_name.is_none_or(|unit| base_names.ends_with(unit)),
+                "{name}: the unit comes last"
+            );
         }
         // In OpenMetrics the `_total` suffix is not part of a counter's name.
-        let base_name: BTreeSet<&str> = names.iter().map(|name| name.trim_end_matches("_total")).collect();
-        assert_eq!(base_name.len(), rows.len());
+        let base_names: BTreeSet<&str> = names.iter().map(|name| name.trim_end_matches("_total")).collect();
+        assert_eq!(base_names.len(), metric_rows.len());
     }
 
     #[test]
@@ -349,20 +351,21 @@ mod tests {
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line} is not in\n{text}");
         }
-        let rows = list_metrics();
+        let metric_rows = list_metrics();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let name = line.split(['{', ' ']).next().unwrap_or_default();
             let matches_row = |row: &MetricDescription| {
                 name == row.name || row.kind == "histogram" && name.starts_with(&row.name)
             };
-            assert!(rows.iter().any(matches_row), "{line}");
+            assert!(metric_rows.iter().any(matches_row), "{line}");
         }
-        let replacement_name = rows
+        let replacement_name = metric_rows
             .iter()
             .find(|row| row.name == "meridian_handshakes")
             .and_then(|row| row.replacement_name.clone());
         assert_eq!(replacement_name.as_deref(), Some("meridian_tls_handshakes_total"));
-        let labels_of = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.label_names);
+        let labels_of =
+            |name: &str| metric_rows.iter().find(|row| row.name == name).map(|row| row.label_names);
         assert_eq!(labels_of("meridian_unreached_addresses"), Some(&["node", "listener"][..]));
         assert_eq!(labels_of("meridian_publish_seconds"), Some(&[][..]));
     }

@@ -26,7 +26,7 @@ fn format_midnight(day: Day) -> String {
 }
 
 /// Converts a rate card's unit to FOCUS notation, such as `GiB-Months` or `1000000 Requests`.
-fn focus_unit(card_unit: &str) -> String {
+fn to_focus_unit(card_unit: &str) -> String {
     let capitalise = |word: &str| {
         word.char_indices()
             .map(|(index, c)| if index == 0 { c.to_ascii_uppercase() } else { c })
@@ -41,7 +41,8 @@ fn focus_unit(card_unit: &str) -> String {
     }
 }
 
-/// The row's average price, because FOCUS requires that unit price times quantity is the cost, also with tiers and allowances.
+/// Returns the row's average unit price. The FOCUS billing format requires unit price times quantity to equal the cost,
+/// even with tiers and allowances.
 fn average_unit_price(amount: &str, quantity: &str) -> Option<String> {
     let price = amount.parse::<Decimal>().ok()?.checked_div(quantity.parse().ok()?)?;
     Some(price.round_dp(20).normalize().to_string())
@@ -116,7 +117,7 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(issuer),
                 Number(amount),
                 Number(quantity),
-                Text(&focus_unit(&wire_line.unit)),
+                Text(&to_focus_unit(&wire_line.unit)),
                 Text(issuer),
                 Text(issuer),
                 Text(region),

@@ -1,4 +1,4 @@
-//! Renders an invoice as one HTML page, without scripts or external resources. All text is escaped with [`Escaped`].
+//! Renders an invoice as one HTML page, without scripts or external resources. All text is escaped with [`HtmlEscaped`].
 
 use std::fmt::{self, Write as _};
 
@@ -31,9 +31,9 @@ footer { margin-top: 2rem; font-size: .85rem }
 "#;
 
 /// Displays a string with HTML special characters escaped.
-struct Escaped<'a>(&'a str);
+struct HtmlEscaped<'a>(&'a str);
 
-impl fmt::Display for Escaped<'_> {
+impl fmt::Display for HtmlEscaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.chars().try_for_each(|c| match c {
             '&' => f.write_str("&amp;"),
@@ -46,12 +46,12 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-pub(super) fn write(statement: &Statement) -> String {
-    let title = Escaped(&statement.title);
+pub(super) fn render_html(statement: &Statement) -> String {
+    let title = HtmlEscaped(&statement.title);
     let mut html_page =
         format!("{HTML_HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
     for (name, value) in &statement.header_fields {
-        html_page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Escaped(value));
+        html_page += &format!("<dt>{name}</dt><dd>{}</dd>\n", HtmlEscaped(value));
     }
     html_page += "</dl>\n";
     for section in &statement.tables {
@@ -59,7 +59,7 @@ pub(super) fn write(statement: &Statement) -> String {
     }
     html_page += "</main>\n<footer>\n";
     for note in &statement.footnotes {
-        html_page += &format!("<p>{}</p>\n", Escaped(note));
+        html_page += &format!("<p>{}</p>\n", HtmlEscaped(note));
     }
     html_page + "</footer>\n</body>\n</html>\n"
 }
@@ -68,24 +68,24 @@ fn render_table(table: &Table, statement: &Statement) -> String {
     let has_line_numbers = table.rows.iter().any(|row| !row.line_number.is_empty());
     let (heading_colspan, quantity) =
         if has_line_numbers { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
-    let row = |row: &Row| {
+    let render_row = |row: &Row| {
         let pricing_steps_html: String =
-            row.pricing_steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
-        let mut cells_html = format!("<td>{}{pricing_steps_html}</td>", Escaped(&row.description));
+            row.pricing_steps.iter().map(|step| format!("<small>{}</small>", HtmlEscaped(step))).collect();
+        let mut cells_html = format!("<td>{}{pricing_steps_html}</td>", HtmlEscaped(&row.description));
         if has_line_numbers {
-            let (number, quantity) = (Escaped(&row.line_number), Escaped(&row.quantity));
+            let (number, quantity) = (HtmlEscaped(&row.line_number), HtmlEscaped(&row.quantity));
             cells_html =
                 format!("<td class=\"number\">{number}</td>{cells_html}<td class=\"figure\">{quantity}</td>");
         }
-        format!("<tr>{cells_html}<td class=\"figure\">{}</td></tr>\n", Escaped(&row.amount))
+        format!("<tr>{cells_html}<td class=\"figure\">{}</td></tr>\n", HtmlEscaped(&row.amount))
     };
     format!(
         "<table>\n<thead><tr><th scope=\"col\" colspan=\"{heading_colspan}\">{}</th>{quantity}<th scope=\"col\" class=\"figure\">{}</th></tr></thead>\n\
          <tbody>\n{}<tr class=\"total\"><th scope=\"row\" colspan=\"{}\">Total</th><th class=\"figure\">{}</th></tr>\n</tbody>\n</table>\n",
-        Escaped(&table.heading),
+        HtmlEscaped(&table.heading),
         statement.currency,
-        table.rows.iter().map(row).collect::<String>(),
+        table.rows.iter().map(render_row).collect::<String>(),
         2 * heading_colspan - 1,
-        Escaped(&statement.total),
+        HtmlEscaped(&statement.total),
     )
 }

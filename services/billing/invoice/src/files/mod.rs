@@ -34,9 +34,9 @@ pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
         Format::Html => (
             "html",
             "text/html; charset=utf-8",
-            html::write(&Statement::from_invoice(invoice).ok()?).into_bytes(),
+            html::render_html(&Statement::from_invoice(invoice).ok()?).into_bytes(),
         ),
-        Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::from_invoice(invoice).ok()?)),
+        Format::Pdf => ("pdf", "application/pdf", pdf::render_pdf(&Statement::from_invoice(invoice).ok()?)),
         Format::Csv => ("csv", CSV_MEDIA_TYPE, sheet::render_csv(invoice).ok()?),
         Format::Focus => ("focus.csv", CSV_MEDIA_TYPE, focus::write(invoice).ok()?),
     };

@@ -14,7 +14,7 @@ const CONTENT_LEFT_X: f32 = 56.0;
 const CONTENT_RIGHT_X: f32 = PAGE_SIZE_PT.0 - 56.0;
 const CONTENT_TOP_Y: f32 = PAGE_SIZE_PT.1 - 56.0;
 const CONTENT_BOTTOM_Y: f32 = 64.0;
-/// The left edges of the table columns. Amounts are right-aligned.
+/// The x coordinates of the left edges of the table's columns. Amounts are right-aligned within their column.
 const TEXT_COLUMN_X: f32 = CONTENT_LEFT_X + 22.0;
 const QUANTITY_COLUMN_X: f32 = 335.0;
 const AMOUNT_COLUMN_X: f32 = 455.0;
@@ -22,7 +22,7 @@ const AMOUNT_COLUMN_X: f32 = 455.0;
 const STANDARD_FONT_NAMES: [&[u8]; 2] = [b"Helvetica", b"Helvetica-Bold"];
 
 /// The Windows-1252 characters from 0x80, where Latin-1 has control codes. A space marks an unassigned byte.
-const WIN_ANSI_HIGH: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
+const WINDOWS_1252_HIGH_CHARS: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
 
 #[derive(Clone, Copy)]
 struct TextStyle {
@@ -43,7 +43,7 @@ impl TextStyle {
     }
 
     /// Estimates the width of `text` in points. Exact for amounts, and never an underestimate for other text.
-    fn width(self, text: impl IntoIterator<Item = char>) -> f32 {
+    fn estimate_width(self, text: impl IntoIterator<Item = char>) -> f32 {
         let char_width_thousandths = |c: char| match c {
             ' ' | '.' | ',' | 'i' | 'j' | 'l' | 'I' | '/' => 278.0,
             '-' | ':' | ';' | '(' | ')' | '[' | ']' | 'f' | 't' => 333.0,
@@ -65,7 +65,7 @@ impl TextStyle {
         while let Some(first_char) = text.chars().next() {
             let mut width = 0.0;
             let overflowing_char = text.char_indices().find(|(_, c)| {
-                width += self.width([*c]);
+                width += self.estimate_width([*c]);
                 width > max_width
             });
             let line_end = overflowing_char.map_or(text.len(), |(overflowing_char, c)| {
@@ -85,7 +85,10 @@ impl TextStyle {
 fn win_ansi_byte(c: char) -> Option<u8> {
     match c {
         ' '..='~' | '\u{a0}'..='\u{ff}' => Some(c as u8),
-        _ => WIN_ANSI_HIGH.chars().position(|candidate| candidate == c).map(|index| 0x80 + index as u8),
+        _ => WINDOWS_1252_HIGH_CHARS
+            .chars()
+            .position(|candidate| candidate == c)
+            .map(|index| 0x80 + index as u8),
     }
 }
 
@@ -95,7 +98,7 @@ struct PageWriter {
     page: Content,
     /// The baseline of the last printed line.
     baseline_y: f32,
-    /// Whether any character was written as its code point.
+    /// Whether any character that the fonts lack was replaced with its code point, in the form `[U+XXXX]`.
     has_escaped_chars: bool,
     font: EmbeddedFont,
 }
@@ -146,17 +149,17 @@ impl PageWriter {
             if line == 0 && !amount.is_empty() {
                 // Amounts are never wrapped, so shrink one that is too wide.
                 let text = self.escape_unprintable(amount);
-                let width = |style: TextStyle| style.width(text.chars());
+                let text_width_in = |style: TextStyle| style.estimate_width(text.chars());
                 let style = TextStyle {
                     font_size_pt: style.font_size_pt
-                        * ((CONTENT_RIGHT_X - AMOUNT_COLUMN_X) / width(style)).min(1.0),
+                        * ((CONTENT_RIGHT_X - AMOUNT_COLUMN_X) / text_width_in(style)).min(1.0),
                     ..style
                 };
                 draw_text(
                     &mut self.page,
                     &mut self.font,
                     &text,
-                    CONTENT_RIGHT_X - width(style),
+                    CONTENT_RIGHT_X - text_width_in(style),
                     self.baseline_y,
                     style,
                 );
@@ -187,7 +190,7 @@ impl PageWriter {
         self.ensure_space(6.0 * PLAIN_STYLE.line_height());
         self.print_heading(table, statement);
         for Row { line_number, description, pricing_steps, quantity, amount } in &table.rows {
-            // Reserve space for the total too, so that it is never alone on a page.
+            // Reserve space for the invoice total as well as this line, so that the total is never alone on a page.
             if self.ensure_space(
                 3.0 * PLAIN_STYLE.line_height()
                     + pricing_steps.len().min(8) as f32 * SMALL_STYLE.line_height(),
@@ -236,7 +239,7 @@ fn draw_text(
         .end_text();
 }
 
-fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
+fn lay_out_pages(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     let mut writer = PageWriter {
         finished_pages: Vec::new(),
         page: Content::new(),
@@ -284,7 +287,7 @@ fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     (pages, writer.font)
 }
 
-pub(super) fn write(statement: &Statement) -> Vec<u8> {
+pub(super) fn render_pdf(statement: &Statement) -> Vec<u8> {
     let (mut pdf, mut next_ref) = (Pdf::new(), Ref::new(1));
     let [catalog, page_tree, info, plain_font, bold] = [(); 5].map(|()| next_ref.bump());
     pdf.catalog(catalog).pages(page_tree).lang(TextStr("en"));
@@ -293,7 +296,7 @@ pub(super) fn write(statement: &Statement) -> Vec<u8> {
         pdf.type1_font(id).base_font(Name(font)).encoding_predefined(Name(b"WinAnsiEncoding"));
     }
     let mut pages = Vec::new();
-    let (contents, embedded_font) = lay_out(statement);
+    let (contents, embedded_font) = lay_out_pages(statement);
     let embedded_font = embedded_font.write(&mut pdf, &mut next_ref).map(|id| (pdf_font::FONT_NAME, id));
     for content in contents {
         let (id, stream) = (next_ref.bump(), next_ref.bump());

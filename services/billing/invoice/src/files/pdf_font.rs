@@ -21,15 +21,18 @@ fn read_u16(byte_offset: usize) -> u16 {
     u16::from_be_bytes([FILE[byte_offset], FILE[byte_offset + 1]])
 }
 
-fn read_byte_offset(byte_offset: usize) -> usize {
+fn read_u32_as_offset(byte_offset: usize) -> usize {
     (usize::from(read_u16(byte_offset)) << 16) | usize::from(read_u16(byte_offset + 2))
 }
 
 /// Returns the byte offset of a TrueType table in the font file.
 fn table_byte_offset(tag: &[u8; 4]) -> usize {
-    let mut table_records = (0..usize::from(read_u16(4))).map(|index| 12 + 16 * index);
-    read_byte_offset(
-        table_records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8,
+    let mut table_record_offsets = (0..usize::from(read_u16(4))).map(|index| 12 + 16 * index);
+    read_u32_as_offset(
+        table_record_offsets
+            .find(|record| FILE[*record..].starts_with(tag))
+            .expect("the font has this table")
+            + 8,
     )
 }
 
@@ -37,7 +40,7 @@ fn table_byte_offset(tag: &[u8; 4]) -> usize {
 pub(super) fn glyph_id(character: char) -> Option<u16> {
     let code_point = u16::try_from(u32::from(character)).ok()?;
     let cmap = table_byte_offset(b"cmap");
-    let subtable = cmap + read_byte_offset(cmap + 8);
+    let subtable = cmap + read_u32_as_offset(cmap + 8);
     let segment_array_bytes = usize::from(read_u16(subtable + 6));
     let end_code_offset = (subtable + 14..)
         .step_by(2)

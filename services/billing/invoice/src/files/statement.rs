@@ -69,7 +69,7 @@ impl Statement {
             heading: "Lines".to_owned(),
             rows: invoice.lines.iter().map(to_table_row).collect(),
         }];
-        tables.extend(label_tables(invoice, currency)?);
+        tables.extend(cost_by_label_tables(invoice, currency)?);
 
         let mut footnotes = vec![
             "Days are in UTC. Each line is rounded once, half to even. Taxes are not computed.".to_owned(),
@@ -99,7 +99,7 @@ impl Statement {
     }
 }
 
-fn label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
+fn cost_by_label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
     let total = parse_amount(currency, &invoice.total)?;
     let mut amounts_by_label: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
     for tenant in &invoice.tenants {

@@ -5,7 +5,8 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
 use crate::harness::{
-    CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, day_start, month, organisation, parse_cents,
+    EU_INDEX, LAB_TENANT, ONE_CENT_RATE_CARD, SEARCH_TENANT, SHOP_TENANT_ID, TestCluster,
+    cluster_with_two_invoices, day_start, month, organisation, parse_cents,
 };
 
 fn query_cost(
@@ -27,10 +28,15 @@ fn format_rows(response: &v1::GetCostResponse) -> String {
 
 #[test]
 fn attributes_cost_by_each_dimension() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH, LAB]));
-    cluster.advance_to("01-09").report_requests(SHOP, 100).report(EU, day_start("01-09"), 21, 20);
-    cluster.advance_to("01-10").report_requests(LAB, 400).publish_bytes(SEARCH, 3);
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.put_organisation(organisation(1, "acme", "list", &[SHOP_TENANT_ID, SEARCH_TENANT, LAB_TENANT]));
+    cluster.advance_to("01-09").report_requests(SHOP_TENANT_ID, 100).report_stream_requests(
+        EU_INDEX,
+        day_start("01-09"),
+        21,
+        20,
+    );
+    cluster.advance_to("01-10").report_requests(LAB_TENANT, 400).publish_bytes(SEARCH_TENANT, 3);
     for (group_by, expected) in [
         ("", "acme=5.23"),
         ("tenant", "lab=4.00 shop=1.20 search=0.03"),
@@ -51,14 +57,15 @@ fn attributes_cost_by_each_dimension() {
 
 #[test]
 fn cost_report_notes_late_usage_of_sealed_month() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").report_requests(SHOP, 100).seal(1, "01");
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.advance_to("01-09").report_requests(SHOP_TENANT_ID, 100).seal_invoice(1, "01");
     assert_eq!(query_cost(&cluster, "01", "").unwrap().left_out, [""; 0]);
-    let response = query_cost(cluster.advance_to("01-10").report_requests(SHOP, 25), "01", "").unwrap();
+    let response =
+        query_cost(cluster.advance_to("01-10").report_requests(SHOP_TENANT_ID, 25), "01", "").unwrap();
     let expected_prefix = "organisation acme: usage worth 0.25 USD arrived after 2026-01 was sealed, and";
     assert_eq!(format_rows(&response), "acme=1.00");
     assert_eq!(response.left_out, [format!("{expected_prefix} will be billed on the next invoice")]);
-    cluster.advance_to("03-01").seal(1, "02");
+    cluster.advance_to("03-01").seal_invoice(1, "02");
     assert_eq!(
         query_cost(&cluster, "01", "").unwrap().left_out,
         [format!("{expected_prefix} is billed on invoice INV-000002 for 2026-02")]
@@ -67,18 +74,23 @@ fn cost_report_notes_late_usage_of_sealed_month() {
 
 #[test]
 fn cost_report_hides_detail_of_tenant_that_joined_mid_month() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-05").report(EU, day_start("01-05"), 41, 9);
-    cluster.advance_to("01-09").put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
-    cluster.report_requests(LAB, 100).report_requests(SHOP, 5);
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.advance_to("01-05").report_stream_requests(EU_INDEX, day_start("01-05"), 41, 9);
+    cluster.advance_to("01-09").put_organisation(organisation(
+        1,
+        "acme",
+        "list",
+        &[SHOP_TENANT_ID, LAB_TENANT],
+    ));
+    cluster.report_requests(LAB_TENANT, 100).report_requests(SHOP_TENANT_ID, 5);
     assert_eq!(format_rows(&query_cost(&cluster, "01", "stream").unwrap()), "=1.00 shop/a=0.05");
     assert_eq!(format_rows(&query_cost(&cluster, "01", "principal").unwrap()), "=1.00 key:ann=0.05");
 }
 
 #[test]
 fn forecast_needs_one_metered_day() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("04-01").report_requests(SHOP, 100);
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.advance_to("04-01").report_requests(SHOP_TENANT_ID, 100);
     let forecast_at =
         |now| budget_status(&cluster.ledger, 1, &v1::Budget::default(), Timestamp(now)).forecast;
     assert_eq!([forecast_at(day_start("04-02").0 - 1), forecast_at(day_start("04-02").0)], ["", "30.00"]);
@@ -86,9 +98,9 @@ fn forecast_needs_one_metered_day() {
 
 #[test]
 fn breakdowns_sum_to_invoices_minus_credit_notes() {
-    let (mut cluster, february) = busy_cluster();
+    let (mut cluster, february) = cluster_with_two_invoices();
     cluster.issue_credit_note(&february.number, 0, "1.01", "outage").unwrap();
-    cluster.advance_to("03-09").report_requests(SHOP, 77);
+    cluster.advance_to("03-09").report_requests(SHOP_TENANT_ID, 77);
     let january_cents = parse_cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
     for (month_name, total) in [
         ("01", january_cents),
@@ -109,13 +121,16 @@ fn breakdowns_sum_to_invoices_minus_credit_notes() {
 
 #[test]
 fn separates_currencies_and_hides_other_organisations() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.put_rate_card("yen", &CENT_CARD.replace("USD", "JPY").replace("0.01", "1"));
-    let mut hidden_organisation = organisation(2, "secret", "yen", &[LAB]);
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.put_rate_card("yen", &ONE_CENT_RATE_CARD.replace("USD", "JPY").replace("0.01", "1"));
+    let mut hidden_organisation = organisation(2, "secret", "yen", &[LAB_TENANT]);
     hidden_organisation.labels.insert("hidden".to_owned(), "yes".to_owned());
     cluster.put_organisation(hidden_organisation);
     cluster.put_organisation(organisation(3, "unpriced", "", &[]));
-    cluster.report_requests(SHOP, 5).report_requests(SEARCH, 6).report_requests(LAB, 7);
+    cluster
+        .report_requests(SHOP_TENANT_ID, 5)
+        .report_requests(SEARCH_TENANT, 6)
+        .report_requests(LAB_TENANT, 7);
 
     let mut request = v1::GetCostRequest { by: "tenant".to_owned(), page_size: 2, ..Default::default() };
     let first_page = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
@@ -148,8 +163,9 @@ fn separates_currencies_and_hides_other_organisations() {
 
 #[test]
 fn budget_reports_spend_and_forecast() {
-    let mut cluster = TestCluster::new(&CENT_CARD.replacen("[[period]]", "[[period]]\nminimum = 5", 1));
-    cluster.advance_to("04-02").report_requests(SHOP, 300).report_requests(SEARCH, 100);
+    let mut cluster =
+        TestCluster::new(&ONE_CENT_RATE_CARD.replacen("[[period]]", "[[period]]\nminimum = 5", 1));
+    cluster.advance_to("04-02").report_requests(SHOP_TENANT_ID, 300).report_requests(SEARCH_TENANT, 100);
     let summarise_budget = |cluster: &TestCluster, amount: &str, team: Option<&str>, thresholds: &[u32]| {
         let labels = team.map(|team| ("team".to_owned(), team.to_owned())).into_iter().collect();
         let budget = v1::Budget {
@@ -161,7 +177,8 @@ fn budget_reports_spend_and_forecast() {
         let status = budget_status(&cluster.ledger, 1, &budget, day_start("04-11"));
         format!("{} {} {} {}", status.currency, status.spent, status.forecast, status.reached)
     };
-    // A third of April has passed, so the forecast triples the usage but not the minimum.
+    // A third of April has passed, so the forecast triples the cost of the usage, but not the rate card's minimum
+    // charge.
     assert_eq!(summarise_budget(&cluster, "6.25", None, &[]), "USD 5.00 12.00 80");
     assert_eq!(summarise_budget(&cluster, "6.26", None, &[]), "USD 5.00 12.00 0");
     assert_eq!(summarise_budget(&cluster, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");
@@ -169,7 +186,7 @@ fn budget_reports_spend_and_forecast() {
         summarise_budget(&cluster, "999999999999999999", Some("green"), &[u32::MAX]),
         "USD 0.00 0.00 0"
     );
-    let mut unpriced_cluster = TestCluster::new(CENT_CARD);
-    unpriced_cluster.put_organisation(organisation(1, "acme", "", &[SHOP]));
+    let mut unpriced_cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    unpriced_cluster.put_organisation(organisation(1, "acme", "", &[SHOP_TENANT_ID]));
     assert_eq!(summarise_budget(&unpriced_cluster, "1", None, &[]), "   0");
 }

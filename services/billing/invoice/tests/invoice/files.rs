@@ -6,12 +6,12 @@ use meridian_invoice::render;
 use meridian_wire::v1;
 use meridian_wire::v1::get_invoice_request::Format;
 
-use crate::harness::{busy_cluster, parse_cents};
+use crate::harness::{cluster_with_two_invoices, parse_cents};
 
 const INJECTION_TEXT: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € 東京\nnext";
 
-fn hostile_invoice() -> v1::Invoice {
-    let mut invoice = busy_cluster().1;
+fn invoice_with_injection_text() -> v1::Invoice {
+    let mut invoice = cluster_with_two_invoices().1;
     (invoice.display_name, invoice.issuer, invoice.reason) =
         (INJECTION_TEXT.into(), INJECTION_TEXT.into(), INJECTION_TEXT.into());
     invoice.lines[0].description = INJECTION_TEXT.into();
@@ -36,12 +36,16 @@ fn csv_rows(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, Strin
 
 #[test]
 fn files_are_named_and_deterministic() {
-    let (cluster, invoice) = busy_cluster();
+    let (cluster, invoice) = cluster_with_two_invoices();
     let formats = [Format::Html, Format::Pdf, Format::Csv, Format::Focus];
     let file_names = formats.map(|format| render(&invoice, format).unwrap().name);
     assert_eq!(file_names, ["INV-000002.html", "INV-000002.pdf", "INV-000002.csv", "INV-000002.focus.csv"]);
     assert_eq!(render(&cluster.draft(1, "03"), Format::Pdf).unwrap().name, "draft-acme-2026-03.pdf");
-    assert!(formats.into_iter().all(|format| render(&invoice, format) == render(&busy_cluster().1, format)));
+    assert!(
+        formats
+            .into_iter()
+            .all(|format| render(&invoice, format) == render(&cluster_with_two_invoices().1, format))
+    );
     assert_eq!(
         (render(&invoice, Format::Unspecified), render(&v1::Invoice::default(), Format::Html)),
         (None, None)
@@ -50,7 +54,7 @@ fn files_are_named_and_deterministic() {
 
 #[test]
 fn html_escapes_text_and_shows_cost_by_label() {
-    let html = render_text(&hostile_invoice(), Format::Html);
+    let html = render_text(&invoice_with_injection_text(), Format::Html);
     assert!(!html.contains("<script") && !html.contains("src=") && !html.contains("href="));
     assert_eq!(html.matches("&lt;script&gt;&quot;&amp;&quot;, (Zoë) \\ € 東京").count(), 7);
     let position_of = |text| html.find(text).unwrap();
@@ -62,9 +66,9 @@ fn html_escapes_text_and_shows_cost_by_label() {
 
 #[test]
 fn csv_sums_to_total_and_escapes_formulas() {
-    let (mut cluster, invoice) = busy_cluster();
+    let (mut cluster, invoice) = cluster_with_two_invoices();
     let credit_note = cluster.issue_credit_note(&invoice.number, 0, "1.01", "sorry").unwrap();
-    for invoice in [hostile_invoice(), credit_note] {
+    for invoice in [invoice_with_injection_text(), credit_note] {
         for (format, amount) in [(Format::Csv, "amount"), (Format::Focus, "BilledCost")] {
             let rows = csv_rows(&invoice, format);
             assert_eq!(
@@ -79,7 +83,7 @@ fn csv_sums_to_total_and_escapes_formulas() {
             }
         }
     }
-    let first_row = &csv_rows(&hostile_invoice(), Format::Csv)[0];
+    let first_row = &csv_rows(&invoice_with_injection_text(), Format::Csv)[0];
     assert_eq!(
         [&first_row["description"], &first_row["tenant"], &first_row["label:team"]],
         [&format!("'{INJECTION_TEXT}"), "'-shop", "'\t@red"]
@@ -88,7 +92,7 @@ fn csv_sums_to_total_and_escapes_formulas() {
 
 #[test]
 fn focus_export_follows_specification() {
-    let invoice = hostile_invoice();
+    let invoice = invoice_with_injection_text();
     let rows = csv_rows(&invoice, Format::Focus);
     let required_columns = "BilledCost BillingAccountId BillingCurrency BillingPeriodEnd BillingPeriodStart ChargeCategory ChargePeriodEnd \
         ChargePeriodStart ContractedCost EffectiveCost HostProviderName InvoiceIssuerName ListCost ServiceCategory ServiceName ServiceProviderName";
@@ -132,14 +136,14 @@ fn focus_export_follows_specification() {
 
 #[test]
 fn pdf_paginates_and_notes_missing_glyphs() {
-    let one_page_pdf = render_text(&busy_cluster().0.draft(1, "03"), Format::Pdf);
+    let one_page_pdf = render_text(&cluster_with_two_invoices().0.draft(1, "03"), Format::Pdf);
     assert!(
         one_page_pdf.starts_with("%PDF-")
             && one_page_pdf.contains("page 1 of 1")
             && !one_page_pdf.contains("U+")
     );
 
-    let mut invoice = busy_cluster().1;
+    let mut invoice = cluster_with_two_invoices().1;
     invoice.display_name = "Tokyo 東京".to_owned();
     invoice.lines[0].description = "W".repeat(500);
     invoice.lines = invoice.lines.iter().cycle().take(100).cloned().collect();
@@ -157,7 +161,7 @@ fn pdf_paginates_and_notes_missing_glyphs() {
 
 #[test]
 fn pdf_embeds_font_only_for_text_beyond_windows_1252() {
-    let mut invoice = busy_cluster().1;
+    let mut invoice = cluster_with_two_invoices().1;
     invoice.display_name = "Zoë €".to_owned();
     assert!(!render_text(&invoice, Format::Pdf).contains("/FontFile2"));
     invoice.display_name = "Łódź, Київ, Αθήνα, Việt Nam".to_owned();

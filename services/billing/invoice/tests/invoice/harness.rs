@@ -9,17 +9,17 @@ use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{ApiError, Message as _, v1};
 
 pub const US: usize = 0;
-pub const EU: usize = 1;
+pub const EU_INDEX: usize = 1;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Id of the test tenant `shop`. Each test tenant has stream `a` with id `10 * tenant` and stream `b` with the next id.
-pub const SHOP: u32 = 2;
-pub const SEARCH: u32 = 3;
-pub const LAB: u32 = 4;
-const TENANTS: [(u32, &str); 3] = [(SHOP, "shop"), (SEARCH, "search"), (LAB, "lab")];
+pub const SHOP_TENANT_ID: u32 = 2;
+pub const SEARCH_TENANT: u32 = 3;
+pub const LAB_TENANT: u32 = 4;
+const TENANTS: [(u32, &str); 3] = [(SHOP_TENANT_ID, "shop"), (SEARCH_TENANT, "search"), (LAB_TENANT, "lab")];
 
 /// A rate card that charges one cent per request and per published byte.
-pub const CENT_CARD: &str = r#"
+pub const ONE_CENT_RATE_CARD: &str = r#"
 currency = "USD"
 [[period]]
 from = 2026-01-01
@@ -121,12 +121,12 @@ pub struct TestCluster {
     published_bytes: [u64; 5],
     billing_fact_count: u64,
     card_versions: std::collections::BTreeMap<String, u64>,
-    document_counts: [u64; 2],
+    invoice_and_note_counts: [u64; 2],
 }
 
 impl TestCluster {
-    /// Starts on 1 January with organisation 1 (acme), which owns shop and search and uses `card` under the name
-    /// `list`.
+    /// Creates a cluster on 1 January with one organisation, `acme` (id 1). The organisation owns the tenants `shop`
+    /// and `search`, and uses the rate card `card`, stored under the name `list`.
     pub fn new(card: &str) -> Self {
         let mut cluster = Self { now: day_start("01-01"), ..Self::default() };
         cluster
@@ -151,7 +151,7 @@ impl TestCluster {
             }
         }
         cluster.put_rate_card("list", card);
-        cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH]));
+        cluster.put_organisation(organisation(1, "acme", "list", &[SHOP_TENANT_ID, SEARCH_TENANT]));
         cluster.advance_to("01-01");
         cluster
     }
@@ -188,7 +188,7 @@ impl TestCluster {
     /// Advances the clock to the start of `day` and seals all earlier usage windows.
     pub fn advance_to(&mut self, day: &str) -> &mut Self {
         self.now = day_start(day);
-        for region in [US, EU] {
+        for region in [US, EU_INDEX] {
             let seal = v1::WindowSeal {
                 through_ms: self.now.0,
                 present_ms: self.now.0,
@@ -200,9 +200,15 @@ impl TestCluster {
         self
     }
 
-    /// Reports requests on a stream in the usage window that starts at `window`. The principal is `key:ann` for the `a`
-    /// streams and `key:bob` otherwise.
-    pub fn report(&mut self, region: usize, window: Timestamp, stream: u64, requests: u64) -> &mut Self {
+    /// Reports requests on a stream in the usage window that starts at `window`. The principal is `key:ann` for even
+    /// stream ids and `key:bob` for odd ones.
+    pub fn report_stream_requests(
+        &mut self,
+        region: usize,
+        window: Timestamp,
+        stream: u64,
+        requests: u64,
+    ) -> &mut Self {
         self.report_counts[region] += 1;
         let row = v1::CountedRow {
             tenant: (stream / 10) as u32,
@@ -227,7 +233,7 @@ impl TestCluster {
 
     /// Reports requests on the tenant's stream `a`, in region us at the current time.
     pub fn report_requests(&mut self, tenant: u32, requests: u64) -> &mut Self {
-        self.report(US, self.now, u64::from(tenant) * 10, requests)
+        self.report_stream_requests(US, self.now, u64::from(tenant) * 10, requests)
     }
 
     /// Publishes bytes to the tenant's stream `a` in region us, retaining none.
@@ -261,19 +267,20 @@ impl TestCluster {
     }
 
     pub fn draft(&self, id: u64, month_name: &str) -> v1::Invoice {
-        draft(&self.ledger, id, month(month_name)).unwrap()
+        draft_invoice(&self.ledger, id, month(month_name)).unwrap()
     }
 
     /// Assigns the invoice a number and records it, as the catalog does.
     pub fn store_invoice(&mut self, mut invoice: v1::Invoice) -> v1::Invoice {
         let kind_index = usize::from(invoice.kind() == v1::invoice::Kind::CreditNote);
-        self.document_counts[kind_index] += 1;
-        invoice.number = format!("{}-{:06}", ["INV", "CN"][kind_index], self.document_counts[kind_index]);
+        self.invoice_and_note_counts[kind_index] += 1;
+        invoice.number =
+            format!("{}-{:06}", ["INV", "CN"][kind_index], self.invoice_and_note_counts[kind_index]);
         self.add_billing_fact(Fact::Invoice(invoice.clone()));
         invoice
     }
 
-    pub fn seal(&mut self, id: u64, month_name: &str) -> v1::Invoice {
+    pub fn seal_invoice(&mut self, id: u64, month_name: &str) -> v1::Invoice {
         check_sealable(&self.ledger, id, month(month_name)).unwrap();
         self.store_invoice(seal(self.draft(id, month_name), self.now, self.now < month(month_name).end()))
     }
@@ -323,22 +330,20 @@ pub fn parse_cents(amount: &str) -> i64 {
 }
 
 /// Bills two months with [`FULL_CARD`]. Returns the second invoice, which has an adjustment for the first month.
-pub fn busy_cluster() -> (TestCluster, v1::Invoice) {
+pub fn cluster_with_two_invoices() -> (TestCluster, v1::Invoice) {
     let mut cluster = TestCluster::new(FULL_CARD);
-    cluster.advance_to("01-05").report_requests(SHOP, 95).report_requests(SEARCH, 40).report(
-        EU,
-        day_start("01-05"),
-        21,
-        33,
-    );
-    cluster.advance_to("01-20").report_requests(SHOP, 50).publish_bytes(SEARCH, 1_234);
-    cluster.advance_to("02-01").seal(1, "01");
-    cluster.advance_to("02-10").report_requests(SEARCH, 61).publish_bytes(SHOP, 777).report(
-        EU,
-        day_start("01-06"),
-        31,
-        17,
-    );
-    let invoice = cluster.advance_to("03-01").seal(1, "02");
+    cluster
+        .advance_to("01-05")
+        .report_requests(SHOP_TENANT_ID, 95)
+        .report_requests(SEARCH_TENANT, 40)
+        .report_stream_requests(EU_INDEX, day_start("01-05"), 21, 33);
+    cluster.advance_to("01-20").report_requests(SHOP_TENANT_ID, 50).publish_bytes(SEARCH_TENANT, 1_234);
+    cluster.advance_to("02-01").seal_invoice(1, "01");
+    cluster
+        .advance_to("02-10")
+        .report_requests(SEARCH_TENANT, 61)
+        .publish_bytes(SHOP_TENANT_ID, 777)
+        .report_stream_requests(EU_INDEX, day_start("01-06"), 31, 17);
+    let invoice = cluster.advance_to("03-01").seal_invoice(1, "02");
     (cluster, invoice)
 }

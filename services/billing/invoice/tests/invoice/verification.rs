@@ -5,7 +5,8 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Message as _, v1};
 
 use crate::harness::{
-    CENT_CARD, LAB, SHOP, TestCluster, US, busy_cluster, day_start, line_summaries, month, organisation,
+    LAB_TENANT, ONE_CENT_RATE_CARD, SHOP_TENANT_ID, TestCluster, US, cluster_with_two_invoices, day_start,
+    line_summaries, month, organisation,
 };
 
 fn replay_invoice(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
@@ -34,7 +35,7 @@ fn explain_line(
 /// regenerate `invoice.hex`.
 #[test]
 fn invoice_matches_golden_bytes() {
-    let (cluster, invoice) = busy_cluster();
+    let (cluster, invoice) = cluster_with_two_invoices();
     let hex: String = invoice.encode_to_vec().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("invoice.hex").replace('\n', ""), "{invoice:#?}");
     assert_eq!(replay_invoice(&cluster, &invoice).replayed_digest, invoice.digest);
@@ -54,16 +55,16 @@ fn golden_invoice_has_correct_amounts() {
         "Adjustment for 2026-01: Requests, 2026-01-16 to 2026-01-31 -0.70",
         "Adjustment for 2026-01: Credit: welcome 0.00",
     ];
-    assert_eq!(line_summaries(&busy_cluster().1), expected);
+    assert_eq!(line_summaries(&cluster_with_two_invoices().1), expected);
 }
 
 #[test]
 fn replay_is_unaffected_by_later_changes() {
-    let (mut cluster, invoice) = busy_cluster();
+    let (mut cluster, invoice) = cluster_with_two_invoices();
     let credit_notes = [(1, "0.5"), (0, "")].map(|(line_number, amount)| {
         cluster.issue_credit_note(&invoice.number, line_number, amount, "sorry").unwrap()
     });
-    cluster.report(US, day_start("02-11"), 20, 500).put_rate_card("list", CENT_CARD);
+    cluster.report_stream_requests(US, day_start("02-11"), 20, 500).put_rate_card("list", ONE_CENT_RATE_CARD);
     cluster.add_billing_fact(Fact::OrganisationDeleted(1));
     for sealed_invoice in credit_notes.iter().chain([&invoice]) {
         let result = replay_invoice(&cluster, sealed_invoice);
@@ -74,7 +75,7 @@ fn replay_is_unaffected_by_later_changes() {
 
 #[test]
 fn replay_reports_differing_line() {
-    let (cluster, mut invoice) = busy_cluster();
+    let (cluster, mut invoice) = cluster_with_two_invoices();
     invoice.lines[1].amount = "2.11".to_owned();
     let expected =
         "line 2: sealed as Requests, 61 counted, 2.11, but recomputed as Requests, 61 counted, 2.10";
@@ -87,8 +88,8 @@ fn replay_reports_differing_line() {
 
 #[test]
 fn each_line_is_the_sum_of_its_frames() {
-    let (cluster, february) = busy_cluster();
-    let january = cluster.ledger.facts().invoices()[0].as_ref().clone();
+    let (cluster, february) = cluster_with_two_invoices();
+    let january = cluster.ledger.billing_history().invoices()[0].as_ref().clone();
     for invoice in [&january, &february] {
         for line_number in &invoice.lines {
             let response = explain_line(&cluster, invoice, line_number.number, 0, "");
@@ -118,18 +119,19 @@ fn each_line_is_the_sum_of_its_frames() {
 #[test]
 fn explains_storage_of_month_sealed_early() {
     let mut cluster = TestCluster::new(&format!(
-        "{CENT_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"
+        "{ONE_CENT_RATE_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"
     ));
-    cluster.advance_to("01-02").publish_and_retain(SHOP, 1_000, 1_000).advance_to("01-12").now.0 += 600_000;
-    let january = cluster.publish_and_retain(SHOP, 1_000, 2_000).seal(1, "01");
-    let february = cluster.advance_to("02-01").draft(1, "02");
-    // January bills 10 days and 10 minutes of 1 kB at 1 per day. The adjustment bills 20 days minus 10 minutes of 2
-    // kB.
+    cluster.advance_to("01-02").publish_and_retain(SHOP_TENANT_ID, 1_000, 1_000).advance_to("01-12").now.0 +=
+        600_000;
+    let january_invoice = cluster.publish_and_retain(SHOP_TENANT_ID, 1_000, 2_000).seal_invoice(1, "01");
+    let february_draft = cluster.advance_to("02-01").draft(1, "02");
+    // Storage costs 1 per kB per day. January's invoice bills 1 kB for 10 days and 10 minutes. The adjustment on
+    // February's invoice bills 2 kB for 20 days minus 10 minutes.
     assert_eq!(
-        [&line_summaries(&january)[1], &line_summaries(&february)[0]],
+        [&line_summaries(&january_invoice)[1], &line_summaries(&february_draft)[0]],
         ["Storage 10.01", "Adjustment for 2026-01: Storage 39.98"]
     );
-    for (invoice, line_number) in [(&january, 2), (&february, 1)] {
+    for (invoice, line_number) in [(&january_invoice, 2), (&february_draft, 1)] {
         let response = explain_line(&cluster, invoice, line_number, 0, "");
         assert_eq!(response.counted, response.line.unwrap().counted);
         assert!(
@@ -137,16 +139,16 @@ fn explains_storage_of_month_sealed_early() {
                 == (line_number == 1)
         );
     }
-    assert_eq!(replay_invoice(&cluster, &january).differences, [""; 0]);
+    assert_eq!(replay_invoice(&cluster, &january_invoice).differences, [""; 0]);
 }
 
 #[test]
 fn usage_without_frames_gets_explanatory_row() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").report_requests(LAB, 100).seal(1, "01");
-    // Adding tenant `lab` makes the organisation pay for a day whose usage frames were written before its last invoice
-    // was sealed.
-    cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.advance_to("01-09").report_requests(LAB_TENANT, 100).seal_invoice(1, "01");
+    // Add tenant `lab`, so that the organisation pays for an extra day of usage. That day's usage frames were written
+    // before the organisation's last invoice was sealed.
+    cluster.put_organisation(organisation(1, "acme", "list", &[SHOP_TENANT_ID, LAB_TENANT]));
     let response = explain_line(&cluster, &cluster.draft(1, "02"), 1, 0, "");
     assert!(
         response.counted == "100" && response.frames[0].source.contains("another organisation"),
@@ -157,20 +159,24 @@ fn usage_without_frames_gets_explanatory_row() {
 fn reconcile_january(cluster: &TestCluster) -> (Vec<String>, Vec<(bool, String)>) {
     let mut response = v1::GetReconciliationResponse::default();
     reconcile(&cluster.ledger, month("01"), &mut response);
-    let sums = response
+    let formatted_sums = response
         .sums
         .iter()
         .map(|frames_total| format!("{} {} {}", frames_total.place, frames_total.left, frames_total.right));
-    (sums.collect(), response.differences.into_iter().map(|item| (item.alarm, item.message)).collect())
+    (
+        formatted_sums.collect(),
+        response.differences.into_iter().map(|item| (item.alarm, item.message)).collect(),
+    )
 }
 
 #[test]
 fn reconciles_once_late_usage_is_billed() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").report_requests(SHOP, 100);
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.advance_to("01-09").report_requests(SHOP_TENANT_ID, 100);
     assert_eq!(reconcile_january(&cluster), (vec!["requests 100 100".to_owned()], vec![]));
-    cluster.advance_to("02-01").seal(1, "01");
-    let (sums, differences) = reconcile_january(cluster.report(US, day_start("01-31"), 20, 5));
+    cluster.advance_to("02-01").seal_invoice(1, "01");
+    let (sums, differences) =
+        reconcile_january(cluster.report_stream_requests(US, day_start("01-31"), 20, 5));
     assert_eq!(sums, ["requests 105 100"]);
     assert!(
         matches!(&differences[..], [(false, message)] if message.contains("next invoice")),
@@ -183,20 +189,21 @@ fn reconciles_once_late_usage_is_billed() {
         matches!(&reconcile_january(&deleted_org_cluster).1[..], [(false, message)] if message.contains("was deleted"))
     );
     let mut yen_cluster = cluster.clone();
-    yen_cluster.put_rate_card("yen", &CENT_CARD.replace("USD", "JPY"));
-    yen_cluster.put_organisation(organisation(1, "acme", "yen", &[SHOP]));
+    yen_cluster.put_rate_card("yen", &ONE_CENT_RATE_CARD.replace("USD", "JPY"));
+    yen_cluster.put_organisation(organisation(1, "acme", "yen", &[SHOP_TENANT_ID]));
     assert!(yen_cluster.draft(1, "02").lines.is_empty());
     assert!(matches!(&reconcile_january(&yen_cluster).1[..], [(true, message)] if message.contains("USD")));
 
-    cluster.advance_to("03-01").seal(1, "02");
+    cluster.advance_to("03-01").seal_invoice(1, "02");
     assert_eq!(reconcile_january(&cluster), (vec!["requests 105 105".to_owned()], vec![]));
 }
 
 #[test]
 fn reports_unrated_and_unowned_usage() {
-    let mut cluster = TestCluster::new(&CENT_CARD.replace("01-01", "01-15"));
-    let (_, differences) =
-        reconcile_january(cluster.advance_to("01-09").report_requests(LAB, 8).report_requests(SHOP, 1));
+    let mut cluster = TestCluster::new(&ONE_CENT_RATE_CARD.replace("01-01", "01-15"));
+    let (_, differences) = reconcile_january(
+        cluster.advance_to("01-09").report_requests(LAB_TENANT, 8).report_requests(SHOP_TENANT_ID, 1),
+    );
     assert!(
         matches!(&differences[..], [(true, unrated), (false, unowned)] if unrated.contains("no period") && unowned.contains("no organisation")),
         "{differences:?}"
@@ -205,8 +212,8 @@ fn reports_unrated_and_unowned_usage() {
 
 #[test]
 fn modified_invoice_raises_alarm() {
-    let mut cluster = TestCluster::new(CENT_CARD);
-    cluster.advance_to("01-09").report_requests(SHOP, 100).advance_to("02-01");
+    let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
+    cluster.advance_to("01-09").report_requests(SHOP_TENANT_ID, 100).advance_to("02-01");
     let sealed_invoice = seal(cluster.draft(1, "01"), cluster.now, false);
     cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed_invoice });
     assert!(

@@ -37,11 +37,11 @@ fn ignores_stale_readings() {
     ledger.write(EU, [first_reading.clone(), first_reading]);
     assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [250, 0]);
     assert_eq!([Ingress, Transfer].map(|meter| ledger.month_total(EU, meter, MARCH_START_MS)), [0, 100]);
-    assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 150);
+    assert_eq!(ledger.inner.stored_bytes(SHOP_TENANT, US.region), 150);
     assert_eq!(
         (
-            ledger.inner.transferred_bytes(SHOP, month_of(MARCH_START_MS)),
-            ledger.inner.transferred_bytes(SHOP, month_of(APRIL_START_MS))
+            ledger.inner.transferred_bytes(SHOP_TENANT, month_of(MARCH_START_MS)),
+            ledger.inner.transferred_bytes(SHOP_TENANT, month_of(APRIL_START_MS))
         ),
         (100, 0)
     );
@@ -52,7 +52,7 @@ fn bytes_before_metering_count_as_storage_only() {
     let mut ledger = TestLedger::with_defaults();
     let preexisting_lane =
         |stream, bytes| v1::LaneReading { predates: true, ..lane_reading(stream, bytes, bytes, bytes) };
-    // The first shard leader dies in the middle of its scan, so `through_ms` is 0.
+    // The first shard leader dies before it has read all lanes, so its frame has a `through_ms` of 0.
     ledger.write(
         US,
         [Frame::Readings(v1::ShardReadings {
@@ -68,23 +68,24 @@ fn bytes_before_metering_count_as_storage_only() {
             &[preexisting_lane(1, 5_001), preexisting_lane(2, 7_000), lane_reading(3, 20, 20, 20)],
         )],
     );
-    // Stream 4 predates metering but was empty during the first scan, so its bytes count as ingress.
+    // Stream 4 predates metering but was empty during the first scan. Its bytes were therefore published after
+    // metering began, and count as ingress.
     ledger.write(US, [readings_frame(US, MARCH_START_MS + 2, &[preexisting_lane(4, 300)])]);
     assert_eq!(ledger.month_total(US, Ingress, MARCH_START_MS), 321);
-    assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 12_321);
+    assert_eq!(ledger.inner.stored_bytes(SHOP_TENANT, US.region), 12_321);
 }
 
 #[test]
 fn unfetched_bytes_are_not_transfer() {
     let mut ledger = TestLedger::with_defaults();
-    let lane_with_unfetched = |bytes| v1::LaneReading {
+    let reading_with_unfetched = |bytes| v1::LaneReading {
         unfetched_from: 100,
         unfetched_to: 900,
         ..lane_reading(1, bytes, bytes, 0)
     };
     ledger.write(
         EU,
-        [lane_reading(1, 60, 60, 0), lane_with_unfetched(950), lane_with_unfetched(990)]
+        [lane_reading(1, 60, 60, 0), reading_with_unfetched(950), reading_with_unfetched(990)]
             .map(|lane| readings_frame(US, MARCH_START_MS, &[lane])),
     );
     ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 990, 985, 0)])]);
@@ -124,7 +125,7 @@ fn storage_usage_splits_at_midnight_and_ends_on_stream_deletion() {
         (ledger.month_total(US, Streams, APRIL_START_MS), ledger.month_total(US, Ingress, APRIL_START_MS)),
         (86_405, 5)
     );
-    assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 0);
+    assert_eq!(ledger.inner.stored_bytes(SHOP_TENANT, US.region), 0);
     ledger.check_invariants();
 }
 
@@ -162,18 +163,18 @@ fn open_window_is_visible_and_emitted_when_sealed() {
 fn late_usage_adjusts_its_day() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
-    let late_window = APRIL_START_MS - HOUR_MS;
+    let late_window_start_ms = APRIL_START_MS - HOUR_MS;
     ledger.seal_and_write(
         US,
         APRIL_START_MS + HOUR_MS,
         [
-            report_frame(1, late_window, &[usage_row(1, 0, 9)]),
-            readings_frame(US, late_window, &[lane_reading(1, 1, 10, 4)]),
+            report_frame(1, late_window_start_ms, &[usage_row(1, 0, 9)]),
+            readings_frame(US, late_window_start_ms, &[lane_reading(1, 1, 10, 4)]),
         ],
     );
     let expected = [
-        (Egress, late_window, 9, "late"),
-        (Storage, late_window, -6 * 3_600, "late"),
+        (Egress, late_window_start_ms, 9, "late"),
+        (Storage, late_window_start_ms, -6 * 3_600, "late"),
         (Storage, APRIL_START_MS, -6 * 3_600, "late"),
     ];
     assert_eq!(ledger.adjustments(), expected);
@@ -210,7 +211,7 @@ fn records_usage_from_wrong_clock_at_current_time() {
     ];
     assert_eq!(ledger.adjustments(), expected);
     assert_eq!([Egress, Storage].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [12, 6]);
-    assert_eq!(ledger.inner.daily_usage(SHOP, month_of(APRIL_START_MS)), []);
+    assert_eq!(ledger.inner.daily_usage(SHOP_TENANT, month_of(APRIL_START_MS)), []);
     let differences = ledger.differences();
     assert_eq!((differences.len(), differences[0].node), (1, 1));
     assert!(
@@ -303,7 +304,7 @@ fn new_incarnation_continues_from_previous_lane() {
         resent_reports.into_iter().chain([Frame::Readings(shorter_scan)]),
     );
     assert_eq!([Ingress, Egress].map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [90, 3]);
-    assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 30);
+    assert_eq!(ledger.inner.stored_bytes(SHOP_TENANT, US.region), 30);
     assert_eq!(ledger.adjustments(), [(Egress, MARCH_START_MS, 2, "after a restore")]);
 
     let (ledger_before, value) =
@@ -311,7 +312,7 @@ fn new_incarnation_continues_from_previous_lane() {
     assert_eq!(ledger.inner.apply(US, Offset::ZERO, &value), Ok(()));
     assert_eq!(
         ledger.inner.apply(US, ledger_before.next_offset(US), &value),
-        Err(OutOfOrderError { origin: US, later: RESTORED_US })
+        Err(OutOfOrderError { origin: US, later_origin: RESTORED_US })
     );
     assert_eq!(ledger.inner, ledger_before);
 }
@@ -319,11 +320,11 @@ fn new_incarnation_continues_from_previous_lane() {
 #[test]
 fn ignores_zero_and_system_usage_and_survives_u64_max_bytes() {
     let mut ledger = TestLedger::with_defaults();
-    let system_row = v1::CountedRow { tenant: u32::MAX, ..usage_row(1, 5, 5) };
+    let system_tenant_row = v1::CountedRow { tenant: u32::MAX, ..usage_row(1, 5, 5) };
     ledger.write(
         US,
         [
-            report_frame(1, MARCH_START_MS, &[usage_row(1, 0, 0), system_row]),
+            report_frame(1, MARCH_START_MS, &[usage_row(1, 0, 0), system_tenant_row]),
             readings_frame(US, MARCH_START_MS, &[lane_reading(1, 0, 0, 0)]),
         ],
     );
@@ -335,16 +336,16 @@ fn ignores_zero_and_system_usage_and_survives_u64_max_bytes() {
         [readings_frame(US, MARCH_START_MS + 1, &max_size_lanes), seal_frame(APRIL_START_MS, APRIL_START_MS)],
     );
     assert_eq!(ledger.month_total(US, Storage, MARCH_START_MS), 2 * u128::from(u64::MAX) * 31 * 86_400);
-    assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), u64::MAX);
+    assert_eq!(ledger.inner.stored_bytes(SHOP_TENANT, US.region), u64::MAX);
     ledger.check_invariants();
 }
 
 #[test]
-fn prunes_details_after_thirteen_months_but_keeps_days() {
+fn prunes_stream_detail_after_thirteen_months_but_keeps_daily_totals() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
     let has_stream_detail = |ledger: &TestLedger, at| {
-        ledger.inner.detailed_usage(SHOP, month_of(at)).iter().all(|row| row.stream.is_some())
+        ledger.inner.detailed_usage(SHOP_TENANT, month_of(at)).iter().all(|row| row.stream.is_some())
     };
     ledger.seal_and_write(US, MARCH_START_MS + 400 * DAY_MS, []);
     assert!(has_stream_detail(&ledger, MARCH_START_MS));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_ledger::{Ledger, LedgerEvent};
-use meridian_rating::{Counted, Day, Meter, Month};
+use meridian_rating::{Day, Meter, Month, UsageQuantity};
 use meridian_types::{Origin, RegionId, TenantId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
@@ -20,7 +20,7 @@ pub const APRIL_START_MS: u64 = MARCH_START_MS + 31 * DAY_MS;
 pub const US: Origin = Origin::first(RegionId(1));
 pub const EU: Origin = Origin::first(RegionId(2));
 /// The tenant that the test usage rows and lane readings belong to.
-pub const SHOP: TenantId = TenantId(7);
+pub const SHOP_TENANT: TenantId = TenantId(7);
 
 pub fn month_of(ms: u64) -> Month {
     Month::of(Timestamp(ms))
@@ -30,7 +30,7 @@ pub fn month_of(ms: u64) -> Month {
 pub struct Rng(pub u64);
 
 impl Rng {
-    pub fn below(&mut self, limit: u64) -> u64 {
+    pub fn next_below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -38,7 +38,7 @@ impl Rng {
     }
 
     pub fn one_in(&mut self, odds: u64) -> bool {
-        self.below(odds) == 0
+        self.next_below(odds) == 0
     }
 }
 
@@ -47,10 +47,10 @@ pub fn encode_frame(frame: Frame) -> Vec<u8> {
 }
 
 pub fn usage_row(stream: u64, ingress_bytes: u64, egress_bytes: u64) -> v1::CountedRow {
-    v1::CountedRow { tenant: SHOP.0, stream, ingress_bytes, egress_bytes, ..Default::default() }
+    v1::CountedRow { tenant: SHOP_TENANT.0, stream, ingress_bytes, egress_bytes, ..Default::default() }
 }
 
-/// Builds a report from the first boot of node 1, with hourly windows.
+/// Builds a usage report from the first boot of node 1, with hourly windows.
 pub fn report(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> v1::NodeCounts {
     let (window_ms, rows) = (at_ms / HOUR_MS * HOUR_MS, rows.to_vec());
     v1::NodeCounts {
@@ -70,10 +70,10 @@ pub fn report_frame(number: u64, at_ms: u64, rows: &[v1::CountedRow]) -> Frame {
 }
 
 pub fn lane_reading(stream: u64, end: u64, bytes: u64, kept_bytes: u64) -> v1::LaneReading {
-    v1::LaneReading { tenant: SHOP.0, stream, end, bytes, kept_bytes, ..Default::default() }
+    v1::LaneReading { tenant: SHOP_TENANT.0, stream, end, bytes, kept_bytes, ..Default::default() }
 }
 
-/// Builds a complete scan of shard 0, using the time as its seq.
+/// Builds the usage readings from a complete scan of shard 0. `at_ms` also serves as the shard's seq.
 pub fn shard_readings(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> v1::ShardReadings {
     v1::ShardReadings {
         origin: Some(origin.into()),
@@ -92,15 +92,15 @@ pub fn readings_frame(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> 
 }
 
 pub fn lifecycle_frame(stream: u64, at_ms: u64, deleted: bool) -> Frame {
-    let lives = vec![v1::StreamLife { tenant: SHOP.0, stream, at_ms, deleted }];
-    Frame::Lives(v1::StreamLives { lives, ..Default::default() })
+    let lifecycle_changes = vec![v1::StreamLife { tenant: SHOP_TENANT.0, stream, at_ms, deleted }];
+    Frame::Lives(v1::StreamLives { lives: lifecycle_changes, ..Default::default() })
 }
 
 pub fn seal_frame(through_ms: u64, present_ms: u64) -> Frame {
     Frame::Seal(v1::WindowSeal { through_ms, present_ms, window_length_ms: HOUR_MS, ..Default::default() })
 }
 
-pub fn fact(number: u64, at_ms: u64, fact: Fact) -> v1::BillingFact {
+pub fn build_billing_fact(number: u64, at_ms: u64, fact: Fact) -> v1::BillingFact {
     v1::BillingFact { number, at_ms, fact: Some(fact) }
 }
 
@@ -134,10 +134,16 @@ impl TestLedger {
     pub fn with_defaults() -> Self {
         let mut ledger = Self::default();
         let metering = Fact::Metering(v1::Metering { since_ms: MARCH_START_MS, window_ms: HOUR_MS });
-        let streams = [stream_fact(1, SHOP.0, "orders", false), stream_fact(2, SHOP.0, "clicks", false)];
+        let streams =
+            [stream_fact(1, SHOP_TENANT.0, "orders", false), stream_fact(2, SHOP_TENANT.0, "clicks", false)];
         ledger.add_facts(
             MARCH_START_MS,
-            [metering, region_fact(US, "us"), region_fact(EU, "eu"), tenant_fact(SHOP.0, "shop", false)],
+            [
+                metering,
+                region_fact(US, "us"),
+                region_fact(EU, "eu"),
+                tenant_fact(SHOP_TENANT.0, "shop", false),
+            ],
         );
         ledger.add_facts(MARCH_START_MS, streams);
         ledger.write(US, [seal_frame(MARCH_START_MS, MARCH_START_MS)]);
@@ -160,20 +166,20 @@ impl TestLedger {
     }
 
     pub fn add_facts(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
-        let numbered_facts = facts.into_iter().zip(self.inner.facts().last_applied_number() + 1..);
-        let facts = numbered_facts.map(|(kind, number)| fact(number, at_ms, kind)).collect();
+        let numbered_facts = facts.into_iter().zip(self.inner.billing_history().last_applied_number() + 1..);
+        let facts = numbered_facts.map(|(kind, number)| build_billing_fact(number, at_ms, kind)).collect();
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
 
     /// Returns the daily usage of tenant `shop` in the month of `at_ms`.
-    pub fn daily_usage(&self, origin: Origin, meter: Meter, at_ms: u64) -> [Counted; 31] {
-        let rows = self.inner.daily_usage(SHOP, month_of(at_ms));
+    pub fn daily_usage(&self, origin: Origin, meter: Meter, at_ms: u64) -> [UsageQuantity; 31] {
+        let rows = self.inner.daily_usage(SHOP_TENANT, month_of(at_ms));
         rows.iter()
             .find(|row| (row.region, row.meter) == (origin.region, meter))
             .map_or([0; 31], |row| row.daily_quantities)
     }
 
-    pub fn month_total(&self, origin: Origin, meter: Meter, at_ms: u64) -> Counted {
+    pub fn month_total(&self, origin: Origin, meter: Meter, at_ms: u64) -> UsageQuantity {
         self.daily_usage(origin, meter, at_ms).iter().sum()
     }
 
@@ -204,7 +210,7 @@ impl TestLedger {
         let (mut added_usage, mut exported_usage, mut seen_ids) =
             (UsageByDay::new(), UsageByDay::new(), BTreeSet::new());
         let mut events = self.events.clone();
-        self.inner.report_accruing(&mut |event| events.push(event));
+        self.inner.report_accruing_usage(&mut |event| events.push(event));
         for event in events {
             match event {
                 LedgerEvent::Added(item) => {
@@ -236,9 +242,11 @@ impl TestLedger {
         for (tenant, month) in
             self.inner.tenants().into_iter().flat_map(|tenant| months.iter().map(move |item| (tenant, *item)))
         {
-            let (mut daily_totals, mut detail_totals) = (BTreeMap::new(), BTreeMap::<_, Counted>::new());
+            let (mut daily_totals, mut detail_totals) =
+                (BTreeMap::new(), BTreeMap::<_, UsageQuantity>::new());
             for row in self.inner.daily_usage(tenant, month) {
-                daily_totals.insert((row.region, row.meter), row.daily_quantities.iter().sum::<Counted>());
+                daily_totals
+                    .insert((row.region, row.meter), row.daily_quantities.iter().sum::<UsageQuantity>());
                 for (day, counted) in
                     month.days().zip(row.daily_quantities).filter(|(_, counted)| *counted > 0)
                 {

@@ -28,7 +28,7 @@ fn frame_encoding_is_stable() {
     let frames = [
         (
             Frame::Facts(v1::BillingFacts {
-                facts: vec![fact(1, MARCH_START_MS, tenant_fact(7, "shop", false))],
+                facts: vec![build_billing_fact(1, MARCH_START_MS, tenant_fact(7, "shop", false))],
             }),
             "2a150a1308011080b8c7b5ca332a080807120473686f70",
         ),
@@ -64,7 +64,7 @@ fn frame_encoding_is_stable() {
     }
     assert_eq!(Meter::ALL.map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [0, 4, 0, 5, 0, 5]);
     assert_eq!(
-        (ledger.inner.facts().tenant_name(SHOP), ledger.inner.watermark(US.region).0),
+        (ledger.inner.billing_history().tenant_name(SHOP_TENANT), ledger.inner.watermark(US.region).0),
         (Some("shop"), MARCH_START_MS + HOUR_MS)
     );
 }

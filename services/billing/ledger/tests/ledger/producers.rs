@@ -1,9 +1,9 @@
-//! Tests the frame producers in isolation: `Reporter`, `Reader` and `UsageWriter`.
+//! Tests the frame producers in isolation: `UsageReporter`, `ShardUsageReader` and `UsageWriter`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{Reader, Reporter, UsageCounts, UsageWriter, UsageWriterView};
+use meridian_ledger::{ShardUsageReader, UsageCounts, UsageReporter, UsageWriter, UsageWriterView};
 use meridian_rating::Meter;
 use meridian_types::{Boot, NodeId, Seq, ShardId, ShardNo, StreamId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -22,22 +22,21 @@ fn unwrap_frames(frames: Vec<v1::UsageFrame>) -> Vec<Frame> {
 }
 
 fn unwrap_reports(frames: Vec<v1::UsageFrame>) -> Vec<v1::NodeCounts> {
-    let unwrap_report =
-        |frame| if let Frame::Counts(unwrap_report) = frame { unwrap_report } else { panic!("{frame:?}") };
+    let unwrap_report = |frame| if let Frame::Counts(report) = frame { report } else { panic!("{frame:?}") };
     unwrap_frames(frames).into_iter().map(unwrap_report).collect()
 }
 
 fn egress_counts(egress_bytes: u64) -> [UsageCounts; 1] {
-    [UsageCounts { tenant: SHOP, egress_bytes, ..Default::default() }]
+    [UsageCounts { tenant: SHOP_TENANT, egress_bytes, ..Default::default() }]
 }
 
 #[test]
 fn reports_at_start_then_per_interval_or_idle_window() {
-    let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
+    let mut reporter = UsageReporter::new(NodeId(1), Boot(1), &METERING);
     let mut emitted_reports = Vec::new();
     for second in 0..=7_200 {
         let now = Timestamp(MARCH_START_MS + second * SECOND_MS);
-        reporter.add(now, egress_counts(u64::from((1..=12).contains(&second) || second == 3_600)));
+        reporter.add_counts(now, egress_counts(u64::from((1..=12).contains(&second) || second == 3_600)));
         for report in unwrap_reports(reporter.due_reports(now)) {
             let egress_bytes: u64 = report.rows.iter().map(|row| row.egress_bytes).sum();
             assert_eq!(report.through_ms, now.0);
@@ -57,9 +56,9 @@ fn reports_at_start_then_per_interval_or_idle_window() {
 
 #[test]
 fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
-    let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
+    let mut reporter = UsageReporter::new(NodeId(1), Boot(1), &METERING);
     (0..200).for_each(|hour| {
-        reporter.add(Timestamp(MARCH_START_MS + hour * HOUR_MS + MINUTE_MS), egress_counts(1))
+        reporter.add_counts(Timestamp(MARCH_START_MS + hour * HOUR_MS + MINUTE_MS), egress_counts(1))
     });
     let emitted_reports = unwrap_reports(reporter.final_reports(Timestamp(MARCH_START_MS + 200 * HOUR_MS)));
     assert_eq!(
@@ -79,31 +78,31 @@ fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
 #[test]
 fn large_reports_are_split_and_sent_less_often() {
     let (now, large_value) = (Timestamp(MARCH_START_MS), u64::MAX - 10_000);
-    let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
-    let large_counts = |number: u64| UsageCounts {
-        tenant: SHOP,
+    let mut reporter = UsageReporter::new(NodeId(1), Boot(1), &METERING);
+    let build_large_counts = |number: u64| UsageCounts {
+        tenant: SHOP_TENANT,
         stream: Some(StreamId(large_value + number)),
         principal: Some(format!("{number:0>60}")),
         ingress_bytes: large_value,
-        doubtful_bytes: large_value,
+        unknown_outcome_bytes: large_value,
         egress_bytes: large_value,
         requests: large_value,
     };
-    reporter.add(now, (0..7_000).map(large_counts));
+    reporter.add_counts(now, (0..7_000).map(build_large_counts));
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, unwrap_frames(reporter.due_reports(now)));
     assert_eq!(ledger.month_total(US, Meter::Egress, MARCH_START_MS), 7_000 * u128::from(large_value));
-    reporter.add(now, (0..7_000).map(large_counts));
+    reporter.add_counts(now, (0..7_000).map(build_large_counts));
     assert!(reporter.due_reports(Timestamp(MARCH_START_MS + 4 * MINUTE_MS)).is_empty());
     assert!(!reporter.due_reports(Timestamp(MARCH_START_MS + 5 * MINUTE_MS)).is_empty());
 
-    let mut reader = Reader::new(NodeId(1), SHARD, &METERING);
-    let large_lane = |number| v1::LaneReading {
+    let mut reader = ShardUsageReader::new(NodeId(1), SHARD, &METERING);
+    let large_lane_reading = |number| v1::LaneReading {
         unfetched_from: large_value,
         unfetched_to: large_value,
         ..lane_reading(large_value + number, large_value, large_value, large_value)
     };
-    let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane)));
+    let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane_reading)));
     let completes_scan =
         frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
     assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, true]);
@@ -114,8 +113,8 @@ fn large_reports_are_split_and_sent_less_often() {
 }
 
 #[test]
-fn reader_reports_changes_and_once_per_idle_window() {
-    let mut reader = Reader::new(NodeId(1), SHARD, &METERING);
+fn reader_reports_on_change_and_once_per_window_when_idle() {
+    let mut reader = ShardUsageReader::new(NodeId(1), SHARD, &METERING);
     let mut scan_at = |at_ms: u64, lanes: &[v1::LaneReading]| {
         assert!(reader.is_due(Timestamp(at_ms)));
         unwrap_frames(reader.scan(Timestamp(at_ms), Seq(at_ms), lanes.to_vec()))
@@ -131,9 +130,9 @@ fn reader_reports_changes_and_once_per_idle_window() {
         [readings_frame(US, MARCH_START_MS + MINUTE_MS, &[grown_lane])]
     );
     assert_eq!(scan_at(MARCH_START_MS + HOUR_MS - 1, &[first_lane]), []);
-    let window_end =
+    let window_end_readings =
         v1::ShardReadings { window_ms: MARCH_START_MS, ..shard_readings(US, MARCH_START_MS + HOUR_MS, &[]) };
-    assert_eq!(scan_at(MARCH_START_MS + HOUR_MS, &[]), [Frame::Readings(window_end)]);
+    assert_eq!(scan_at(MARCH_START_MS + HOUR_MS, &[]), [Frame::Readings(window_end_readings)]);
 }
 
 /// A usage writer on node 1 of 3, whose frames are always stored.
@@ -158,15 +157,15 @@ impl WriterFixture {
     }
 
     fn receive_reports(&mut self, nodes: &[u32], at_ms: u64) {
-        let report_from = |&node| {
+        let make_report = |&node| {
             Frame::Counts(v1::NodeCounts { node, ..report(at_ms / SECOND_MS, at_ms, &[usage_row(1, 0, 1)]) })
         };
-        self.ledger.write(US, nodes.iter().map(report_from));
+        self.ledger.write(US, nodes.iter().map(make_report));
     }
 
     /// Steps the usage writer until it has nothing to write. Returns the time through which usage windows are sealed.
     fn run_until_idle(&mut self, elapsed_ms: u64, now: u64) -> u64 {
-        self.view.elapsed += Duration::from_millis(elapsed_ms);
+        self.view.writer_uptime += Duration::from_millis(elapsed_ms);
         for _ in 0..10 {
             let frames = unwrap_frames(self.writer.step(&self.ledger.inner, &self.view, Timestamp(now)));
             if frames.is_empty() {
@@ -233,20 +232,22 @@ fn writer_waits_for_other_nodes_after_long_outage() {
 #[test]
 fn writes_facts_once_and_meters_streams_from_region_start() {
     let mut fixture = WriterFixture::new(TestLedger::default());
-    let streams =
-        (1..=12_000).map(|id| (MARCH_START_MS, stream_fact(id, SHOP.0, &format!("stream-{id}"), false)));
+    let streams = (1..=12_000)
+        .map(|id| (MARCH_START_MS, stream_fact(id, SHOP_TENANT.0, &format!("stream-{id}"), false)));
     let later_facts = [
         (MARCH_START_MS + MINUTE_MS, region_fact(US, "us")),
-        (MARCH_START_MS + 2 * MINUTE_MS, tenant_fact(SHOP.0, "shop", true)),
+        (MARCH_START_MS + 2 * MINUTE_MS, tenant_fact(SHOP_TENANT.0, "shop", true)),
     ];
     let all_facts =
         [(MARCH_START_MS, Fact::Metering(METERING))].into_iter().chain(streams).chain(later_facts);
-    fixture.view.pending_facts =
-        all_facts.zip(1..).map(|((at_ms, kind), number)| Arc::new(fact(number, at_ms, kind))).collect();
+    fixture.view.pending_facts = all_facts
+        .zip(1..)
+        .map(|((at_ms, kind), number)| Arc::new(build_billing_fact(number, at_ms, kind)))
+        .collect();
     fixture.view.last_fact_number = 12_003;
     fixture.receive_reports(&[1, 2, 3], MARCH_START_MS + 3 * MINUTE_MS);
     fixture.run_until_idle(0, MARCH_START_MS + 3 * MINUTE_MS);
-    assert_eq!(fixture.ledger.inner.facts().last_applied_number(), 12_003);
+    assert_eq!(fixture.ledger.inner.billing_history().last_applied_number(), 12_003);
     assert_eq!(fixture.ledger.month_total(US, Meter::Streams, MARCH_START_MS), 12_000 * 60);
 
     let written_end_offset = fixture.ledger.inner.next_offset(US);

@@ -33,7 +33,7 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
             ..usage_row(stream, numbers[0], numbers[1])
         },
     );
-    let counts =
+    let counts_frame_strategy =
         ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3))
             .prop_map(|(numbers, at_ms, last, rows)| {
                 let principals = vec!["ann".to_owned()];
@@ -69,10 +69,11 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     let seals = (any_time(), any_time()).prop_map(|(through, present)| seal_frame(through, present));
     let facts = (any_number(), any_time()).prop_map(|(number, at_ms)| {
         Frame::Facts(v1::BillingFacts {
-            facts: vec![fact(number, at_ms, organisation_fact(number, "acme", &[7, 7]))],
+            facts: vec![build_billing_fact(number, at_ms, organisation_fact(number, "acme", &[7, 7]))],
         })
     });
-    let frames = prop_oneof![3 => counts, 4 => readings, 2 => lifecycle_frames, 3 => seals, 1 => facts];
+    let frames =
+        prop_oneof![3 => counts_frame_strategy, 4 => readings, 2 => lifecycle_frames, 3 => seals, 1 => facts];
     prop_oneof![20 => frames.prop_map(encode_frame), 1 => vec(any::<u8>(), 0..20)]
 }
 
@@ -94,7 +95,7 @@ proptest! {
         prop_assert!(listed_alarms <= ledger.inner.alarm_counts(Timestamp(0)).values().sum());
     }
 
-    /// Storage usage equals the stored bytes summed minute by minute, whenever the usage windows are sealed.
+    /// Storage usage equals the stored bytes summed minute by minute, regardless of when the usage windows are sealed.
     #[test]
     fn storage_is_integral_of_stored_bytes(steps in vec((1..600_u64, 1..4_u64, 0..1_000_u64, 0..3_000_u64), 1..30)) {
         let (mut ledger, mut minute, mut stored, mut expected) = (TestLedger::with_defaults(), 0, [0; 4], [0; 31]);

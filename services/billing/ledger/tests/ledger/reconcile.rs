@@ -1,44 +1,50 @@
-//! Tests that each injected difference is found and reported once, and that normal events raise no alarm.
+//! Tests the ledger's reconciliation of gateway counts with shard readings. Each injected mismatch must be reported
+//! exactly once, and normal operation must raise no alarm.
 
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
 use crate::fixtures::*;
 
-/// Simulates 20 hours from 1 March. Region `us` counts and stores 100 bytes in each of the first six hours, and
-/// `inject` alters the frames of the sixth.
+/// Builds a ledger from 20 simulated hours, starting on 1 March. In each of the first six hours, region `us` reports
+/// 100 bytes at the gateway and 100 bytes in the log. `inject` alters the usage frames of the sixth hour.
 fn run_with_fault(
-    inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
+    inject_fault: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {
-    run_busy_hours(6, 6, inject)
+    run_busy_hours(6, 6, inject_fault)
 }
 
 fn run_busy_hours(
     busy_hours: u64,
     fault_hour: u64,
-    inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
+    inject_fault: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {
-    let (mut ledger, mut inject, mut bytes, mut next_boot_and_number) =
-        (TestLedger::with_defaults(), Some(inject), 0, (1, 1));
+    let (mut ledger, mut inject_fault, mut bytes, mut next_boot_and_number) =
+        (TestLedger::with_defaults(), Some(inject_fault), 0, (1, 1));
     for hour in 1..=20 {
         let (at_ms, new_bytes) = (MARCH_START_MS + hour * HOUR_MS, if hour <= busy_hours { 100 } else { 0 });
         let mut node_counts = v1::NodeCounts {
             boot: next_boot_and_number.0,
             ..report(next_boot_and_number.1, at_ms, &[usage_row(1, new_bytes, 0)])
         };
-        let mut scan =
+        let mut scan_readings =
             shard_readings(US, at_ms, &[lane_reading(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
-        let extra_frame =
-            inject.take_if(|_| hour == fault_hour).and_then(|inject| inject(&mut node_counts, &mut scan));
-        (bytes, next_boot_and_number) = (scan.lanes[0].bytes, (node_counts.boot, node_counts.number + 1));
-        ledger.write(US, [Frame::Counts(node_counts), Frame::Readings(scan)].into_iter().chain(extra_frame));
+        let extra_frame = inject_fault
+            .take_if(|_| hour == fault_hour)
+            .and_then(|inject_fault| inject_fault(&mut node_counts, &mut scan_readings));
+        (bytes, next_boot_and_number) =
+            (scan_readings.lanes[0].bytes, (node_counts.boot, node_counts.number + 1));
+        ledger.write(
+            US,
+            [Frame::Counts(node_counts), Frame::Readings(scan_readings)].into_iter().chain(extra_frame),
+        );
         ledger.seal_and_write(US, at_ms, []);
     }
     ledger
 }
 
 /// Asserts that there is exactly one difference, with the given check and text, and returns it.
-fn single_difference(ledger: &TestLedger, check: &str, expected_text: &str) -> v1::UsageDifference {
+fn expect_single_difference(ledger: &TestLedger, check: &str, expected_text: &str) -> v1::UsageDifference {
     let [difference] = &ledger.differences()[..] else { panic!("{:#?}", ledger.differences()) };
     assert!(difference.check == check && difference.message.contains(expected_text), "{difference:?}");
     difference.clone()
@@ -60,33 +66,43 @@ fn reconciliation_lists_gateway_and_region_totals() {
 
 #[test]
 fn uncounted_bytes_raise_alarm_unless_doubtful() {
-    let inject = |doubtful_bytes| {
+    let run_with_doubtful_bytes = |doubtful_bytes| {
         run_with_fault(|node_counts, scan| {
             node_counts.rows[0].doubtful_bytes = doubtful_bytes;
             scan.lanes[0].bytes += 7;
             None
         })
     };
-    let difference = single_difference(&inject(0), "gateways", "contains 7 bytes");
+    let difference = expect_single_difference(&run_with_doubtful_bytes(0), "gateways", "contains 7 bytes");
     assert_eq!([&*difference.region, &*difference.tenant, &*difference.stream], ["us", "shop", "orders"]);
     assert_eq!(
-        (difference.window_ms, inject(0).alarms()),
+        (difference.window_ms, run_with_doubtful_bytes(0).alarms()),
         (MARCH_START_MS + 6 * HOUR_MS, vec![("gateways".into(), 1)])
     );
-    assert!(inject(0).inner.alarm_counts(meridian_types::Timestamp(MARCH_START_MS + DAY_MS)).is_empty());
-    assert_eq!(inject(7).differences(), []);
+    assert!(
+        run_with_doubtful_bytes(0)
+            .inner
+            .alarm_counts(meridian_types::Timestamp(MARCH_START_MS + DAY_MS))
+            .is_empty()
+    );
+    assert_eq!(run_with_doubtful_bytes(7).differences(), []);
 }
 
 #[test]
 fn missing_acknowledged_bytes_raise_alarm_unless_stream_deleted() {
-    let inject = |extra_frame: Option<Frame>| {
+    let run_with_missing_bytes = |extra_frame: Option<Frame>| {
         run_with_fault(|node_counts, _| {
             node_counts.rows[0].ingress_bytes += 9;
             extra_frame
         })
     };
-    assert!(single_difference(&inject(None), "gateways", "acknowledged 9 bytes").alarm);
-    assert_eq!(inject(Some(lifecycle_frame(1, MARCH_START_MS + 6 * HOUR_MS, true))).differences(), []);
+    assert!(
+        expect_single_difference(&run_with_missing_bytes(None), "gateways", "acknowledged 9 bytes").alarm
+    );
+    assert_eq!(
+        run_with_missing_bytes(Some(lifecycle_frame(1, MARCH_START_MS + 6 * HOUR_MS, true))).differences(),
+        []
+    );
 }
 
 #[test]
@@ -111,16 +127,16 @@ fn killed_node_is_reported_without_alarm() {
         US,
         [Frame::Counts(v1::NodeCounts { last: true, ..report(6, MARCH_START_MS + 5 * HOUR_MS, &[]) })],
     );
-    single_difference(&ledger, "gateways", "40 bytes");
+    expect_single_difference(&ledger, "gateways", "40 bytes");
 }
 
 #[test]
-fn busy_stream_alarms_on_large_mismatch_but_not_explained_ones() {
+fn busy_stream_alarms_only_on_large_unexplained_mismatch() {
     let large_mismatch_ledger = run_busy_hours(20, 6, |_, scan| {
         scan.lanes[0].bytes += 500;
         None
     });
-    assert!(single_difference(&large_mismatch_ledger, "gateways", "contains 400 bytes").alarm);
+    assert!(expect_single_difference(&large_mismatch_ledger, "gateways", "contains 400 bytes").alarm);
 
     let preexisting_lane_ledger = run_busy_hours(15, 1, |_, scan| {
         (scan.lanes[0].predates, scan.lanes[0].bytes) = (true, 9_000);
@@ -145,7 +161,7 @@ fn missing_report_raises_alarm_until_it_arrives() {
     assert_eq!(ledger.differences(), []);
     ledger.seal_and_write(US, MARCH_START_MS + 20 * MINUTE_MS, []);
     assert!(
-        single_difference(
+        expect_single_difference(
             &ledger,
             "reports",
             "usage reports of node 1 are missing, so their egress and requests are not billed (boot 1: 2 in \
@@ -171,7 +187,7 @@ fn unreadable_frame_raises_alarm_with_offset() {
     ] {
         let mut ledger = TestLedger::with_defaults();
         ledger.write_value(EU, &value);
-        let difference = single_difference(&ledger, "reports", "offset 1 ");
+        let difference = expect_single_difference(&ledger, "reports", "offset 1 ");
         assert!(difference.alarm && difference.region == "eu" && ledger.inner.next_offset(EU).0 == 2);
     }
 }
@@ -182,7 +198,7 @@ fn mirror_byte_mismatch_raises_alarm() {
         let mut ledger = TestLedger::with_defaults();
         ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 5, 500, 0)])]);
         ledger.write(EU, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, end, bytes, 0)])]);
-        let difference = single_difference(
+        let difference = expect_single_difference(
             &ledger,
             "regions",
             &format!("the mirror has {bytes} bytes up to offset {end}, but origin region us has 500"),
@@ -192,7 +208,7 @@ fn mirror_byte_mismatch_raises_alarm() {
 }
 
 #[test]
-fn mirror_may_lead_only_until_origin_is_scanned() {
+fn mirror_may_be_ahead_only_until_origin_is_scanned() {
     let mut ledger = TestLedger::with_defaults();
     for end in 1..=20 {
         let at_ms = MARCH_START_MS + end * 10 * MINUTE_MS;
@@ -201,11 +217,13 @@ fn mirror_may_lead_only_until_origin_is_scanned() {
     assert_eq!(ledger.differences(), [], "us may be cut off");
     let now = MARCH_START_MS + 200 * MINUTE_MS;
     ledger.seal_and_write(US, now, [readings_frame(US, now, &[lane_reading(1, 2, 2, 0)])]);
-    assert!(single_difference(&ledger, "regions", "billed as transfer, but not as ingress").alarm);
+    assert!(expect_single_difference(&ledger, "regions", "billed as transfer, but not as ingress").alarm);
 
     let mut restored_ledger = ledger.clone();
     restored_ledger.seal_and_write(meridian_types::Origin { incarnation: 2.into(), ..US }, now, []);
-    assert!(!single_difference(&restored_ledger, "regions", "origin region when it was restored").alarm);
+    assert!(
+        !expect_single_difference(&restored_ledger, "regions", "origin region when it was restored").alarm
+    );
     ledger.write(US, [readings_frame(US, now, &[lane_reading(1, 20, 20, 0)])]);
     assert_eq!(ledger.differences(), []);
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{Ledger, Reader, Reporter, UsageCounts, UsageWriter, UsageWriterView};
+use meridian_ledger::{Ledger, ShardUsageReader, UsageCounts, UsageReporter, UsageWriter, UsageWriterView};
 use meridian_types::{
     Boot, Incarnation, NodeId, Offset, Origin, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
 };
@@ -20,10 +20,10 @@ use crate::fixtures::*;
 pub const START_MS: u64 = APRIL_START_MS - 20 * MINUTE_MS;
 const METERING: v1::Metering = v1::Metering { since_ms: START_MS, window_ms: MINUTE_MS };
 /// The seconds of traffic and faults. A quiet period follows, so that everything gets reported.
-const BUSY_SECS: u64 = 2_400;
+const TRAFFIC_PHASE_SECS: u64 = 2_400;
 const QUIET_SECS: u64 = 900;
 /// Each stream's id, creation second and deletion second. The first stream predates metering.
-pub const STREAMS: [(u64, u64, Option<u64>); 4] =
+pub const STREAM_LIFETIMES: [(u64, u64, Option<u64>); 4] =
     [(1, 0, None), (2, 0, None), (3, 0, Some(1_500)), (4, 700, None)];
 
 pub fn tenant_of(stream: u64) -> TenantId {
@@ -39,16 +39,16 @@ struct SimNode {
     boot: Boot,
     clock_skew_ms: u64,
     /// The simulated second at which the node is, or will be, running again.
-    up_at_second: u64,
-    reporter: Reporter,
+    running_from_second: u64,
+    reporter: UsageReporter,
     unsent_frames: Vec<v1::UsageFrame>,
-    /// The frames that the node has sent, with the second of each.
+    /// The frames that the node has sent, each with the simulated time at which it was sent, in seconds.
     sent_frames: Vec<(u64, v1::UsageFrame)>,
 }
 
 struct SimShardLeader {
     node_index: usize,
-    reader: Reader,
+    reader: ShardUsageReader,
     unsent_frames: VecDeque<v1::UsageFrame>,
 }
 
@@ -69,10 +69,10 @@ impl UsageLog {
 
     /// Stores, delays or drops a frame at random. Returns whether the publisher gets an acknowledgement.
     fn publish(&mut self, origin: Origin, second: u64, frame: &v1::UsageFrame, rng: &mut Rng) -> bool {
-        let dice_roll = rng.below(10);
+        let dice_roll = rng.next_below(10);
         match dice_roll {
             0 => {}
-            1 => self.delayed_frames.push((second + rng.below(200), frame.clone())),
+            1 => self.delayed_frames.push((second + rng.next_below(200), frame.clone())),
             _ => self.store(origin, second, frame.clone()),
         }
         dice_roll > 2
@@ -121,9 +121,9 @@ impl SimCluster {
         };
         cluster.add_fact(Fact::Metering(METERING));
         (1..=3).for_each(|id| cluster.add_fact(region_fact(Origin::first(RegionId(id)), &format!("r{id}"))));
-        let restore_second = 600 + cluster.rng.below(1_200);
-        while cluster.current_second < BUSY_SECS + QUIET_SECS {
-            for (id, created, deleted) in STREAMS {
+        let restore_second = 600 + cluster.rng.next_below(1_200);
+        while cluster.current_second < TRAFFIC_PHASE_SECS + QUIET_SECS {
+            for (id, created, deleted) in STREAM_LIFETIMES {
                 if created == cluster.current_second || deleted == Some(cluster.current_second) {
                     cluster.add_fact(stream_fact(
                         id,
@@ -134,14 +134,14 @@ impl SimCluster {
                 }
             }
             if with_kills && cluster.current_second == restore_second {
-                cluster.restore();
+                cluster.restore_first_region();
             }
             for sim_region in 0..3 {
-                if cluster.current_second < BUSY_SECS {
+                if cluster.current_second < TRAFFIC_PHASE_SECS {
                     cluster.inject_faults(sim_region, with_kills);
                 }
                 cluster.generate_traffic(sim_region);
-                cluster.mirror(sim_region);
+                cluster.mirror_into_region(sim_region);
                 cluster.regions[sim_region].publish_frames(
                     cluster.current_second,
                     &cluster.facts,
@@ -154,7 +154,7 @@ impl SimCluster {
     }
 
     fn add_fact(&mut self, kind: Fact) {
-        self.facts.push(Arc::new(fact(
+        self.facts.push(Arc::new(build_billing_fact(
             self.facts.len() as u64 + 1,
             START_MS + self.current_second * SECOND_MS,
             kind,
@@ -162,9 +162,9 @@ impl SimCluster {
     }
 
     fn inject_faults(&mut self, sim_region: usize, with_kills: bool) {
-        let (node, downtime_secs) = (self.rng.below(3) as usize, self.rng.below(400));
+        let (node, downtime_secs) = (self.rng.next_below(3) as usize, self.rng.next_below(400));
         let all_nodes_up =
-            self.regions[sim_region].nodes.iter().all(|node| node.up_at_second <= self.current_second);
+            self.regions[sim_region].nodes.iter().all(|node| node.running_from_second <= self.current_second);
         if all_nodes_up && self.rng.one_in(500) {
             let is_kill = with_kills && self.rng.one_in(2);
             self.stop_node(sim_region, node, downtime_secs, is_kill);
@@ -192,26 +192,26 @@ impl SimCluster {
                 )),
             );
         }
-        (node.boot, node.up_at_second) = (Boot(node.boot.0 + 1), self.current_second + downtime_secs);
-        node.reporter = Reporter::new(node.id, node.boot, &METERING);
+        (node.boot, node.running_from_second) = (Boot(node.boot.0 + 1), self.current_second + downtime_secs);
+        node.reporter = UsageReporter::new(node.id, node.boot, &METERING);
     }
 
-    fn restore(&mut self) {
-        let backup_time = self.current_second - self.rng.below(150);
+    fn restore_first_region(&mut self) {
+        let backup_second = self.current_second - self.rng.next_below(150);
         (0..3).for_each(|node| self.stop_node(0, node, 90, node == 0));
         let sim_region = &mut self.regions[0];
         for node in &mut sim_region.nodes {
             node.unsent_frames.extend(
                 node.sent_frames
                     .drain(..)
-                    .filter(|(frame_second, _)| frame_second + 10 >= backup_time)
+                    .filter(|(frame_second, _)| frame_second + 10 >= backup_second)
                     .map(|(_, frame)| frame),
             );
         }
         for (origin, frame_second, frame) in std::mem::take(&mut sim_region.log)
             .frames
             .into_iter()
-            .filter(|(_, frame_second, _)| *frame_second < backup_time)
+            .filter(|(_, frame_second, _)| *frame_second < backup_second)
         {
             sim_region.log.store(origin, frame_second, frame);
         }
@@ -220,12 +220,12 @@ impl SimCluster {
 
     fn generate_traffic(&mut self, sim_region: usize) {
         let (sim_region, second) = (&mut self.regions[sim_region], self.current_second);
-        for node in sim_region.nodes.iter_mut().filter(|node| node.up_at_second <= second) {
-            let (stream, created, deleted) = STREAMS[self.rng.below(4) as usize];
-            let mut counts = None;
-            if (created..deleted.unwrap_or(BUSY_SECS)).contains(&second) && self.rng.one_in(2) {
+        for node in sim_region.nodes.iter_mut().filter(|node| node.running_from_second <= second) {
+            let (stream, created, deleted) = STREAM_LIFETIMES[self.rng.next_below(4) as usize];
+            let mut usage_counts = None;
+            if (created..deleted.unwrap_or(TRAFFIC_PHASE_SECS)).contains(&second) && self.rng.one_in(2) {
                 let (bytes, egress_bytes, is_doubtful) =
-                    (1 + self.rng.below(999), self.rng.below(999), self.rng.one_in(30));
+                    (1 + self.rng.next_below(999), self.rng.next_below(999), self.rng.one_in(30));
                 if !is_doubtful || self.rng.one_in(2) {
                     let empty_lane =
                         v1::LaneReading { tenant: tenant_of(stream).0, stream, ..Default::default() };
@@ -235,22 +235,23 @@ impl SimCluster {
                 }
                 *self.egress_by_boot.entry((sim_region.origin.region, node.id, node.boot)).or_default() +=
                     egress_bytes;
-                counts = Some(UsageCounts {
+                usage_counts = Some(UsageCounts {
                     tenant: tenant_of(stream),
                     stream: Some(StreamId(stream)),
-                    principal: Some(format!("user-{}", self.rng.below(3))),
+                    principal: Some(format!("user-{}", self.rng.next_below(3))),
                     ingress_bytes: if is_doubtful { 0 } else { bytes },
-                    doubtful_bytes: if is_doubtful { bytes } else { 0 },
+                    unknown_outcome_bytes: if is_doubtful { bytes } else { 0 },
                     egress_bytes,
                     requests: 1,
                 });
             }
-            node.reporter.add(Timestamp(START_MS + second * SECOND_MS + node.clock_skew_ms), counts);
+            node.reporter
+                .add_counts(Timestamp(START_MS + second * SECOND_MS + node.clock_skew_ms), usage_counts);
         }
     }
 
-    fn mirror(&mut self, target_index: usize) {
-        let source_index = self.rng.below(3) as usize;
+    fn mirror_into_region(&mut self, target_index: usize) {
+        let source_index = self.rng.next_below(3) as usize;
         let is_partitioned =
             (900..2_000).contains(&self.current_second) && (source_index == 2 || target_index == 2);
         if source_index != target_index && !is_partitioned {
@@ -268,12 +269,12 @@ impl SimRegion {
     fn new(region: u16, rng: &mut Rng) -> Self {
         let node = |number| {
             let id = NodeId(u32::from(region) * 10 + number);
-            let reporter = Reporter::new(id, Boot(1), &METERING);
+            let reporter = UsageReporter::new(id, Boot(1), &METERING);
             SimNode {
                 id,
                 boot: Boot(1),
-                clock_skew_ms: rng.below(3_000),
-                up_at_second: 0,
+                clock_skew_ms: rng.next_below(3_000),
+                running_from_second: 0,
                 reporter,
                 unsent_frames: Vec::new(),
                 sent_frames: Vec::new(),
@@ -297,22 +298,24 @@ impl SimRegion {
     /// Runs the reporters, readers and usage writer for one second, as a real node does.
     fn publish_frames(&mut self, second: u64, facts: &[Arc<v1::BillingFact>], rng: &mut Rng) {
         let running_nodes: Vec<usize> =
-            (0..3).filter(|node_index| self.nodes[*node_index].up_at_second <= second).collect();
+            (0..3).filter(|node_index| self.nodes[*node_index].running_from_second <= second).collect();
         if running_nodes.is_empty() {
             return;
         }
         let (origin, log) = (self.origin, &mut self.log);
-        let now = |node_index: &SimNode| Timestamp(START_MS + second * SECOND_MS + node_index.clock_skew_ms);
+        let clock_of =
+            |node_index: &SimNode| Timestamp(START_MS + second * SECOND_MS + node_index.clock_skew_ms);
         for (_, frame) in
             log.delayed_frames.extract_if(.., |(frame_second, _)| *frame_second <= second).collect::<Vec<_>>()
         {
             log.store(origin, second, frame);
         }
 
-        for node_index in self.nodes.iter_mut().filter(|node_index| node_index.up_at_second <= second) {
-            node_index.unsent_frames.extend(node_index.reporter.due_reports(now(node_index)));
+        for node_index in self.nodes.iter_mut().filter(|node_index| node_index.running_from_second <= second)
+        {
+            node_index.unsent_frames.extend(node_index.reporter.due_reports(clock_of(node_index)));
             if !node_index.unsent_frames.is_empty() && rng.one_in(2) {
-                let index = rng.below(node_index.unsent_frames.len() as u64) as usize;
+                let index = rng.next_below(node_index.unsent_frames.len() as u64) as usize;
                 if log.publish(origin, second, &node_index.unsent_frames[index], rng) {
                     node_index.sent_frames.push((second, node_index.unsent_frames.remove(index)));
                 }
@@ -325,13 +328,13 @@ impl SimRegion {
             origins.into_iter().flat_map(|origin| [1, 3].map(|stream| shard_of(origin, stream))).collect();
         for &shard in &shards {
             if !self.leaders.contains_key(&shard) && rng.one_in(10) {
-                let node_index = running_nodes[rng.below(running_nodes.len() as u64) as usize];
-                let reader = Reader::new(self.nodes[node_index].id, shard, &METERING);
+                let node_index = running_nodes[rng.next_below(running_nodes.len() as u64) as usize];
+                let reader = ShardUsageReader::new(self.nodes[node_index].id, shard, &METERING);
                 self.leaders
                     .insert(shard, SimShardLeader { node_index, reader, unsent_frames: VecDeque::new() });
             }
             let Some(leader) = self.leaders.get_mut(&shard) else { continue };
-            let now = now(&self.nodes[leader.node_index]);
+            let now = clock_of(&self.nodes[leader.node_index]);
             if leader.unsent_frames.is_empty() && leader.reader.is_due(now) {
                 let lanes =
                     self.lanes.iter().filter(|((origin, stream), _)| shard_of(*origin, *stream) == shard);
@@ -342,7 +345,11 @@ impl SimRegion {
         }
 
         let (node_index, started_second, writer) = self.writer.get_or_insert_with(|| {
-            (running_nodes[rng.below(running_nodes.len() as u64) as usize], second, UsageWriter::default())
+            (
+                running_nodes[rng.next_below(running_nodes.len() as u64) as usize],
+                second,
+                UsageWriter::default(),
+            )
         });
         let view = UsageWriterView {
             node: self.nodes[*node_index].id,
@@ -352,9 +359,9 @@ impl SimRegion {
             shards,
             pending_facts: facts.to_vec(),
             last_fact_number: facts.len() as u64,
-            elapsed: Duration::from_secs(second - *started_second),
+            writer_uptime: Duration::from_secs(second - *started_second),
         };
-        for frame in writer.step(&log.ledger, &view, now(&self.nodes[*node_index])) {
+        for frame in writer.step(&log.ledger, &view, clock_of(&self.nodes[*node_index])) {
             if !log.publish(origin, second, &frame, rng) {
                 break;
             }

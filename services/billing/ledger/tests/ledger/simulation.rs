@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use meridian_ledger::Ledger;
-use meridian_rating::{Counted, Meter};
+use meridian_rating::{Meter, UsageQuantity};
 use meridian_types::{Boot, NodeId, RegionId, TenantId};
 use meridian_wire::v1::usage_frame::Frame;
 
 use crate::fixtures::*;
-use crate::sim_cluster::{START_MS, STREAMS, SimCluster, SimRegion, tenant_of};
+use crate::sim_cluster::{START_MS, STREAM_LIFETIMES, SimCluster, SimRegion, tenant_of};
 
 fn build_ledger(cluster: &SimCluster) -> TestLedger {
     let mut ledger = TestLedger::default();
@@ -23,7 +23,7 @@ fn total_usage(ledger: &Ledger, region: RegionId, meter: Meter, tenants: &[u32],
         months.iter().flat_map(|month_ms| ledger.daily_usage(TenantId(*tenant), month_of(*month_ms)))
     });
     let rows = rows.filter(|row| (row.region, row.meter) == (region, meter));
-    rows.flat_map(|row| row.daily_quantities).sum::<Counted>().try_into().unwrap()
+    rows.flat_map(|row| row.daily_quantities).sum::<UsageQuantity>().try_into().unwrap()
 }
 
 /// Returns the bytes appended to a tenant's local or mirrored lanes since metering began.
@@ -43,24 +43,27 @@ fn lane_growth(sim_region: &SimRegion, tenant: u32, is_local: bool) -> u64 {
     appended_bytes.sum()
 }
 
-/// Returns the egress that killed boots counted but never reported to the log.
+/// Returns the egress bytes that node processes had counted, but had not yet reported to the usage log when they were
+/// killed.
 fn unreported_egress(cluster: &SimCluster, sim_region: &SimRegion) -> u64 {
-    let mut reports = BTreeMap::new();
+    let mut egress_by_report = BTreeMap::new();
     for (_, _, frame) in &sim_region.log.frames {
         if let Some(Frame::Counts(counts)) = &frame.frame {
-            reports.insert(
+            egress_by_report.insert(
                 (NodeId(counts.node), Boot(counts.boot), counts.number),
                 counts.rows.iter().map(|row| row.egress_bytes).sum::<u64>(),
             );
         }
     }
-    let killed_boots = cluster.egress_by_boot.iter().filter(|((region, node, boot), _)| {
+    let killed_boot_egress = cluster.egress_by_boot.iter().filter(|((region, node, boot), _)| {
         *region == sim_region.origin.region && cluster.killed_boots.contains(&(*node, *boot))
     });
     let reported_egress = |node, boot| {
-        reports.range((node, boot, 0)..=(node, boot, u64::MAX)).map(|(_, bytes)| bytes).sum::<u64>()
+        egress_by_report.range((node, boot, 0)..=(node, boot, u64::MAX)).map(|(_, bytes)| bytes).sum::<u64>()
     };
-    killed_boots.map(|((_, node, boot), counted_bytes)| counted_bytes - reported_egress(*node, *boot)).sum()
+    killed_boot_egress
+        .map(|((_, node, boot), counted_bytes)| counted_bytes - reported_egress(*node, *boot))
+        .sum()
 }
 
 fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
@@ -83,7 +86,8 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
                 sim_region.lanes.values().filter(|lane| lane.tenant == tenant && lane.stream != 3);
             let stored_bytes: u64 = live_lanes.map(|lane| lane.kept_bytes).sum();
             assert_eq!(inner.stored_bytes(TenantId(tenant), region), stored_bytes, "seed {seed}");
-            let tenant_streams = STREAMS.iter().filter(|(stream, ..)| tenant_of(*stream).0 == tenant);
+            let tenant_streams =
+                STREAM_LIFETIMES.iter().filter(|(stream, ..)| tenant_of(*stream).0 == tenant);
             let stream_seconds: u64 =
                 tenant_streams.map(|(_, created, _)| (APRIL_START_MS - START_MS) / SECOND_MS - created).sum();
             assert_eq!(
@@ -160,9 +164,10 @@ fn ledger_is_independent_of_lane_interleaving() {
             cluster.regions.iter().map(|sim_region| sim_region.log.events().into_iter()).collect();
         let mut ledger = Ledger::default();
         while lanes.iter().any(|lane| lane.len() > 0) {
-            for (origin, offset, value) in lanes[rng.below(3) as usize].by_ref().take(rng.below(200) as usize)
+            for (origin, offset, value) in
+                lanes[rng.next_below(3) as usize].by_ref().take(rng.next_below(200) as usize)
             {
-                (0..=rng.below(2)).for_each(|_| ledger.apply(origin, offset, &value).unwrap());
+                (0..=rng.next_below(2)).for_each(|_| ledger.apply(origin, offset, &value).unwrap());
             }
         }
         assert!(ledger == expected.inner, "seed {seed}");

@@ -7,14 +7,15 @@ use meridian_wire::{Reason, v1};
 
 use crate::fixtures::*;
 
-fn group_by(dimensions: &str) -> v1::GetUsageRequest {
+fn usage_request_grouped_by(dimensions: &str) -> v1::GetUsageRequest {
     v1::GetUsageRequest {
         by: dimensions.split_whitespace().map(str::to_owned).collect(),
         ..Default::default()
     }
 }
 
-/// Returns the rows that have `meter`, formatted as `KEY/KEY=COUNTED`.
+/// Returns the visible usage rows that have a count for `meter`. Each row is formatted as its keys joined by `/`, then
+/// `=` and the count.
 fn visible_rows(
     ledger: &TestLedger,
     request: &v1::GetUsageRequest,
@@ -63,12 +64,12 @@ fn principal_shares_never_exceed_logged_ingress() {
         "shop/orders/ann=30",
         "shop/orders/bob=50",
     ];
-    assert_eq!(usage_rows_for(&ledger, &group_by("stream principal"), "ingress"), expected);
-    assert_eq!(usage_rows_for(&ledger, &group_by(""), "ingress"), ["=200"]);
+    assert_eq!(usage_rows_for(&ledger, &usage_request_grouped_by("stream principal"), "ingress"), expected);
+    assert_eq!(usage_rows_for(&ledger, &usage_request_grouped_by(""), "ingress"), ["=200"]);
     assert_eq!(
         usage_rows_for(
             &ledger,
-            &v1::GetUsageRequest { stream: "orders".into(), ..group_by("region") },
+            &v1::GetUsageRequest { stream: "orders".into(), ..usage_request_grouped_by("region") },
             "ingress"
         ),
         ["us=100"]
@@ -88,22 +89,34 @@ fn merges_deleted_and_recreated_tenant_by_name() {
         MARCH_START_MS + DAY_MS,
         [report_frame(1, MARCH_START_MS + DAY_MS, &[v1::CountedRow { tenant: 8, ..usage_row(3, 0, 6) }])],
     );
-    assert_eq!(usage_rows_for(&ledger, &group_by("tenant stream"), "egress"), ["shop/orders=11"]);
     assert_eq!(
-        usage_rows_for(&ledger, &group_by("day region"), "egress"),
+        usage_rows_for(&ledger, &usage_request_grouped_by("tenant stream"), "egress"),
+        ["shop/orders=11"]
+    );
+    assert_eq!(
+        usage_rows_for(&ledger, &usage_request_grouped_by("day region"), "egress"),
         ["2026-03-01/us=5", "2026-03-02/eu=6"]
     );
     assert_eq!(
-        visible_rows(&ledger, &group_by("tenant"), "egress", &|tenant, _| tenant == TenantId(8)),
+        visible_rows(&ledger, &usage_request_grouped_by("tenant"), "egress", &|tenant, _| tenant
+            == TenantId(8)),
         ["shop=6"]
     );
     assert_eq!(
-        usage_rows_for(&ledger, &v1::GetUsageRequest { region: "eu".into(), ..group_by("") }, "egress"),
+        usage_rows_for(
+            &ledger,
+            &v1::GetUsageRequest { region: "eu".into(), ..usage_request_grouped_by("") },
+            "egress"
+        ),
         ["=6"]
     );
     assert!(
-        usage_rows_for(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress")
-            .is_empty()
+        usage_rows_for(
+            &ledger,
+            &v1::GetUsageRequest { tenant: "other".into(), ..usage_request_grouped_by("") },
+            "egress"
+        )
+        .is_empty()
     );
 }
 
@@ -123,19 +136,35 @@ fn partial_access_hides_streams_and_other_adjustments() {
             report_frame(2, MARCH_START_MS + DAY_MS, &[usage_row(2, 0, 6)]),
         ],
     );
-    assert_eq!(usage_rows_for(&ledger, &group_by("organisation"), "egress"), ["acme=5", "beta=6"]);
-    assert_eq!(usage_rows_for(&ledger, &group_by("stream"), "egress"), ["shop/clicks=6", "shop/orders=5"]);
-    assert_eq!(usage_rows_for(&ledger, &group_by("organisation stream"), "egress"), ["acme/=5", "beta/=6"]);
-    let after_first_day = |_, day: Day| day.index_in_month() > 0;
-    assert_eq!(visible_rows(&ledger, &group_by("stream"), "egress", &after_first_day), ["=6"]);
     assert_eq!(
-        ledger.inner.usage(&group_by(""), month_of(MARCH_START_MS), &after_first_day).unwrap().adjustments,
+        usage_rows_for(&ledger, &usage_request_grouped_by("organisation"), "egress"),
+        ["acme=5", "beta=6"]
+    );
+    assert_eq!(
+        usage_rows_for(&ledger, &usage_request_grouped_by("stream"), "egress"),
+        ["shop/clicks=6", "shop/orders=5"]
+    );
+    assert_eq!(
+        usage_rows_for(&ledger, &usage_request_grouped_by("organisation stream"), "egress"),
+        ["acme/=5", "beta/=6"]
+    );
+    let is_after_first_day = |_, day: Day| day.index_in_month() > 0;
+    assert_eq!(
+        visible_rows(&ledger, &usage_request_grouped_by("stream"), "egress", &is_after_first_day),
+        ["=6"]
+    );
+    assert_eq!(
+        ledger
+            .inner
+            .usage(&usage_request_grouped_by(""), month_of(MARCH_START_MS), &is_after_first_day)
+            .unwrap()
+            .adjustments,
         []
     );
     assert_eq!(
         usage_rows_for(
             &ledger,
-            &v1::GetUsageRequest { organisation: "acme".into(), ..group_by("tenant") },
+            &v1::GetUsageRequest { organisation: "acme".into(), ..usage_request_grouped_by("tenant") },
             "egress"
         ),
         ["shop=5"]
@@ -148,29 +177,31 @@ fn paging_returns_each_row_once() {
     let usage_rows: Vec<_> = (0..25).map(|stream| usage_row(stream, 0, 1)).collect();
     ledger.write(US, [report_frame(1, MARCH_START_MS, &usage_rows)]);
     ledger.write(EU, [report_frame(1, MARCH_START_MS, &usage_rows)]);
-    let query = |request: &v1::GetUsageRequest| {
+    let query_usage = |request: &v1::GetUsageRequest| {
         ledger.inner.usage(request, month_of(MARCH_START_MS), &|_, _| true).unwrap()
     };
-    let mut request = v1::GetUsageRequest { page_size: 5, ..group_by("stream region") };
+    let mut request = v1::GetUsageRequest { page_size: 5, ..usage_request_grouped_by("stream region") };
     let mut paged_rows = Vec::new();
     for page in 1..=10 {
-        let response = query(&request);
+        let response = query_usage(&request);
         assert_eq!(response.next_page_token.is_empty(), page == 10);
         paged_rows.extend(response.rows);
         request.page_token = response.next_page_token;
     }
-    assert_eq!(paged_rows, query(&group_by("stream region")).rows);
+    assert_eq!(paged_rows, query_usage(&usage_request_grouped_by("stream region")).rows);
 }
 
 #[test]
 fn rejects_invalid_queries() {
-    let bad_token_request = v1::GetUsageRequest { page_token: "7".into(), ..group_by("tenant") };
-    let daily_stream_request = v1::GetUsageRequest { stream: "orders".into(), ..group_by("day") };
+    let bad_token_request =
+        v1::GetUsageRequest { page_token: "7".into(), ..usage_request_grouped_by("tenant") };
+    let daily_stream_request =
+        v1::GetUsageRequest { stream: "orders".into(), ..usage_request_grouped_by("day") };
     for request in [
-        group_by("colour"),
-        group_by("day stream"),
-        group_by("principal day"),
-        group_by("tenant tenant"),
+        usage_request_grouped_by("colour"),
+        usage_request_grouped_by("day stream"),
+        usage_request_grouped_by("principal day"),
+        usage_request_grouped_by("tenant tenant"),
         bad_token_request,
         daily_stream_request,
     ] {

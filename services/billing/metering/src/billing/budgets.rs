@@ -10,7 +10,7 @@ use crate::billing::visibility::billing_view;
 
 /// Number of budgets evaluated each time the ledger's read lock is taken. Limited because the lock blocks ledger
 /// updates.
-const BUDGETS_PER_LOCK: usize = 100;
+const BUDGETS_PER_LEDGER_LOCK: usize = 100;
 
 impl Billing {
     pub(super) async fn put_budget(
@@ -36,7 +36,7 @@ impl Billing {
     ) -> Result<v1::ListBudgetsResponse, ApiError> {
         let start_key = match request.page_token.as_str() {
             "" => ("", ""),
-            page_token_of => page_token_of.split_once('/').ok_or_else(invalid_page_token)?,
+            page_token => page_token.split_once('/').ok_or_else(invalid_page_token)?,
         };
         let view = billing_view(self)?;
         let rows =
@@ -72,7 +72,7 @@ impl Billing {
         budgets: Vec<(u64, v1::Budget)>,
     ) -> Result<Vec<v1::BudgetStanding>, ApiError> {
         let (now, mut statuses) = (self.clock().now(), Vec::new());
-        for chunk in budgets.chunks(BUDGETS_PER_LOCK) {
+        for chunk in budgets.chunks(BUDGETS_PER_LEDGER_LOCK) {
             let chunk = chunk.to_vec();
             let chunk_statuses = self.meter().with_fresh_ledger(move |ledger| {
                 chunk
@@ -92,7 +92,7 @@ impl Billing {
         let v1::DeleteBudgetRequest { organisation, name } = request;
         self.gateway().authorize_org_owner(&self.catalog().state(), &organisation)?;
         let budget = v1::Budget { organisation, name, ..Default::default() };
-        let deleted = self.commit_billing_delete(BillingChange::DeleteBudget(budget)).await?;
-        Ok(v1::DeleteBudgetResponse { deleted })
+        let was_deleted = self.commit_billing_delete(BillingChange::DeleteBudget(budget)).await?;
+        Ok(v1::DeleteBudgetResponse { deleted: was_deleted })
     }
 }

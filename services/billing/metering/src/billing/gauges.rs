@@ -14,19 +14,21 @@ use crate::billing::state::Billing;
 use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 
 /// Interval at which a node checks whether it is the usage writer.
-const WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const USAGE_WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The gauges are refreshed once per metering window, and at least this often.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The delay between gauge refreshes is at least this multiple of the last refresh's duration. `MAX_REFRESH_BACKOFF`
-/// caps the delay, because a slow refresh may have been mostly idle.
+/// The delay between gauge refreshes is at least this multiple of the last refresh's duration, to limit the load that
+/// refreshes cause. `MAX_REFRESH_BACKOFF` caps the delay, because a slow refresh may have spent most of its time
+/// waiting rather than working.
 const REFRESH_BACKOFF_FACTOR: u32 = 20;
 const MAX_REFRESH_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of budgets that get their own metric series.
 const MAX_BUDGET_SERIES: usize = 1000;
-/// Number of organisations rated per ledger read lock.
-const ORGS_PER_LOCK: usize = 200;
+/// Number of organisations whose usage is priced each time the ledger's read lock is taken.
+const ORGANISATIONS_PER_LEDGER_LOCK: usize = 200;
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// The names of the reconciliation checks. Each always exports a series, even if it found no differences.
+/// The names of the reconciliation checks. A metric series is exported for every check, even if the check found no
+/// differences.
 const RECONCILIATION_CHECKS: [&str; 4] = ["gateways", "regions", "reports", "invoices"];
 
 /// The values of the billing gauges. The default exports no series.
@@ -38,17 +40,18 @@ struct BillingGauges {
     alarm_counts: Vec<(CheckLabel, u64)>,
 }
 
-/// Returns the budgets with the highest spent ratio. Floats are used only for gauges.
+/// Returns the budgets that have spent the largest fraction of their amount, each with that fraction and its reached
+/// threshold. The values are floats because they are used only for gauges.
 fn top_budgets(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)> {
-    let ratios = statuses.into_iter().filter_map(|status| {
+    let budget_ratios = statuses.into_iter().filter_map(|status| {
         let v1::Budget { organisation, name, amount, .. } = status.budget?;
         let spent_ratio = status.spent.parse::<f64>().ok()? / amount.parse::<f64>().ok()?;
         Some((BudgetLabel { organisation, budget: name }, spent_ratio, f64::from(status.reached) / 100.0))
     });
-    let mut ratios: Vec<_> = ratios.collect();
-    ratios.sort_by(|a, b| b.1.total_cmp(&a.1));
-    ratios.truncate(MAX_BUDGET_SERIES);
-    ratios
+    let mut budget_ratios: Vec<_> = budget_ratios.collect();
+    budget_ratios.sort_by(|a, b| b.1.total_cmp(&a.1));
+    budget_ratios.truncate(MAX_BUDGET_SERIES);
+    budget_ratios
 }
 
 /// Counts unexplained usage differences per reconciliation check. Includes the previous month, because a month's
@@ -71,7 +74,7 @@ fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> 
 pub async fn run_billing_gauges(billing: Billing) {
     let mut next_refresh = Instant::now();
     loop {
-        tokio::time::sleep(WRITER_CHECK_INTERVAL).await;
+        tokio::time::sleep(USAGE_WRITER_CHECK_INTERVAL).await;
         let window_ms = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
         let started = Instant::now();
         let Some(window_ms) = window_ms.filter(|_| billing.meter().is_usage_writer()) else {
@@ -106,11 +109,12 @@ async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiE
         budgets.extend(row.budgets().map(|budget| (id, v1::Budget::clone(budget))));
     }
     let mut unpriced_count = 0;
-    for chunk in priced_ids.chunks(ORGS_PER_LOCK) {
+    for chunk in priced_ids.chunks(ORGANISATIONS_PER_LEDGER_LOCK) {
         let chunk = chunk.to_vec();
         let unpriced_in_chunk = billing.meter().with_fresh_ledger(move |ledger| {
-            let drafts = chunk.iter().map(|id| meridian_invoice::draft(ledger, *id, Month::of(now)));
-            drafts.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
+            let draft_invoices =
+                chunk.iter().map(|id| meridian_invoice::draft_invoice(ledger, *id, Month::of(now)));
+            draft_invoices.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
         });
         unpriced_count += unpriced_in_chunk.await? as u64;
     }
@@ -128,10 +132,10 @@ fn set_billing_gauges(billing: &Billing, gauges: BillingGauges) {
         .into_iter()
         .map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
     let (spent, reached) = samples.unzip();
-    metrics.budget_spent_ratio.set(spent);
-    metrics.budget_reached_ratio.set(reached);
+    metrics.budget_spent_ratio.replace_series(spent);
+    metrics.budget_reached_ratio.replace_series(reached);
     metrics.usage_unpriced_organisations.set(gauges.unpriced_organisations);
-    metrics.usage_differences.set(gauges.alarm_counts);
+    metrics.usage_differences.replace_series(gauges.alarm_counts);
 }
 
 #[cfg(test)]
@@ -140,14 +144,18 @@ mod tests {
 
     #[test]
     fn exports_budgets_with_highest_spend_ratio() {
-        let status = |spent: String| v1::BudgetStanding {
-            budget: Some(v1::Budget { name: spent.clone(), amount: "1000.00".into(), ..Default::default() }),
-            spent,
+        let status = |spent_amounts: String| v1::BudgetStanding {
+            budget: Some(v1::Budget {
+                name: spent_amounts.clone(),
+                amount: "1000.00".into(),
+                ..Default::default()
+            }),
+            spent: spent_amounts,
             reached: 80,
             ..Default::default()
         };
-        let spent = (0..=1500).map(|spent| spent.to_string()).chain([String::new()]);
-        let top_series = top_budgets(spent.map(status).collect());
+        let spent_amounts = (0..=1500).map(|spent_amounts| spent_amounts.to_string()).chain([String::new()]);
+        let top_series = top_budgets(spent_amounts.map(status).collect());
         assert_eq!(top_series.len(), MAX_BUDGET_SERIES);
         assert_eq!((top_series[0].0.budget.as_str(), top_series[0].1, top_series[0].2), ("1500", 1.5, 0.8));
         assert_eq!(top_series[MAX_BUDGET_SERIES - 1].0.budget, "501");

@@ -34,7 +34,7 @@ fn list_invoice_page(
 ) -> Result<v1::ListInvoicesResponse, ApiError> {
     let page_token = &request.page_token;
     let rows = ledger
-        .facts()
+        .billing_history()
         .invoices()
         .iter()
         .rev()
@@ -42,7 +42,7 @@ fn list_invoice_page(
         .filter(|invoice| matches_list_request(invoice, request, view));
     let rows = rows.skip_while(|invoice| !page_token.is_empty() && invoice.number != *page_token);
     let (invoices, next_page_token) =
-        paginate(rows.map(meridian_invoice::summary), (request.page_size, MAX_PAGE_SIZE), |invoice| {
+        paginate(rows.map(meridian_invoice::to_summary), (request.page_size, MAX_PAGE_SIZE), |invoice| {
             invoice.number.clone()
         });
     if invoices.is_empty() && !page_token.is_empty() {
@@ -55,7 +55,7 @@ impl Billing {
     /// Runs `f` on the requested invoice and the ledger that contains it.
     ///
     /// # Errors
-    /// PERMISSION_DENIED if the invoice is not the caller's, whether or not it exists.
+    /// PERMISSION_DENIED if the caller may not view the invoice. The error does not reveal whether the invoice exists.
     async fn with_invoice<T: Send + 'static>(
         &self,
         invoice_ref: Option<v1::InvoiceRef>,
@@ -70,25 +70,26 @@ impl Billing {
                 ));
             }
             self.gateway().authorize_org_owner(&view.catalog, &invoice_ref.organisation)?;
-            self.metered_month(&view.catalog, &invoice_ref.month)?;
-            current_month = self.metered_month(&view.catalog, "")?;
+            self.parse_metered_month(&view.catalog, &invoice_ref.month)?;
+            current_month = self.parse_metered_month(&view.catalog, "")?;
         }
-        let lookup = self.meter().with_fresh_ledger(move |ledger| {
-            match meridian_invoice::find_invoice(ledger, &invoice_ref, current_month) {
-                Ok(invoice) => {
-                    view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice))
+        let invoice_lookup =
+            self.meter().with_fresh_ledger(move |ledger| {
+                match meridian_invoice::find_invoice(ledger, &invoice_ref, current_month) {
+                    Ok(invoice) => {
+                        view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice))
+                    }
+                    Err(error) if invoice_ref.number.is_empty() => {
+                        let organisation_id =
+                            meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
+                        organisation_id.is_none_or(|id| view.can_view_organisation(id)).then_some(Err(error))
+                    }
+                    Err(error) => view.is_unrestricted().then_some(Err(error)),
                 }
-                Err(error) if invoice_ref.number.is_empty() => {
-                    let organisation_id =
-                        meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
-                    organisation_id.is_none_or(|id| view.can_view_organisation(id)).then_some(Err(error))
-                }
-                Err(error) => view.is_unrestricted().then_some(Err(error)),
-            }
-        });
-        lookup.await?.unwrap_or_else(|| {
-            // The invoice is not visible to the caller. Return PERMISSION_DENIED, or ask for a retry if access was
-            // granted in the meantime.
+            });
+        invoice_lookup.await?.unwrap_or_else(|| {
+            // The invoice is not visible to the caller, so `authorize` normally fails with PERMISSION_DENIED. If it
+            // succeeds, access was granted during this request, and the caller should retry.
             self.gateway().authorize(&Resource::Cluster)?;
             Err(ApiError::new(
                 Reason::NotReady,
@@ -109,18 +110,19 @@ impl Billing {
             ))
         })?;
         let wants_final_draft = request.final_draft;
-        let lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
+        let invoice_lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
             if wants_final_draft && invoice.number.is_empty() {
                 let month = parse_month(&invoice.month)?;
                 invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
             }
-            let org_invoices = ledger.facts().invoices_of(invoice.organisation_id).iter();
-            let note_summaries =
+            let org_invoices = ledger.billing_history().invoices_of(invoice.organisation_id).iter();
+            let credit_note_summaries =
                 org_invoices.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
-            let note_summaries = note_summaries.map(|note| meridian_invoice::summary(note)).collect();
-            Ok((invoice, note_summaries))
+            let credit_note_summaries =
+                credit_note_summaries.map(|note| meridian_invoice::to_summary(note)).collect();
+            Ok((invoice, credit_note_summaries))
         });
-        let (invoice, credit_notes) = lookup.await?;
+        let (invoice, credit_notes) = invoice_lookup.await?;
         // Render outside the ledger lock, because a large file takes time.
         run_blocking(move || {
             let file = meridian_invoice::render(&invoice, format);
@@ -172,10 +174,10 @@ impl Billing {
         &self,
         request: v1::ListLineFramesRequest,
     ) -> Result<v1::ListLineFramesResponse, ApiError> {
-        let lookup = self.with_invoice(request.invoice.clone(), move |ledger, invoice| {
+        let invoice_lookup = self.with_invoice(request.invoice.clone(), move |ledger, invoice| {
             Ok((LineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
-        let (explainer, cut) = lookup.await?;
+        let (explainer, cut) = invoice_lookup.await?;
         let (ledger, explainer) =
             self.meter().replay_ledger(cut, explainer, LineExplainer::on_ledger_entry).await?;
         run_blocking(move || Ok(explainer.finish(&ledger))).await

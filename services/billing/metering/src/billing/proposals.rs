@@ -75,7 +75,7 @@ impl Billing {
     /// because no billing object can exist below the billing level.
     pub(super) async fn commit_billing_delete(&self, change: BillingChange) -> Result<bool, ApiError> {
         self.check_readable()?;
-        if !self.catalog().state().has_level(FeatureLevel::Billing) {
+        if !self.catalog().state().has_feature_level(FeatureLevel::Billing) {
             return Ok(false);
         }
         Ok(self.commit_billing_change(change, None).await?.changed)

@@ -6,13 +6,15 @@ use meridian_wire::v1;
 
 use crate::billing::state::Billing;
 
-/// Returns the names of the catalog-enforced limits that are exhausted.
+/// Returns the names of the quota's stream and partition limits that `used` has reached. The catalog enforces these two
+/// limits.
 fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
-    let limits =
+    let limits_and_usage =
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
-    let exhausted =
-        limits.into_iter().filter(|(_, limits)| limits.is_some_and(|(limit, used)| used >= limit));
-    exhausted.map(|(name, _)| name.to_owned()).collect()
+    let exhausted_entries = limits_and_usage
+        .into_iter()
+        .filter(|(_, limits_and_usage)| limits_and_usage.is_some_and(|(limit, used)| used >= limit));
+    exhausted_entries.map(|(name, _)| name.to_owned()).collect()
 }
 
 /// Returns a quota's usage and the limits that have been reached.
@@ -36,7 +38,7 @@ pub(crate) fn quota_status(billing: &Billing, quota: &v1::Quota) -> v1::QuotaSta
     let allowances = account.into_iter().flat_map(|account| account.allowances());
     for allowance in allowances.filter(|allowance| allowance.kind.value_in(quota).is_some()) {
         let status = allowance.status();
-        *allowance.kind.field_mut(&mut usage) = status.used;
+        *allowance.kind.field_mut(&mut usage) = status.region_usage;
         if status.is_reached {
             reached_limits.push(allowance.kind.name().to_owned());
         }
@@ -50,8 +52,11 @@ mod tests {
 
     #[test]
     fn reports_exhausted_stream_and_partition_limits() {
-        let quota = |streams, partitions| v1::Quota { streams, partitions, ..v1::Quota::default() };
-        assert_eq!(exhausted_limits(&quota(Some(1), Some(8)), &quota(Some(1), Some(7))), ["streams"]);
-        assert_eq!(exhausted_limits(&quota(None, Some(8)), &quota(None, Some(9))), ["partitions"]);
+        let make_quota = |streams, partitions| v1::Quota { streams, partitions, ..v1::Quota::default() };
+        assert_eq!(
+            exhausted_limits(&make_quota(Some(1), Some(8)), &make_quota(Some(1), Some(7))),
+            ["streams"]
+        );
+        assert_eq!(exhausted_limits(&make_quota(None, Some(8)), &make_quota(None, Some(9))), ["partitions"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Quota RPCs. Enforcement is in `crate::quotas`.
+//! Implements the billing API's quota RPCs. Quotas are enforced by the gateway.
 
 use meridian_access::PrincipalName;
 use meridian_metadata::catalog::{BillingChange, QuotaHolder};
@@ -22,17 +22,20 @@ fn holder_name(quota: &v1::Quota) -> &str {
 /// Returns the quotas that the caller can see, in list order. `holder_filter` selects a single tenant or principal.
 fn visible_quotas<'a>(view: &'a BillingView, holder_filter: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
     let (state, billing) = (&view.catalog, view.catalog.billing());
-    let tenant_quota = |id| billing.tenant_quota(id).filter(|_| view.can_view_or_owns_tenant(id));
+    let find_visible_tenant_quota =
+        |id| billing.tenant_quota(id).filter(|_| view.can_view_or_owns_tenant(id));
     let principal_quota =
         |name: &PrincipalName| billing.principal_quota(name).filter(|_| view.can_view_quota_of(name));
     let quotas: Vec<_> = match holder_filter {
         Some(QuotaHolder::Tenant(name)) => {
-            state.tenant_by_name(name).and_then(|row| tenant_quota(row.id)).into_iter().collect()
+            state.tenant_by_name(name).and_then(|row| find_visible_tenant_quota(row.id)).into_iter().collect()
         }
         Some(QuotaHolder::Principal(name)) => principal_quota(name).into_iter().collect(),
         None => {
-            let tenants = state.tenants_after(None).filter_map(|row| tenant_quota(row.id));
-            tenants.chain(billing.principal_quotas().filter_map(|(name, _)| principal_quota(name))).collect()
+            let tenant_quotas = state.tenants_after(None).filter_map(|row| find_visible_tenant_quota(row.id));
+            tenant_quotas
+                .chain(billing.principal_quotas().filter_map(|(name, _)| principal_quota(name)))
+                .collect()
         }
     };
     quotas.into_iter().map(AsRef::as_ref).collect()
@@ -70,7 +73,7 @@ impl Billing {
         let v1::DeleteQuotaRequest { tenant, principal } = request;
         QuotaHolder::from_fields(&tenant, &principal)?;
         let quota = v1::Quota { tenant, principal, ..Default::default() };
-        let deleted = self.commit_billing_delete(BillingChange::DeleteQuota(quota)).await?;
-        Ok(v1::DeleteQuotaResponse { deleted })
+        let was_deleted = self.commit_billing_delete(BillingChange::DeleteQuota(quota)).await?;
+        Ok(v1::DeleteQuotaResponse { deleted: was_deleted })
     }
 }

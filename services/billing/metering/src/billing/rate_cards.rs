@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use meridian_metadata::catalog::{BillingChange, RateCardRow, check_name};
-use meridian_rating::Card;
+use meridian_rating::RateCard;
 use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -16,26 +16,26 @@ use crate::billing::visibility::billing_view;
 
 const MAX_CARDS_PER_PAGE: u32 = 50;
 
-fn card_error(reason: Reason, name: &str, error: impl Display) -> ApiError {
+fn rate_card_error(reason: Reason, name: &str, error: impl Display) -> ApiError {
     ApiError::new(reason, format!("rate card {name:?}: {error}"))
 }
 
 /// Rejects a card that would change the prices of an already sealed month.
-fn check_sealed_months(existing_row: &RateCardRow, new_card: &Card) -> Result<(), ApiError> {
+fn check_sealed_months(existing_row: &RateCardRow, new_card: &RateCard) -> Result<(), ApiError> {
     if existing_row.last_invoiced_month.is_empty() {
         return Ok(());
     }
     let name = &existing_row.card.name;
-    let old_card =
-        Card::parse(&existing_row.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
-    let sealed_through = parse_month(&existing_row.last_invoiced_month)?;
+    let old_card = RateCard::parse(&existing_row.card.text)
+        .map_err(|error| rate_card_error(Reason::Internal, name, error))?;
+    let last_invoiced_month = parse_month(&existing_row.last_invoiced_month)?;
     old_card
-        .check_unchanged_through(new_card, sealed_through)
-        .map_err(|error| card_error(Reason::MonthSealed, name, error))
+        .check_billed_prices_unchanged(new_card, last_invoiced_month)
+        .map_err(|error| rate_card_error(Reason::MonthSealed, name, error))
 }
 
 /// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
-fn check_regions(name: &str, prices: &Card, regions: &[String]) -> Result<(), ApiError> {
+fn reject_unknown_regions(name: &str, prices: &RateCard, regions: &[String]) -> Result<(), ApiError> {
     let Some(unknown_region) =
         prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
     else {
@@ -45,7 +45,7 @@ fn check_regions(name: &str, prices: &Card, regions: &[String]) -> Result<(), Ap
         "the card has a price for region {unknown_region}, which does not exist in this cluster; use one of {}",
         listed(regions)
     );
-    Err(card_error(Reason::BadRateCard, name, error))
+    Err(rate_card_error(Reason::BadRateCard, name, error))
 }
 
 impl Billing {
@@ -56,17 +56,19 @@ impl Billing {
         let v1::PutRateCardRequest { name, text, dry_run } = request;
         self.check_readable()?;
         check_name("a rate card", &name)?;
-        let prices = Card::parse(&text).map_err(|error| card_error(Reason::BadRateCard, &name, error))?;
+        let parsed_card =
+            RateCard::parse(&text).map_err(|error| rate_card_error(Reason::BadRateCard, &name, error))?;
         let regions: Vec<String> = self.catalog().state().regions().map(|row| row.name.to_string()).collect();
-        check_regions(&name, &prices, &regions)?;
-        let card = v1::RateCard { name, text, currency: prices.currency().to_string(), ..Default::default() };
-        retry_on_conflict(|| self.try_put_card(&card, &prices, dry_run)).await
+        reject_unknown_regions(&name, &parsed_card, &regions)?;
+        let card =
+            v1::RateCard { name, text, currency: parsed_card.currency().to_string(), ..Default::default() };
+        retry_on_conflict(|| self.try_put_card(&card, &parsed_card, dry_run)).await
     }
 
     async fn try_put_card(
         &self,
         card: &v1::RateCard,
-        prices: &Card,
+        prices: &RateCard,
         dry_run: bool,
     ) -> Result<v1::PutRateCardResponse, ApiError> {
         let state = self.catalog().state();
@@ -76,11 +78,11 @@ impl Billing {
         existing_row.map_or(Ok(()), |existing_row| check_sealed_months(existing_row, prices))?;
         if dry_run {
             let identical_row = existing_row.filter(|existing_row| existing_row.card.text == card.text);
-            let next_version =
+            let build_next_version =
                 || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
             let rate_card = Some(
                 identical_row
-                    .map_or_else(next_version, |existing_row| v1::RateCard::clone(&existing_row.card)),
+                    .map_or_else(build_next_version, |existing_row| v1::RateCard::clone(&existing_row.card)),
             );
             return Ok(v1::PutRateCardResponse { rate_card, changed: identical_row.is_none() });
         }
@@ -131,22 +133,22 @@ impl Billing {
         if view.catalog.billing().metering().is_none() {
             return Ok(v1::ListRateCardsResponse::default());
         }
-        let lookup = self.meter().with_fresh_ledger(move |ledger| {
+        let rate_card_lookup = self.meter().with_fresh_ledger(move |ledger| {
             let uses_card = |invoice: &v1::Invoice| {
                 view.can_view_organisation(invoice.organisation_id)
                     && invoice.rate_card == name
                     && invoice.rate_card_version == version
             };
-            let is_visible =
-                view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
+            let is_visible = view.is_unrestricted()
+                || ledger.billing_history().invoices().iter().map(AsRef::as_ref).any(uses_card);
             ledger
-                .facts()
+                .billing_history()
                 .card_version(&name, version)
                 .filter(|_| is_visible)
                 .map(|card| card.catalog_row.clone())
         });
         Ok(v1::ListRateCardsResponse {
-            rate_cards: lookup.await?.into_iter().collect(),
+            rate_cards: rate_card_lookup.await?.into_iter().collect(),
             ..Default::default()
         })
     }

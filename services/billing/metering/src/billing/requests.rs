@@ -50,14 +50,17 @@ mod tests {
 
     #[test]
     fn limits_page_by_rows_and_bytes() {
-        let first_page = |rows: usize, bytes: usize, requested_size: u32| {
+        let fetch_first_page = |rows: usize, bytes: usize, requested_size: u32| {
             let rows = (0..rows).map(|number| format!("{number}{}", " ".repeat(bytes)));
             let (page, next_token) = paginate(rows, (requested_size, 5), |row| row.trim().to_owned());
             (page.len(), next_token)
         };
-        assert_eq!(first_page(2, 0, 2), (2, String::new()));
-        assert_eq!(first_page(3, 0, 2), (2, "2".to_owned()));
-        assert_eq!((first_page(9, 0, 0), first_page(9, 0, 8)), ((5, "5".to_owned()), (5, "5".to_owned())));
-        assert_eq!(first_page(2, MAX_PAGE_BYTES, 0), (1, "1".to_owned()));
+        assert_eq!(fetch_first_page(2, 0, 2), (2, String::new()));
+        assert_eq!(fetch_first_page(3, 0, 2), (2, "2".to_owned()));
+        assert_eq!(
+            (fetch_first_page(9, 0, 0), fetch_first_page(9, 0, 8)),
+            ((5, "5".to_owned()), (5, "5".to_owned()))
+        );
+        assert_eq!(fetch_first_page(2, MAX_PAGE_BYTES, 0), (1, "1".to_owned()));
     }
 }

@@ -1,14 +1,16 @@
-//! RPCs that issue invoices and credit notes, which are computed here from the ledger and numbered by the catalog.
+//! RPCs that issue invoices and credit notes. This module computes the documents from the ledger, and the catalog
+//! numbers them.
 //!
 //! The version of the billing terms is read before the ledger, so the ledger includes all billing changes up to that
-//! version. If the catalog still has that version at commit, no input of the computation has changed.
+//! version. If the catalog still has that version when the documents are committed, no input of the computation has
+//! changed.
 
 use std::sync::Arc;
 
 use meridian_ledger::Ledger;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    BillingChange, Catalog, MAX_BILLING_COMMAND_BYTES, OrganisationRow, invoice_number,
+    BillingChange, Catalog, MAX_BILLING_COMMAND_BYTES, OrganisationRow, format_invoice_number,
 };
 use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
@@ -19,10 +21,11 @@ use super::requests::invalid_argument;
 use super::usage::metered_regions;
 use crate::billing::state::Billing;
 
-/// Invoices are added to a catalog command only until it reaches this size, because other catalog changes queue behind
-/// it.
+/// Size at which no more invoices are added to a catalog command. Commands are kept small because other catalog changes
+/// queue behind them.
 const TARGET_COMMAND_BYTES: usize = 512 * 1024;
-/// Maximum size of one invoice, so that the last invoice still fits in the catalog's command size limit.
+/// Maximum size of one invoice. A catalog command collects invoices until it reaches `TARGET_COMMAND_BYTES`, and must
+/// stay within `MAX_BILLING_COMMAND_BYTES` after its last invoice is added.
 const MAX_INVOICE_BYTES: usize = MAX_BILLING_COMMAND_BYTES - TARGET_COMMAND_BYTES - 64 * 1024;
 /// Maximum number of organisations billed each time the ledger's read lock is taken, because the lock blocks ledger
 /// updates.
@@ -47,8 +50,8 @@ struct SealBatch {
     next_organisation: Option<String>,
 }
 
-/// Rejects `month` unless the recorded usage, not just this node's clock, shows that it has started. Months are
-/// invoiced in order, and a mistake cannot be undone.
+/// Rejects `month` unless the recorded usage shows that the month has started. This node's clock is not enough
+/// evidence, because months are invoiced in order and invoicing a future month cannot be undone.
 fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
     let metering_start = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
     let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(metering_start);
@@ -67,12 +70,12 @@ fn check_month_ended(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(
     let Some(region) = metered_regions(state).find(|region| ledger.watermark(region.id) < month.end()) else {
         return Ok(());
     };
-    let progress = match ledger.watermark(region.id) {
+    let sealing_status_text = match ledger.watermark(region.id) {
         Timestamp(0) => "has not sealed any usage window yet".to_owned(),
         through => format!("has sealed its usage only up to {}", Day::of(through)),
     };
     let message = format!(
-        "{month} has not ended in all regions: region {} {progress}. Wait until `meridian billing \
+        "{month} has not ended in all regions: region {} {sealing_status_text}. Wait until `meridian billing \
          status` shows that region in the next month, or seal early to bill the remaining usage on the \
          next invoice",
         region.name
@@ -116,7 +119,7 @@ impl SealRequest {
             month_end_check.clone()?;
         }
         let mut batch_bytes = 0;
-        for (count, row) in state.billing().organisations_from(first_organisation).enumerate() {
+        for (count, row) in state.billing().organisations_starting_at(first_organisation).enumerate() {
             let name = &row.organisation.name;
             if count >= MAX_ORGS_PER_BATCH || batch_bytes >= TARGET_COMMAND_BYTES {
                 batch.next_organisation = Some(name.clone());
@@ -124,8 +127,8 @@ impl SealRequest {
             }
             match batch.add_invoice(ledger, row, self, &month_end_check, now) {
                 Ok(invoice_bytes) => batch_bytes += invoice_bytes,
-                // Silently skip an organisation that has no rate card now. It was included only in case it had a card
-                // during the invoiced month.
+                // Silently skip an organisation that has no rate card, now or for the invoiced month. The organisation
+                // was a candidate only because it might have had a rate card in that month.
                 Err(error)
                     if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
                 Err(error) => batch.skip_reasons.push(format!("{name}: {}", error.message)),
@@ -147,7 +150,7 @@ impl SealBatch {
     ) -> Result<usize, ApiError> {
         let id = row.organisation.id;
         let (month, mut org_invoices) =
-            (seal_request.month.to_string(), ledger.facts().invoices_of(id).iter());
+            (seal_request.month.to_string(), ledger.billing_history().invoices_of(id).iter());
         if let Some(sealed_invoice) = org_invoices
             .find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month)
         {
@@ -167,13 +170,16 @@ impl SealBatch {
             month_end_check.clone()?;
         }
         meridian_invoice::check_sealable(ledger, id, seal_request.month)?;
-        let draft =
-            if seal_request.is_final { meridian_invoice::final_draft } else { meridian_invoice::draft };
+        let draft = if seal_request.is_final {
+            meridian_invoice::final_draft
+        } else {
+            meridian_invoice::draft_invoice
+        };
         let draft = draft(ledger, id, seal_request.month)?;
         let invoice = check_invoice_size(meridian_invoice::seal(draft, now, month_end_check.is_err()))?;
-        let bytes = invoice.encoded_len();
+        let invoice_bytes = invoice.encoded_len();
         self.invoices.push(invoice);
-        Ok(bytes)
+        Ok(invoice_bytes)
     }
 }
 
@@ -196,7 +202,7 @@ impl Billing {
                 "specify the month to seal, such as 2026-03; there is no default because sealing cannot be undone",
             ));
         }
-        let month = self.metered_month(&self.catalog().state(), &month)?;
+        let month = self.parse_metered_month(&self.catalog().state(), &month)?;
         if is_final {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
@@ -215,7 +221,8 @@ impl Billing {
         Ok(response)
     }
 
-    /// Builds and commits one batch. The returned invoices are numbered summaries, ready for the response.
+    /// Builds and seals one batch of invoices, starting at `first_organisation`. The result holds a summary of each
+    /// invoice with its invoice number, ready for the response.
     async fn seal_batch(
         &self,
         seal_request: Arc<SealRequest>,
@@ -229,18 +236,18 @@ impl Billing {
                 seal_request.build_batch(&state, ledger, &first_organisation, now)
             })
             .await??;
-        // Use the first invoice's usage stream position (`cut`), which is the same for the whole batch because the
-        // ledger was read once.
+        // All invoices in the batch come from one read of the ledger, so the first invoice's `cut` (its position in
+        // the usage stream) applies to all of them.
         let Some(first_invoice) = batch.invoices.first() else { return Ok(batch) };
-        self.meter().wait_for_cut_mirrored(first_invoice.cut.as_ref()).await?;
-        let summaries = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
-        let summaries = batch.invoices.iter().map(summaries).collect();
+        self.meter().wait_until_cut_mirrored(first_invoice.cut.as_ref()).await?;
+        let summarise = |invoice| v1::Invoice { cut: None, ..meridian_invoice::to_summary(invoice) };
+        let summaries = batch.invoices.iter().map(summarise).collect();
         let invoices = std::mem::replace(&mut batch.invoices, summaries);
         let outcome = self
             .commit_billing_change(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version))
             .await?;
         for (sequence_number, invoice) in (outcome.first_invoice_number..).zip(&mut batch.invoices) {
-            invoice.number = invoice_number(invoice.kind(), sequence_number);
+            invoice.number = format_invoice_number(invoice.kind(), sequence_number);
         }
         Ok(batch)
     }
@@ -261,15 +268,15 @@ impl Billing {
             .meter()
             .with_fresh_ledger(move |ledger| meridian_invoice::credit_note(ledger, &request, now))
             .await??;
-        let created = note.number.is_empty();
-        if created {
-            self.meter().wait_for_cut_mirrored(note.cut.as_ref()).await?;
+        let is_new_note = note.number.is_empty();
+        if is_new_note {
+            self.meter().wait_until_cut_mirrored(note.cut.as_ref()).await?;
             let change = BillingChange::Credit(note.clone());
-            note.number = invoice_number(
+            note.number = format_invoice_number(
                 note.kind(),
                 self.commit_billing_change(change, Some(terms_version)).await?.first_invoice_number,
             );
         }
-        Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created })
+        Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created: is_new_note })
     }
 }

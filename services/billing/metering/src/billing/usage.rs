@@ -41,11 +41,13 @@ impl Billing {
     /// Parses the requested month. An empty string means the current month.
     ///
     /// # Errors
-    /// NOT_METERED. INVALID_ARGUMENT if the month is malformed, in the future, or before metering started.
-    pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
+    /// NOT_METERED if metering has not started. INVALID_ARGUMENT if the month is malformed, in the future, or before
+    /// metering started.
+    pub(super) fn parse_metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
         let since_ms = state.billing().metering().ok_or_else(not_metered_error)?.since_ms;
         let first_month = Month::of(Timestamp(since_ms));
-        // The node that started metering may have a clock that is ahead of this node's.
+        // Never let the current month precede the first metered month. That could happen if the node that started
+        // metering has a clock ahead of this node's clock.
         let current_month = self.current_month().max(first_month);
         let month = if text.is_empty() { current_month } else { parse_month(text)? };
         if month > current_month {
@@ -66,11 +68,11 @@ impl Billing {
         request: v1::StartMeteringRequest,
     ) -> Result<v1::StartMeteringResponse, ApiError> {
         let window_ms = if request.window_ms == 0 { HOUR_MS } else { request.window_ms };
-        let started =
+        let is_newly_started =
             self.commit_billing_change(BillingChange::StartMetering(window_ms), None).await?.changed;
         Ok(v1::StartMeteringResponse {
             metering: self.catalog().state().billing().metering().copied(),
-            started,
+            started: is_newly_started,
         })
     }
 
@@ -95,20 +97,23 @@ impl Billing {
         request: v1::GetUsageRequest,
     ) -> Result<v1::GetUsageResponse, ApiError> {
         let view = billing_view(self)?;
-        let month = self.metered_month(&view.catalog, &request.month)?;
-        let usage = move |ledger: &Ledger| {
+        let month = self.parse_metered_month(&view.catalog, &request.month)?;
+        let read_usage = move |ledger: &Ledger| {
             let owns_tenant_day = |tenant, day| {
-                ledger.facts().billing_owner(tenant, day).is_some_and(|id| view.can_view_organisation(id))
+                ledger
+                    .billing_history()
+                    .billing_owner(tenant, day)
+                    .is_some_and(|id| view.can_view_organisation(id))
             };
             let usage = ledger.usage(&request, month, &|tenant, day| {
                 view.can_view_tenant(tenant) || owns_tenant_day(tenant, day)
             })?;
-            // Compute the sealed time here, because the ledger's value would be held back by regions that no longer
-            // have nodes.
+            // Compute `sealed_through` from the metered regions only. The ledger's own value would be held back by
+            // regions that no longer have nodes.
             let sealed_through = metered_regions(&view.catalog).map(|region| ledger.watermark(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
         };
-        self.meter().with_fresh_ledger(usage).await?
+        self.meter().with_fresh_ledger(read_usage).await?
     }
 
     pub(super) async fn get_cost(
@@ -119,7 +124,7 @@ impl Billing {
         if !request.organisation.is_empty() {
             self.gateway().authorize_org_owner(&view.catalog, &request.organisation)?;
         }
-        let month = self.metered_month(&view.catalog, &request.month)?;
+        let month = self.parse_metered_month(&view.catalog, &request.month)?;
         self.meter()
             .with_fresh_ledger(move |ledger| {
                 meridian_invoice::cost_report(ledger, &request, month, &|id| view.can_view_organisation(id))
@@ -132,7 +137,7 @@ impl Billing {
         request: v1::GetReconciliationRequest,
     ) -> Result<v1::GetReconciliationResponse, ApiError> {
         self.check_readable()?;
-        let month = self.metered_month(&self.catalog().state(), &request.month)?;
+        let month = self.parse_metered_month(&self.catalog().state(), &request.month)?;
         self.meter().with_fresh_ledger(move |ledger| run_reconciliation(ledger, month)).await
     }
 }

@@ -17,12 +17,12 @@ use crate::billing::state::Billing;
 #[derive(Clone)]
 pub(super) struct BillingView {
     pub catalog: Arc<Catalog>,
-    /// `None` if the caller can see everything.
-    restriction: Option<VisibilityLimit>,
+    /// The limit on which billing data the caller can see, or `None` if the caller can see everything.
+    restriction: Option<CallerVisibility>,
 }
 
 #[derive(Clone)]
-struct VisibilityLimit {
+struct CallerVisibility {
     principal: PrincipalName,
     /// The ids of the caller's organisations. Names are not used, because a recreated organisation of the same name may
     /// belong to someone else.
@@ -30,16 +30,16 @@ struct VisibilityLimit {
     can_view_all_tenants: bool,
 }
 
-/// Returns the caller's view of the billing data.
+/// Returns a view of the billing data that is limited to what the caller may see.
 ///
 /// # Errors
-/// NOT_READY.
+/// NOT_READY if this node cannot serve billing data yet.
 pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
     billing.check_readable()?;
     let catalog = billing.catalog().state();
     let has_permission =
         |principal, permission| catalog.access().authorize(principal, permission, &Resource::Cluster).is_ok();
-    let restriction = billing
+    let restricted_principal = billing
         .gateway()
         .principal()
         .filter(|principal| !has_permission(principal, Permission::ManageBilling))
@@ -47,13 +47,13 @@ pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
             let owned_organisations =
                 catalog.billing().organisations().filter(|row| row.is_owned_by(principal));
             let owned_organisations = owned_organisations.map(|row| row.organisation.id).collect();
-            VisibilityLimit {
+            CallerVisibility {
                 principal: principal.clone(),
                 owned_organisations,
                 can_view_all_tenants: has_permission(principal, Permission::View),
             }
         });
-    Ok(BillingView { catalog, restriction })
+    Ok(BillingView { catalog, restriction: restricted_principal })
 }
 
 impl BillingView {
@@ -68,14 +68,14 @@ impl BillingView {
             .is_none_or(|restriction| restriction.owned_organisations.contains(&organisation))
     }
 
-    /// Returns the visible organisations from `start_name` on, or only the one called `name_filter` if that is not
-    /// empty.
+    /// Returns the organisations that the caller may view, in name order starting at `start_name`. A non-empty
+    /// `name_filter` restricts the result to the organisation with that name.
     pub fn visible_organisations<'a>(
         &'a self,
         start_name: &str,
         name_filter: &'a str,
     ) -> impl Iterator<Item = &'a OrganisationRow> + use<'a> {
-        let rows = self.catalog.billing().organisations_from(start_name.max(name_filter));
+        let rows = self.catalog.billing().organisations_starting_at(start_name.max(name_filter));
         rows.take_while(move |row| name_filter.is_empty() || row.organisation.name == name_filter)
             .filter(|row| self.can_view_organisation(row.organisation.id))
     }
@@ -93,7 +93,7 @@ impl BillingView {
         })
     }
 
-    /// Whether the caller may view the tenant, or owns the organisation that it currently belongs to.
+    /// Whether the caller may view the tenant, or owns the tenant's current organisation.
     pub fn can_view_or_owns_tenant(&self, tenant: TenantId) -> bool {
         let organisation = self.catalog.billing().organisation_of(tenant);
         organisation.is_some_and(|row| self.can_view_organisation(row.organisation.id))

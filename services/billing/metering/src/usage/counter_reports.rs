@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_ledger::{Reporter, UsageCounts};
+use meridian_ledger::{UsageCounts, UsageReporter};
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -19,14 +19,22 @@ use meridian_reads::node_info::NodeInfo;
 
 /// How long a stopping node tries to write its reports.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping node waits for its final shard readings. If they are missed, the shards' next leaders report the
-/// same usage.
+/// How long a stopping node waits for the final readings of its shards' usage counters. After a timeout, the shards'
+/// next leaders report that usage instead.
 const FINAL_READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn to_counts(row: UsageRow) -> UsageCounts {
-    let UsageRow { tenant, stream, principal, ingress_bytes, doubtful_bytes, egress_bytes, requests } = row;
+fn to_usage_counts(row: UsageRow) -> UsageCounts {
+    let UsageRow {
+        tenant,
+        stream,
+        principal,
+        ingress_bytes,
+        doubtful_bytes: unknown_outcome_bytes,
+        egress_bytes,
+        requests,
+    } = row;
     let principal = principal.map(|name| name.to_string());
-    UsageCounts { tenant, stream, principal, ingress_bytes, doubtful_bytes, egress_bytes, requests }
+    UsageCounts { tenant, stream, principal, ingress_bytes, unknown_outcome_bytes, egress_bytes, requests }
 }
 
 impl UsageMeter {
@@ -37,23 +45,23 @@ impl UsageMeter {
         saved_reports_sent: &CancellationToken,
         last_readings: oneshot::Receiver<VecDeque<Bytes>>,
     ) {
-        let saved_bytes = self.with_report_file(|file| file.saved_reports()).await.unwrap_or_else(|error| {
+        let saved_bytes = self.with_report_file(|file| file.load_saved_usage_reports()).await.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read this node's saved usage reports; that usage will not be billed");
             Vec::new()
         });
         let mut pending_reports = PendingReports::decode(Bytes::from(saved_bytes));
-        let mut saved_count = pending_reports.count();
-        let reporter = Arc::new(Mutex::new(Reporter::new(
+        let mut saved_report_count = pending_reports.count();
+        let reporter = Arc::new(Mutex::new(UsageReporter::new(
             self.local_node().node,
             self.local_node().boot_count,
-            &context.metering,
+            &context.metering_settings,
         )));
         let counters_collected = Notify::new();
         let collect_loop = async {
             loop {
                 self.collect_counters(&reporter).await;
                 counters_collected.notify_one();
-                tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
+                tokio::time::sleep(context.time_until_next_poll(self.clock().now())).await;
             }
         };
         let send_loop = async {
@@ -63,10 +71,10 @@ impl UsageMeter {
                 self.send_reports(context, &mut pending_reports).await;
                 saved_reports_sent.cancel();
                 let pruned_count = pending_reports.prune(|position| self.is_in_second_region(position));
-                if (1..=pruned_count).contains(&saved_count) {
+                if (1..=pruned_count).contains(&saved_report_count) {
                     self.save_reports(Vec::new()).await;
                 }
-                saved_count = saved_count.saturating_sub(pruned_count);
+                saved_report_count = saved_report_count.saturating_sub(pruned_count);
                 counters_collected.notified().await;
                 pending_reports.add(encode_frames(reporter.lock().await.due_reports(self.clock().now())));
             }
@@ -86,7 +94,7 @@ impl UsageMeter {
     async fn send_final_report(
         &self,
         context: &MeteringContext,
-        reporter: &Arc<Mutex<Reporter>>,
+        reporter: &Arc<Mutex<UsageReporter>>,
         mut pending_reports: PendingReports,
     ) {
         self.collect_counters(reporter).await;
@@ -109,17 +117,19 @@ impl UsageMeter {
     }
 
     /// Moves the counters into `reporter` on a blocking thread, since there may be a row for every stream. Cancel safe.
-    async fn collect_counters(&self, reporter: &Arc<Mutex<Reporter>>) {
+    async fn collect_counters(&self, reporter: &Arc<Mutex<UsageReporter>>) {
         let (meter, mut reporter) = (self.clone(), reporter.clone().lock_owned().await);
-        let move_counters = move || {
+        let move_counters_to_reporter = move || {
             let now = meter.clock().now();
-            reporter.add(now, meter.gateway().usage_counters().take().into_iter().map(to_counts));
+            reporter
+                .add_counts(now, meter.gateway().usage_counters().take().into_iter().map(to_usage_counts));
         };
-        // A join error means that the node is shutting down.
-        let _ = tokio::task::spawn_blocking(move_counters).await;
+        // Ignore a `JoinError`, which means that the node is shutting down.
+        let _ = tokio::task::spawn_blocking(move_counters_to_reporter).await;
     }
 
-    /// Returns once all reports are stored. Cancel safe: an interrupted batch is sent again and counted once.
+    /// Sends the pending usage reports, and returns once all are stored. Cancel safe: an interrupted batch is sent
+    /// again, but counted only once.
     async fn send_reports(&self, context: &MeteringContext, pending_reports: &mut PendingReports) {
         while pending_reports.unsent_count() > 0 {
             let batch = pending_reports.next_batch();
@@ -129,7 +139,7 @@ impl UsageMeter {
     }
 
     async fn save_reports(&self, reports: Vec<u8>) {
-        if let Err(error) = self.with_report_file(move |file| file.save_reports(&reports)).await {
+        if let Err(error) = self.with_report_file(move |file| file.save_usage_reports(&reports)).await {
             tracing::warn!(%error, "failed to save usage reports to disk; if this node stops before the reports reach the usage \
              stream, their usage will not be billed");
         }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::usage::ledger_state::LedgerSync;
 use crate::usage::meter::UsageMeter;
 use crate::usage::replay::out_of_order_error;
-use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered_error};
+use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext, not_metered_error};
 use meridian_reads::local_replicas::run_blocking;
 
 /// How long a caller waits for the ledger to catch up. Long enough to outlast a leader election.
@@ -61,7 +61,8 @@ impl UsageMeter {
             }
             tokio::time::sleep(LEDGER_POLL_INTERVAL).await;
         }
-        Err(ApiError::new(Reason::NotReady, format!("{reason}; try again")).retry_after(RETRY_INTERVAL))
+        Err(ApiError::new(Reason::NotReady, format!("{reason}; try again"))
+            .retry_after(METERING_RETRY_INTERVAL))
     }
 
     /// Runs `f` on the ledger without refreshing it.
@@ -86,27 +87,30 @@ impl UsageMeter {
         });
         let mut sync_rx = self.ledger_state().last_sync.subscribe();
         // This cannot fail, because `self` owns the sender.
-        let sync_result = sync_rx.wait_for(|sync_result| sync_result.request_count >= request_id).await;
+        let sync_result =
+            sync_rx.wait_for(|sync_result| sync_result.requests_before_sync >= request_id).await;
         sync_result.map(|sync_result| sync_result.clone()).unwrap_or_default()
     }
 
     /// Reads the usage stream into the ledger, starting when the ledger is first requested. Never returns.
     pub(super) async fn run_ledger_reader(&self, context: &MeteringContext) {
-        let usage_state = self.ledger_state();
-        let mut request_rx = usage_state.sync_requests.subscribe();
+        let ledger_state = self.ledger_state();
+        let mut request_rx = ledger_state.sync_requests.subscribe();
         let _ = request_rx.wait_for(|request_id| *request_id > 0).await;
         loop {
             let request_id = *request_rx.borrow_and_update();
-            let errors = match self.read_regions(context, &usage_state.ledger).await {
+            let errors = match self.read_usage_from_regions(context, &ledger_state.ledger).await {
                 Some(errors) => errors,
                 None => self.rebuild_ledger(context).await,
             };
-            let ledger = usage_state.ledger.read().await;
-            let (last_fact_number, sealed_through) =
-                (ledger.facts().last_applied_number(), ledger.watermark(self.host().local_origin().region));
+            let ledger = ledger_state.ledger.read().await;
+            let (last_fact_number, sealed_through) = (
+                ledger.billing_history().last_applied_number(),
+                ledger.watermark(self.host().local_origin().region),
+            );
             drop(ledger);
-            usage_state.last_sync.send_replace(LedgerSync {
-                request_count: request_id,
+            ledger_state.last_sync.send_replace(LedgerSync {
+                requests_before_sync: request_id,
                 last_fact_number,
                 sealed_through,
                 read_errors: errors,
@@ -115,21 +119,21 @@ impl UsageMeter {
         }
     }
 
-    /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
-    /// callers never see a partial one.
+    /// Rebuilds the ledger after usage frames from a region's past incarnation have arrived late. The new ledger
+    /// replaces the old one only when complete, so that callers never see partial totals.
     async fn rebuild_ledger(&self, context: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
         tracing::info!(
             "received late usage frames that predate a region's restore; recomputing the usage totals"
         );
         let rebuilt_ledger = Arc::default();
-        let Some(errors) = self.read_regions(context, &rebuilt_ledger).await else {
+        let Some(errors) = self.read_usage_from_regions(context, &rebuilt_ledger).await else {
             return [(self.host().local_origin().region, out_of_order_error())].into();
         };
         if errors.is_empty() {
-            let mut guard = rebuilt_ledger.write_owned().await;
-            std::mem::swap(&mut *self.ledger_state().ledger.write().await, &mut *guard);
+            let mut swapped_ledger_guard = rebuilt_ledger.write_owned().await;
+            std::mem::swap(&mut *self.ledger_state().ledger.write().await, &mut *swapped_ledger_guard);
             // Drop the old ledger on a blocking thread, because freeing it is slow.
-            tokio::task::spawn_blocking(move || drop(guard));
+            tokio::task::spawn_blocking(move || drop(swapped_ledger_guard));
         }
         // If the rebuild failed, report its error for every region, because the whole ledger is stale until a later
         // rebuild succeeds.
@@ -138,8 +142,9 @@ impl UsageMeter {
         regions.into_iter().filter_map(|region| Some((region, first_error.clone()?))).collect()
     }
 
-    /// Reads all lanes to their ends and returns the errors by region. Returns `None` if the ledger must be rebuilt.
-    async fn read_regions(
+    /// Applies every region's lanes of `system/usage` to `ledger`, up to their ends. Returns the error of each region
+    /// that could not be read, or `None` if the ledger must be rebuilt.
+    async fn read_usage_from_regions(
         &self,
         context: &MeteringContext,
         ledger: &Arc<RwLock<Ledger>>,
@@ -147,7 +152,7 @@ impl UsageMeter {
         let regions: Vec<_> = self.catalog().state().regions().cloned().collect();
         let mut errors = BTreeMap::new();
         for region in regions {
-            match self.read_region(context, &region, ledger).await {
+            match self.read_region_usage(context, &region, ledger).await {
                 Ok(true) => {}
                 Ok(false) => return None,
                 Err(error) => _ = errors.insert(region.id, error),
@@ -157,7 +162,7 @@ impl UsageMeter {
     }
 
     /// Reads the lanes of a region's incarnations in order. Returns `false` if the ledger must be rebuilt.
-    async fn read_region(
+    async fn read_region_usage(
         &self,
         context: &MeteringContext,
         region: &RegionRow,
@@ -168,7 +173,8 @@ impl UsageMeter {
             let (mut next_offset, mut end_offset) =
                 (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
             while let Some(chunk) = self.read_usage_chunk(lane, next_offset, end_offset).await? {
-                // Stop at the end offset first seen, leaving newer frames for the next pass over the stream.
+                // Never raise `end_offset`, so that frames which arrive during this pass are left for the next pass
+                // over the stream.
                 (next_offset, end_offset) = (chunk.next_offset, end_offset.min(chunk.lane_end));
                 let mut ledger = ledger.clone().write_owned().await;
                 let apply_chunk = move || {

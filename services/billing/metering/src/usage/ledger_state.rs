@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 /// The result of reading the usage stream to its end.
 #[derive(Clone, Debug, Default)]
 pub struct LedgerSync {
-    /// Number of sync requests made before this sync began.
-    pub request_count: u64,
+    /// The value of `LedgerState::sync_requests` when this sync began. This sync satisfies all of those requests.
+    pub requests_before_sync: u64,
     /// The number of the last billing fact applied to the ledger.
     pub last_fact_number: u64,
     /// The time through which this region's usage windows are sealed.
@@ -38,6 +38,6 @@ pub struct LedgerState {
     pub is_usage_writer: AtomicBool,
     /// Cancelled when the node has stopped serving callers and must send its final usage report.
     pub final_report_due: CancellationToken,
-    /// Cancelled when the final usage report is in the log or saved to disk.
+    /// Signals that the final usage report is in the log or saved to disk. Cancelling the token is the signal.
     pub final_report_stored: CancellationToken,
 }

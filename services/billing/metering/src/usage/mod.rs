@@ -2,7 +2,7 @@
 //! layer around `meridian_ledger`.
 //!
 //! Frames come from the gateway's counters, the lane index and the catalog's billing facts. Metering never blocks a
-//! publisher or reader and never decides prices. Frames that cannot be written now wait.
+//! publisher or reader and never decides prices. A frame that cannot be written yet is retried later.
 
 mod counter_reports;
 mod ledger;

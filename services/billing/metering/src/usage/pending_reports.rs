@@ -1,7 +1,8 @@
-//! Retains a node's gateway usage reports until a second region has them. Performs no I/O.
+//! Retains a node's gateway usage reports until a second region has mirrored the reports. Performs no I/O.
 //!
-//! Unlike shard scan readings, these reports cannot be recreated, so they are resent if the region may have lost them.
-//! Readings taken at shutdown are retained too, because a later scan would date their usage wrongly.
+//! A lost shard reading can be recreated by scanning the shard again, but a gateway report cannot, so reports are
+//! resent if the region may have lost them. Shard readings taken at shutdown are retained too, because a later scan
+//! would attribute their usage to the wrong time.
 
 use std::collections::VecDeque;
 
@@ -9,15 +10,16 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::usage::writing::first_batch;
+use crate::usage::writing::leading_batch_frames;
 use meridian_gateway::publish::durability::FramePosition;
 
-/// Maximum bytes of reports kept in memory while only this region has stored them. The oldest are evicted first, and
-/// are then lost only if the region loses its disks.
+/// Maximum bytes of usage reports kept in memory until another region has mirrored them. Above this limit, the oldest
+/// reports are evicted from memory. An evicted report is lost only if this region loses its disks before the report is
+/// mirrored.
 const MAX_UNMIRRORED_BYTES: usize = 8 << 20;
 
-/// Sets a saved shard reading's seq to 0, so that any other reading overrides its stored-bytes value. Needed because
-/// the shard may be shorter after a restore.
+/// If a saved report holds a shard's readings, sets its seq to 0 so that the stored-bytes value of any other reading
+/// takes precedence. After a restore the shard's log may be shorter, so newer readings may have lower seqs.
 fn clear_reading_seq(report: Bytes) -> Bytes {
     match v1::UsageFrame::decode(report.clone()).ok().and_then(|frame| frame.frame) {
         Some(Frame::Readings(readings)) => {
@@ -32,24 +34,27 @@ fn clear_reading_seq(report: Bytes) -> Bytes {
 #[derive(Debug, Default)]
 pub(super) struct PendingReports {
     unsent: VecDeque<Bytes>,
-    unmirrored: VecDeque<(FramePosition, Bytes)>,
+    unmirrored_reports: VecDeque<(FramePosition, Bytes)>,
     unmirrored_bytes: usize,
 }
 
 impl PendingReports {
     /// Decodes the output of [`PendingReports::encode`] as unsent reports. A truncated last report is ignored.
     pub fn decode(mut file_bytes: Bytes) -> Self {
-        let next_report = || {
+        let read_next_report = || {
             let length = usize::try_from(file_bytes.try_get_u32_le().ok()?).ok()?;
             (1..=file_bytes.len()).contains(&length).then(|| file_bytes.split_to(length))
         };
-        Self { unsent: std::iter::from_fn(next_report).map(clear_reading_seq).collect(), ..Self::default() }
+        Self {
+            unsent: std::iter::from_fn(read_next_report).map(clear_reading_seq).collect(),
+            ..Self::default()
+        }
     }
 
     /// Encodes all reports, oldest first. Each is a little-endian `u32` length followed by a `UsageFrame`.
     pub fn encode(&self) -> Vec<u8> {
         let mut file_bytes = Vec::new();
-        for report in self.unmirrored.iter().map(|(_, report)| report).chain(&self.unsent) {
+        for report in self.unmirrored_reports.iter().map(|(_, report)| report).chain(&self.unsent) {
             file_bytes.put_u32_le(u32::try_from(report.len()).unwrap_or(u32::MAX));
             file_bytes.put_slice(report);
         }
@@ -65,35 +70,35 @@ impl PendingReports {
         self.unsent.len()
     }
 
-    /// Returns the number of reports, both unsent and stored.
+    /// Returns the number of reports that are unsent, or written but not yet mirrored to a second region.
     pub fn count(&self) -> usize {
-        self.unsent.len() + self.unmirrored.len()
+        self.unsent.len() + self.unmirrored_reports.len()
     }
 
     /// Returns the oldest unsent reports that fit in one batch.
     pub fn next_batch(&self) -> Vec<Bytes> {
-        first_batch(&self.unsent)
+        leading_batch_frames(&self.unsent)
     }
 
     /// Records that the oldest `count` unsent reports are stored at `position`.
     pub fn mark_sent(&mut self, count: usize, position: FramePosition) {
         for report in self.unsent.drain(..count.min(self.unsent.len())) {
             self.unmirrored_bytes += report.len();
-            self.unmirrored.push_back((position, report));
+            self.unmirrored_reports.push_back((position, report));
         }
     }
 
-    /// Drops the oldest written reports once a second region has them, or while the total exceeds
-    /// `MAX_UNMIRRORED_BYTES`. Returns how many were dropped.
+    /// Drops written reports, oldest first, while the oldest is mirrored in a second region or the reports' total size
+    /// exceeds `MAX_UNMIRRORED_BYTES`. Returns the number of reports dropped.
     pub fn prune(&mut self, is_mirrored: impl Fn(FramePosition) -> bool) -> usize {
-        let count_before = self.unmirrored.len();
-        while let Some((position, report)) = self.unmirrored.front()
+        let count_before = self.unmirrored_reports.len();
+        while let Some((position, report)) = self.unmirrored_reports.front()
             && (self.unmirrored_bytes > MAX_UNMIRRORED_BYTES || is_mirrored(*position))
         {
             self.unmirrored_bytes -= report.len();
-            self.unmirrored.pop_front();
+            self.unmirrored_reports.pop_front();
         }
-        count_before - self.unmirrored.len()
+        count_before - self.unmirrored_reports.len()
     }
 }
 
@@ -127,15 +132,15 @@ mod tests {
     }
 
     #[test]
-    fn saved_reading_keeps_time_and_loses_seq() {
-        let reading = |seq| {
+    fn saved_shard_reading_keeps_timestamp_but_clears_seq() {
+        let encode_reading = |seq| {
             let frame = Some(Frame::Readings(v1::ShardReadings { seq, at_ms: 5, ..Default::default() }));
             Bytes::from(v1::UsageFrame { frame }.encode_to_vec())
         };
         let mut pending = PendingReports::default();
-        pending.add([reading(9)]);
-        assert_eq!(pending.next_batch(), [reading(9)]);
-        assert_eq!(PendingReports::decode(pending.encode().into()).next_batch(), [reading(0)]);
+        pending.add([encode_reading(9)]);
+        assert_eq!(pending.next_batch(), [encode_reading(9)]);
+        assert_eq!(PendingReports::decode(pending.encode().into()).next_batch(), [encode_reading(0)]);
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! Takes usage readings of the shards that this node leads: the region's own, those of its past incarnations, and its
-//! mirrors.
+//! Takes usage readings of the shards that this node leads: the region's own shards, the shards of the region's past
+//! incarnations, and mirror shards.
 //!
-//! A lane's index row is never removed, even after its stream is deleted, and its counters only increase. So no usage
-//! is lost between scans, however late, and the next leader reports whatever this node has not.
+//! A lane's index row is never removed, even after the lane's stream is deleted, and the row's counters only increase.
+//! A late scan therefore loses no usage, and the next leader reports any usage that this node has not reported.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use meridian_ledger::Reader;
+use meridian_ledger::ShardUsageReader;
 use meridian_metadata::catalog::Catalog;
 use meridian_shard::{ReadError, Reader as IndexReader};
 use meridian_storage::index::LaneState;
@@ -16,14 +16,14 @@ use meridian_wire::v1;
 use tokio_util::sync::CancellationToken;
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{MeteringContext, encode_frames, first_batch};
+use crate::usage::writing::{MeteringContext, encode_frames, leading_batch_frames};
 
 /// The metering state of a shard during one leader epoch of this node.
 struct LedShard {
     epoch: LeaderEpoch,
     /// The shard's applied seq, read before its lanes are scanned.
     applied_seq: Seq,
-    reader: Reader,
+    usage_reader: ShardUsageReader,
     /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
     last_scan_fact_number: Option<u64>,
     /// The lanes whose last reading had retained bytes.
@@ -84,7 +84,7 @@ impl LedShard {
             });
         }
         self.last_scan_fact_number = Some(catalog.billing().last_fact_number());
-        self.reader.scan(now, self.applied_seq, readings)
+        self.usage_reader.scan(now, self.applied_seq, readings)
     }
 }
 
@@ -95,11 +95,13 @@ fn scan_shards(
     index: &IndexReader,
     catalog: &Catalog,
     now: Timestamp,
-    is_final: bool,
+    is_final_scan: bool,
 ) -> Vec<v1::UsageFrame> {
     let mut lanes: BTreeMap<ShardId, LaneRows> = BTreeMap::new();
     let mut full_scan_shards = BTreeSet::new();
-    for (&id, shard) in led_shards.iter_mut().filter(|(_, shard)| is_final || shard.reader.is_due(now)) {
+    for (&id, shard) in
+        led_shards.iter_mut().filter(|(_, shard)| is_final_scan || shard.usage_reader.is_due(now))
+    {
         match shard.changed_lanes(id, index, catalog).map(|changed_lanes| read_rows(index, changed_lanes)) {
             Some(Ok(rows)) => _ = lanes.insert(id, rows),
             Some(Err(_)) | None => _ = full_scan_shards.insert(id),
@@ -125,27 +127,28 @@ fn scan_shards(
 }
 
 fn read_rows(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<LaneRows, ReadError> {
-    let read_lane_row = |lane| Ok(index.lane(lane)?.map(|read_lane_row| (lane, read_lane_row)));
+    let read_lane_row = |lane| Ok(index.lane(lane)?.map(|row| (lane, row)));
     lanes.into_iter().map(read_lane_row).filter_map(Result::transpose).collect()
 }
 
 impl UsageMeter {
-    /// Takes shard readings until the node stops, pausing while the region cannot write. Returns the unwritten
-    /// readings, including the final ones, so that they can be saved and their usage keeps its date.
-    pub(super) async fn run_readings(
+    /// Takes shard readings until the node stops, pausing while the region cannot write. Returns the readings not yet
+    /// published, including those taken at shutdown. The caller saves these readings, so that their usage is dated
+    /// correctly after a restart.
+    pub(super) async fn run_reading_loop(
         &self,
         context: &MeteringContext,
         saved_reports_sent: &CancellationToken,
     ) -> VecDeque<Bytes> {
         let (mut led_shards, mut unsent_frames) = (LedShards::new(), VecDeque::new());
-        let shutdown = &self.ledger_state().final_report_due;
-        // Wait until the shard readings saved at the last shutdown are sent, because usage is dated by the first
-        // reading that reports it.
-        shutdown.run_until_cancelled(saved_reports_sent.cancelled()).await;
+        let shutdown_token = &self.ledger_state().final_report_due;
+        // Usage is dated by the first shard reading that reports it. Before taking new readings, therefore wait until
+        // the readings saved at the last shutdown have been sent.
+        shutdown_token.run_until_cancelled(saved_reports_sent.cancelled()).await;
         loop {
-            let (now, is_final) = (self.clock().now(), shutdown.is_cancelled());
+            let (now, is_final) = (self.clock().now(), shutdown_token.is_cancelled());
             self.update_led_shards(context, &mut led_shards);
-            if is_final || led_shards.values().any(|shard| shard.reader.is_due(now)) {
+            if is_final || led_shards.values().any(|shard| shard.usage_reader.is_due(now)) {
                 let (index, catalog) = (self.host().reader(), self.catalog().state());
                 let scan = tokio::task::spawn_blocking(move || {
                     let frames: Vec<Bytes> =
@@ -153,7 +156,7 @@ impl UsageMeter {
                             .collect();
                     (led_shards, frames)
                 });
-                // A join error means that the node is shutting down.
+                // Awaiting the scan task fails only if the node is shutting down, so the error is ignored.
                 let frames;
                 (led_shards, frames) = scan.await.unwrap_or_default();
                 unsent_frames.extend(frames);
@@ -163,33 +166,39 @@ impl UsageMeter {
             }
             let send_and_wait = async {
                 while !unsent_frames.is_empty() {
-                    let batch = first_batch(&unsent_frames);
+                    let batch = leading_batch_frames(&unsent_frames);
                     self.write_usage_with_retry(context, &batch, unsent_frames.len()).await;
                     unsent_frames.drain(..batch.len());
                 }
-                tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
+                tokio::time::sleep(context.time_until_next_poll(self.clock().now())).await;
             };
-            shutdown.run_until_cancelled(send_and_wait).await;
+            shutdown_token.run_until_cancelled(send_and_wait).await;
         }
     }
 
     /// Refreshes `led_shards`. A shard is included once this node leads it and has applied all its earlier commits.
     fn update_led_shards(&self, context: &MeteringContext, led_shards: &mut LedShards) {
-        let mut previously_led = std::mem::take(led_shards);
+        let mut previously_led_shards = std::mem::take(led_shards);
         for handle in self.host().all_shards() {
             let (id, progress) = (handle.id, handle.progress());
             let Some(epoch) = progress.leader_epoch.filter(|_| progress.is_ready) else { continue };
-            let shard =
-                previously_led.remove(&id).filter(|shard| shard.epoch == epoch).unwrap_or_else(|| LedShard {
+            let shard = previously_led_shards
+                .remove(&id)
+                .filter(|shard| shard.epoch == epoch)
+                .unwrap_or_else(|| LedShard {
                     epoch,
                     applied_seq: Seq::ZERO,
-                    reader: Reader::new(self.local_node().node, id, &context.metering),
+                    usage_reader: ShardUsageReader::new(
+                        self.local_node().node,
+                        id,
+                        &context.metering_settings,
+                    ),
                     last_scan_fact_number: None,
                     non_empty_lanes: BTreeSet::new(),
                 });
             led_shards.insert(id, LedShard { applied_seq: progress.applied, ..shard });
         }
-        let index = self.host().reader();
-        previously_led.into_keys().for_each(|shard| index.lane_changes().unwatch(shard));
+        let shard_reader = self.host().reader();
+        previously_led_shards.into_keys().for_each(|shard| shard_reader.lane_changes().unwatch(shard));
     }
 }

@@ -6,7 +6,7 @@ use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered_error};
+use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext, not_metered_error};
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::routed_read::read_in_region;
@@ -19,7 +19,7 @@ pub(super) struct LaneChunk {
     lane: Lane,
     batches: Vec<LaneBatch>,
     from_offset: Offset,
-    /// The offset after the last one to apply.
+    /// The end of the range of offsets to apply (exclusive).
     pub next_offset: Offset,
     /// The lane's end offset at the time of the read.
     pub lane_end: Offset,
@@ -33,7 +33,7 @@ impl LaneChunk {
     /// DAMAGED if a batch cannot be decoded.
     pub fn apply_all(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
         for LaneBatch { base_offset, batch, .. } in self.batches {
-            let records = decode(batch, &Limits::STORED)
+            let records = decode(batch, &Limits::FOR_STORED_BATCHES)
                 .map_err(|error| damaged_batch_error(self.lane, base_offset, &error))?;
             for (offset, record) in (base_offset.0..).map(Offset).zip(records) {
                 let value = record.event.value.unwrap_or_default();
@@ -49,7 +49,8 @@ impl LaneChunk {
 }
 
 impl UsageMeter {
-    /// Reads the next chunk of a lane before `until`. Returns `None` if the region has no more.
+    /// Reads the next chunk of usage frames from `lane`, starting at `from_offset`. Returns `None` if `from_offset` has
+    /// reached `until` or this region has no more frames.
     ///
     /// # Errors
     /// SHARD_UNREACHABLE, NOT_READY, or DAMAGED if frames are unreadable or missing.
@@ -138,11 +139,12 @@ impl UsageMeter {
             self.catalog().state().origin_name(origin),
             self.local_node().region
         );
-        ApiError::new(Reason::NotReady, message).retry_after(RETRY_INTERVAL)
+        ApiError::new(Reason::NotReady, message).retry_after(METERING_RETRY_INTERVAL)
     }
 }
 
-/// Builds the error for a frame that a freshly built ledger rejects.
+/// Builds the internal error for usage frames that a ledger rejects as out of order during a replay from the start,
+/// which indicates a bug.
 pub(super) fn out_of_order_error() -> ApiError {
     ApiError::new(
         Reason::Internal,

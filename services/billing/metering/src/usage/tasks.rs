@@ -29,14 +29,16 @@ impl UsageMeter {
         // Boxed, so that a node without metering does not allocate these futures.
         tokio::join!(
             Box::pin(self.run_counter_reports(&context, &saved_reports_sent, last_readings)),
-            Box::pin(async { _ = readings_tx.send(self.run_readings(&context, &saved_reports_sent).await) }),
+            Box::pin(async {
+                _ = readings_tx.send(self.run_reading_loop(&context, &saved_reports_sent).await)
+            }),
             Box::pin(self.run_ledger_reader(&context)),
             Box::pin(self.run_usage_writer(&context)),
         );
     }
 
-    /// Reports the remaining counts and takes final shard readings. Call this after the node has stopped serving
-    /// clients.
+    /// Reports the usage that this node has counted but not yet reported, and takes final readings of the shards' usage
+    /// counters. Call this after the node has stopped serving clients.
     pub async fn finish_metering(&self) {
         if self.catalog().state().billing().metering().is_none() {
             return;

@@ -1,6 +1,7 @@
-//! The usage writer of a region, which runs on the leader of the region's usage shard. It writes the catalog's billing
-//! change records ("facts"), stream creations and deletions, and the seal frames that finalise usage windows. It
-//! removes each fact from the catalog once a second region has that fact.
+//! The usage writer of a region, which runs on the leader of the region's usage shard.
+//!
+//! The writer publishes the catalog's billing changes ("facts"), stream creations and deletions, and the seal frames
+//! that finalise usage windows. Once a second region has a fact, the writer removes that fact from the catalog.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,11 +16,11 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, encode_frames, first_batch};
+use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext, encode_frames, leading_batch_frames};
 use meridian_gateway::publish::durability::FramePosition;
 
-/// How long the usage writer waits for its last write to become readable. After a timeout it may write frames twice,
-/// which is harmless.
+/// How long the usage writer waits for its last write to become readable. After a timeout, the writer may publish the
+/// same usage frames again, which is harmless.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl UsageMeter {
@@ -52,7 +53,7 @@ impl UsageMeter {
             {
                 tracing::debug!(%error, "failed to write billing changes or close usage windows in the usage stream");
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(METERING_RETRY_INTERVAL).await;
         }
     }
 
@@ -88,11 +89,11 @@ impl UsageMeter {
                 .await?;
             let mut unwritten_frames = &frames[..];
             while !unwritten_frames.is_empty() {
-                let batch = first_batch(unwritten_frames);
+                let batch = leading_batch_frames(unwritten_frames);
                 written_seq = self.write_usage(context, &batch).await?.seq;
                 unwritten_frames = &unwritten_frames[batch.len()..];
             }
-            let poll_delay = context.until_next_poll(self.clock().now());
+            let poll_delay = context.time_until_next_poll(self.clock().now());
             if let Ok(Err(_)) = tokio::time::timeout(poll_delay, catalog_changes.changed()).await {
                 return Err(self.not_ready_error());
             }
@@ -101,42 +102,42 @@ impl UsageMeter {
     }
 
     fn writer_view(&self, context: &MeteringContext, started: Instant) -> UsageWriterView {
-        let state = self.catalog().state();
+        let catalog = self.catalog().state();
         UsageWriterView {
             node: self.local_node().node,
             origin: self.host().local_origin(),
-            metering: context.metering,
-            nodes: state.remaining_nodes(&self.local_node().region).into_iter().collect(),
+            metering: context.metering_settings,
+            nodes: catalog.remaining_nodes(&self.local_node().region).into_iter().collect(),
             shards: self.region().placement().shards().map(|(shard, _)| shard).collect(),
-            pending_facts: state.billing().pending_facts().cloned().collect(),
-            last_fact_number: state.billing().last_fact_number(),
-            elapsed: started.elapsed(),
+            pending_facts: catalog.billing().pending_facts().cloned().collect(),
+            last_fact_number: catalog.billing().last_fact_number(),
+            writer_uptime: started.elapsed(),
         }
     }
 
-    /// Removes billing change records from the catalog once two regions have them. It suffices to wait until a second
-    /// region has this region's whole usage lane, because every applied record is either in that lane or came from
-    /// another region.
+    /// Removes billing facts from the catalog once two regions store them. It suffices to wait until a second region
+    /// has this region's whole usage lane, because every applied fact is either in that lane or came from another
+    /// region.
     async fn prune_published_facts(&self, context: &MeteringContext) {
-        let mut awaiting_mirror: Option<(u64, FramePosition)> = None;
+        let mut fact_awaiting_mirror: Option<(u64, FramePosition)> = None;
         loop {
-            tokio::time::sleep(context.until_next_poll(self.clock().now())).await;
+            tokio::time::sleep(context.time_until_next_poll(self.clock().now())).await;
             let first_pending_fact =
                 self.catalog().state().billing().pending_facts().next().map(|fact| fact.number);
             let (Some(first_pending_fact), Some((shard, _))) =
                 (first_pending_fact, self.led_usage_shard(context))
             else {
-                awaiting_mirror = None;
+                fact_awaiting_mirror = None;
                 continue;
             };
-            let (last_written_fact, lane_end) = *awaiting_mirror.get_or_insert_with(|| {
+            let (last_written_fact, lane_end) = *fact_awaiting_mirror.get_or_insert_with(|| {
                 let last_applied_fact = self.ledger_state().last_sync.borrow().last_fact_number;
-                (last_applied_fact, FramePosition { shard: shard.id, seq: shard.progress().appended })
+                (last_applied_fact, FramePosition { shard: shard.id, seq: shard.progress().appended_seq })
             });
             if last_written_fact < first_pending_fact {
-                awaiting_mirror = None;
+                fact_awaiting_mirror = None;
             } else if self.is_in_second_region(lane_end) {
-                awaiting_mirror = None;
+                fact_awaiting_mirror = None;
                 if let Err(error) = self
                     .gateway()
                     .propose_change(Change::billing(BillingChange::Published(last_written_fact), None))
@@ -149,28 +150,30 @@ impl UsageMeter {
         }
     }
 
-    /// Keeps the usage writer's flag and metric up to date. Runs separately from the writing loops, because those may
-    /// be blocked exactly when the metric matters.
+    /// Keeps the `is_usage_writer` flag and the `usage_unsealed_seconds` metric up to date. Runs separately from the
+    /// loops that write usage, because the metric matters most when those loops are blocked.
     async fn update_writer_metrics(&self, context: &MeteringContext) {
         loop {
             let (is_usage_writer, now) = (self.led_usage_shard(context).is_some(), self.clock().now());
             self.ledger_state().is_usage_writer.store(is_usage_writer, Ordering::Relaxed);
             // Until the node has read the usage stream once, it does not know which usage windows are sealed.
             let sealed_through = Some(self.ledger_state().last_sync.borrow())
-                .filter(|sync_result| sync_result.request_count > 0)
+                .filter(|sync_result| sync_result.requests_before_sync > 0)
                 .map(|sync_result| sync_result.sealed_through);
             let unsealed_secs = sealed_through
                 .filter(|_| is_usage_writer)
-                .map(|sealed_through| unsealed_seconds(context, sealed_through, now));
+                .map(|sealed_through| seal_lag_seconds(context, sealed_through, now));
             self.metrics().usage_unsealed_seconds.set(unsealed_secs);
-            tokio::time::sleep(context.until_next_poll(now)).await;
+            tokio::time::sleep(context.time_until_next_poll(now)).await;
         }
     }
 }
 
-/// Returns the seconds since the end of the first usage window after `sealed_through`.
-fn unsealed_seconds(context: &MeteringContext, sealed_through: Timestamp, now: Timestamp) -> u64 {
-    let (open_since_ms, window_ms) =
-        (sealed_through.0.max(context.metering.since_ms), context.metering.window_ms.max(1));
+/// Returns for how many seconds the oldest unsealed usage window has been over, or 0 if that window has not ended yet.
+fn seal_lag_seconds(context: &MeteringContext, sealed_through: Timestamp, now: Timestamp) -> u64 {
+    let (open_since_ms, window_ms) = (
+        sealed_through.0.max(context.metering_settings.since_ms),
+        context.metering_settings.window_ms.max(1),
+    );
     now.0.saturating_sub((open_since_ms - open_since_ms % window_ms).saturating_add(window_ms)) / 1000
 }

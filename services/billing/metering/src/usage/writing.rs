@@ -21,18 +21,18 @@ const MAX_USAGE_BATCH_BYTES: usize = 512 << 10;
 /// then duplicates it.
 const USAGE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long sealing an invoice waits for a second region to mirror the invoice's usage frames.
-const MIRROR_TIMEOUT: Duration = Duration::from_secs(5);
+const SEAL_MIRROR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed metering operation is retried.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const METERING_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time between checks for due usage frames.
-const MAX_POLL_INTERVAL_MS: u64 = 1000;
-/// Minimum number of checks per metering window.
+const MAX_USAGE_POLL_MS: u64 = 1000;
+/// Minimum number of checks for due usage frames in each usage window.
 const POLLS_PER_WINDOW: u64 = 4;
 
 /// The metering settings and usage stream, which do not change once metering has started.
 pub(super) struct MeteringContext {
     /// When metering started, and the length of its usage windows.
-    pub metering: v1::Metering,
+    pub metering_settings: v1::Metering,
     /// The `system/usage` stream.
     pub usage_stream: Arc<StreamRow>,
 }
@@ -40,7 +40,10 @@ pub(super) struct MeteringContext {
 impl MeteringContext {
     /// Returns `None` if metering has not been started.
     pub fn from_catalog(state: &Catalog) -> Option<Self> {
-        Some(Self { metering: *state.billing().metering()?, usage_stream: state.usage_stream()?.clone() })
+        Some(Self {
+            metering_settings: *state.billing().metering()?,
+            usage_stream: state.usage_stream()?.clone(),
+        })
     }
 
     /// Returns an origin's lane of the usage stream.
@@ -48,12 +51,15 @@ impl MeteringContext {
         Lane { stream: self.usage_stream.id, partition: Partition(0), origin }
     }
 
-    /// Returns the time until the next check for due usage frames. One check always falls on the end of each usage
-    /// window.
-    pub fn until_next_poll(&self, now: Timestamp) -> Duration {
-        let interval_ms = (self.metering.window_ms / POLLS_PER_WINDOW).clamp(1, MAX_POLL_INTERVAL_MS);
-        let window_ms = self.metering.window_ms.max(1);
-        Duration::from_millis((interval_ms - now.0 % interval_ms).min(window_ms - now.0 % window_ms))
+    /// Returns the time until the next check of whether usage frames must be written. The checks are timed so that one
+    /// always occurs at the end of each usage window.
+    pub fn time_until_next_poll(&self, now: Timestamp) -> Duration {
+        let poll_interval_ms =
+            (self.metering_settings.window_ms / POLLS_PER_WINDOW).clamp(1, MAX_USAGE_POLL_MS);
+        let window_ms = self.metering_settings.window_ms.max(1);
+        Duration::from_millis(
+            (poll_interval_ms - now.0 % poll_interval_ms).min(window_ms - now.0 % window_ms),
+        )
     }
 }
 
@@ -67,8 +73,8 @@ pub(super) fn encode_frames(frames: impl IntoIterator<Item = v1::UsageFrame>) ->
     frames.into_iter().map(|frame| frame.encode_to_vec().into())
 }
 
-/// Returns the leading frames that fit in one batch.
-pub(super) fn first_batch<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
+/// Returns as many usage frames from the start of `frames` as fit in one batch. The first frame is always included.
+pub(super) fn leading_batch_frames<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
     let mut batch_bytes = 0;
     let fits_in_batch = |frame: &&Bytes| {
         let is_first = batch_bytes == 0;
@@ -83,7 +89,7 @@ fn last_offset_in_cut(cut: &v1::UsageCut, origin: Origin) -> Option<Offset> {
     cut.lanes.iter().find(|lane| lane.origin == origin)?.end.checked_sub(1).map(Offset)
 }
 
-/// Adds a number of waiting frames to a gauge until dropped.
+/// Raises a gauge by a number of waiting frames, and lowers the gauge again when dropped.
 struct GaugeGuard<'a>(&'a Gauge, i64);
 
 impl<'a> GaugeGuard<'a> {
@@ -138,7 +144,7 @@ impl UsageMeter {
             gauge_guard.get_or_insert_with(|| {
                 GaugeGuard::new(&self.metrics().usage_reports_waiting, pending_frames)
             });
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(METERING_RETRY_INTERVAL).await;
         }
     }
 
@@ -156,8 +162,8 @@ impl UsageMeter {
     /// in `cut` need no wait, because they came from other regions or predate a restore.
     ///
     /// # Errors
-    /// NOT_READY if no other region has the lane within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
-    pub(crate) async fn wait_for_cut_mirrored(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
+    /// NOT_READY if no other region has the lane within `SEAL_MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
+    pub(crate) async fn wait_until_cut_mirrored(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
         let local_origin = self.host().local_origin();
         let last_offset =
             cut.and_then(|cut| last_offset_in_cut(cut, local_origin)).filter(|_| !self.is_only_region());
@@ -168,7 +174,7 @@ impl UsageMeter {
         let region = &self.local_node().region;
         let reason = match self.gateway().find_frame(lane, last_offset).await? {
             Some((frame, _)) => {
-                self.gateway().wait_for_regions(frame, 2, Instant::now() + MIRROR_TIMEOUT).await;
+                self.gateway().wait_for_regions(frame, 2, Instant::now() + SEAL_MIRROR_TIMEOUT).await;
                 if self.is_in_second_region(frame) {
                     return Ok(());
                 }
@@ -180,7 +186,8 @@ impl UsageMeter {
             }
             None => format!("some nodes of region {region} do not have the latest usage yet; wait"),
         };
-        Err(ApiError::new(Reason::NotReady, format!("{reason}, and try again")).retry_after(RETRY_INTERVAL))
+        Err(ApiError::new(Reason::NotReady, format!("{reason}, and try again"))
+            .retry_after(METERING_RETRY_INTERVAL))
     }
 }
 
@@ -192,7 +199,7 @@ mod tests {
     fn batch_respects_size_limit_but_is_never_empty() {
         let first_batch_len = |sizes: &[usize]| {
             let frames: Vec<Bytes> = sizes.iter().map(|size| vec![0; *size].into()).collect();
-            first_batch(&frames).len()
+            leading_batch_frames(&frames).len()
         };
         assert_eq!(first_batch_len(&[]), 0);
         assert_eq!(first_batch_len(&[1, 2, 3]), 3);

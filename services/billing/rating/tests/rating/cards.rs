@@ -1,31 +1,32 @@
 //! Tests valid and invalid rate card files, and changes to months that are already billed.
 
-use meridian_rating::Card;
+use meridian_rating::RateCard;
 
-use crate::support::{card_with_price, documented_cards, parse_card};
+use crate::support::{card_toml_with_price, documented_cards, parse_card};
 
 #[test]
 fn equivalent_spellings_parse_to_same_card() {
-    let canonical_card = parse_card(&card_with_price("price = 0.1\nfree = 1000"));
+    let canonical_card = parse_card(&card_toml_with_price("price = 0.1\nfree = 1000"));
     for text in [
-        format!("\u{feff}{}", card_with_price("price = 0.1\nfree = 1000").replace('\n', "\r\n")),
-        card_with_price("price = \"0.10\"\nfree = '1000'").replace("2026-01-01", "\"2026-01-01\""),
-        card_with_price("price = 1e-1 # ten cents\nfree = 1_000\nmodel = \"flat\"").replace("USD", "usd"),
-        card_with_price("price = +0.1\nfree = 1000.0").replace("[[period]]", "[period]"),
+        format!("\u{feff}{}", card_toml_with_price("price = 0.1\nfree = 1000").replace('\n', "\r\n")),
+        card_toml_with_price("price = \"0.10\"\nfree = '1000'").replace("2026-01-01", "\"2026-01-01\""),
+        card_toml_with_price("price = 1e-1 # ten cents\nfree = 1_000\nmodel = \"flat\"")
+            .replace("USD", "usd"),
+        card_toml_with_price("price = +0.1\nfree = 1000.0").replace("[[period]]", "[period]"),
     ] {
         assert_eq!(parse_card(&text), canonical_card, "{text}");
     }
-    // These two prices would be equal as floats.
+    // Prices are parsed exactly: these two must differ, although they would be equal as floats.
     assert_ne!(
-        parse_card(&card_with_price("price = 0.100000000000000001")),
-        parse_card(&card_with_price("price = 0.1"))
+        parse_card(&card_toml_with_price("price = 0.100000000000000001")),
+        parse_card(&card_toml_with_price("price = 0.1"))
     );
 }
 
 #[test]
 fn accepts_stripe_and_lago_tier_syntax() {
-    let parse_tiers = |parse_tiers: &str| {
-        parse_card(&card_with_price(&format!("model = \"graduated\"\ntiers = [{parse_tiers}]")))
+    let parse_tiers = |tiers_toml: &str| {
+        parse_card(&card_toml_with_price(&format!("model = \"graduated\"\ntiers = [{tiers_toml}]")))
     };
     let canonical_card = parse_tiers("{ up_to = 10, price = 2 }, { price = 1 }");
     assert_eq!(parse_tiers("{ up_to = 10, price = 2 }, { up_to = inf, price = 1 }"), canonical_card);
@@ -34,100 +35,108 @@ fn accepts_stripe_and_lago_tier_syntax() {
 
 #[test]
 fn errors_have_line_number_and_remedy() {
-    let tiers = |tiers: &str| card_with_price(&format!("model = \"volume\"\ntiers = [\n{tiers}\n]"));
-    let two_periods = |until: &str, from: &str| {
+    let card_with_tiers =
+        |tiers: &str| card_toml_with_price(&format!("model = \"volume\"\ntiers = [\n{tiers}\n]"));
+    let card_with_two_periods = |until: &str, from: &str| {
         format!("currency = \"EUR\"\n[[period]]\nfrom = 2026-01-01\n{until}\n[[period]]\nfrom = {from}")
     };
-    let with_extra = |extra: &str| card_with_price(&format!("price = 1\n{extra}"));
-    let dated_amount = |kind: &str, name: &str, from: &str, until: &str| {
+    let card_with_extra_line = |extra: &str| card_toml_with_price(&format!("price = 1\n{extra}"));
+    let dated_amount_toml = |kind: &str, name: &str, from: &str, until: &str| {
         format!("[[{kind}]]\nname = \"{name}\"\namount = 5\nfrom = {from}\nuntil = {until}\n")
     };
-    let year_commitment = dated_amount("commitment", "a", "2026-01-01", "2026-12-31");
-    let credit = dated_amount("credit", "a", "2026-01-01", "2026-12-31");
+    let one_year_commitment = dated_amount_toml("commitment", "a", "2026-01-01", "2026-12-31");
+    let credit_toml = dated_amount_toml("credit", "a", "2026-01-01", "2026-12-31");
     for (text, line, expected) in [
         (String::new(), 1, "requires `currency`; for example, add"),
         ("currency = \"Euro\"".to_owned(), 1, "ISO 4217 code"),
         ("currency = \"EUR\"".to_owned(), 1, "add `[[period]]`"),
         ("currency = \"EUR\"\nperiod = 3".to_owned(), 2, "a list of tables"),
-        (card_with_price("price = 0,05"), 7, "invalid TOML"),
-        (card_with_price("prise = 1"), 7, "did you mean `price`?"),
-        (with_extra("currency = \"EUR\""), 8, "valid keys are `meter`, `region`"),
-        (card_with_price(""), 4, "requires `price`"),
-        (card_with_price("price = -0.01"), 7, "must not be negative; use a credit"),
-        (card_with_price("price = nan"), 7, "invalid number"),
-        (card_with_price("price = 1e40"), 7, "too large"),
-        (card_with_price("price = true"), 7, "a single number"),
+        (card_toml_with_price("price = 0,05"), 7, "invalid TOML"),
+        (card_toml_with_price("prise = 1"), 7, "did you mean `price`?"),
+        (card_with_extra_line("currency = \"EUR\""), 8, "valid keys are `meter`, `region`"),
+        (card_toml_with_price(""), 4, "requires `price`"),
+        (card_toml_with_price("price = -0.01"), 7, "must not be negative; use a credit"),
+        (card_toml_with_price("price = nan"), 7, "invalid number"),
+        (card_toml_with_price("price = 1e40"), 7, "too large"),
+        (card_toml_with_price("price = true"), 7, "a single number"),
         (
-            card_with_price("price = 1").replace("\"request\"", "\"GiB\""),
+            card_toml_with_price("price = 1").replace("\"request\"", "\"GiB\""),
             6,
             "expected requests, thousand requests",
         ),
         (
-            card_with_price("price = 1").replace("\"requests\"", "\"calls\""),
+            card_toml_with_price("price = 1").replace("\"requests\"", "\"calls\""),
             5,
             "valid meters are ingress, egress",
         ),
-        (with_extra("region = \"e u\""), 8, "`region`"),
-        (with_extra("model = \"tiered\""), 8, "expected flat, graduated"),
-        (with_extra("tiers = []"), 8, "set `model = \"graduated\"`"),
-        (with_extra("model = \"package\"\nsize = 0.5"), 9, "is too small"),
+        (card_with_extra_line("region = \"e u\""), 8, "`region`"),
+        (card_with_extra_line("model = \"tiered\""), 8, "expected flat, graduated"),
+        (card_with_extra_line("tiers = []"), 8, "set `model = \"graduated\"`"),
+        (card_with_extra_line("model = \"package\"\nsize = 0.5"), 9, "is too small"),
         (
-            with_extra("[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\nprice = 2"),
+            card_with_extra_line("[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\nprice = 2"),
             9,
             "two prices for requests",
         ),
-        (tiers(""), 8, "requires tiers"),
-        (tiers("{ up_to = 5, price = 1 }"), 9, "missing tier: usage above 5"),
+        (card_with_tiers(""), 8, "requires tiers"),
+        (card_with_tiers("{ up_to = 5, price = 1 }"), 9, "missing tier: usage above 5"),
         (
-            tiers("{ up_to = 5, price = 1 },\n{ from = 6, price = 1 }"),
+            card_with_tiers("{ up_to = 5, price = 1 },\n{ from = 6, price = 1 }"),
             10,
             "gap between tiers: tier 2 starts at 6",
         ),
         (
-            tiers("{ up_to = 5, price = 1 },\n{ from = 4, price = 1 }"),
+            card_with_tiers("{ up_to = 5, price = 1 },\n{ from = 4, price = 1 }"),
             10,
             "overlapping tiers: tier 2 starts at 4",
         ),
         (
-            tiers("{ up_to = 5, price = 1 },\n{ up_to = 5, price = 1 },\n{ price = 1 }"),
+            card_with_tiers("{ up_to = 5, price = 1 },\n{ up_to = 5, price = 1 },\n{ price = 1 }"),
             10,
             "`up_to` must increase",
         ),
-        (tiers("{ price = 1 },\n{ price = 2 }"), 9, "set its `up_to`"),
+        (card_with_tiers("{ price = 1 },\n{ price = 2 }"), 9, "set its `up_to`"),
         (
-            two_periods("until = 2026-01-30", "2026-02-01"),
+            card_with_two_periods("until = 2026-01-30", "2026-02-01"),
             4,
             "gap between periods: no period covers 2026-01-31",
         ),
         (
-            two_periods("until = 2026-02-01", "2026-02-01"),
+            card_with_two_periods("until = 2026-02-01", "2026-02-01"),
             4,
             "overlapping periods: the next period starts on 2026-02-01; set `until = 2026-01-31`",
         ),
-        (two_periods("", "2026-01-01"), 2, "two periods start"),
-        (two_periods("until = 2025-01-01", "2026-02-01"), 4, "is before `from`"),
-        (two_periods("", "\"2026-02-30\""), 6, "2026-02 has 28 days"),
-        (two_periods("", "2026-02-01T00:00:00Z"), 6, "invalid date"),
-        (with_extra(&year_commitment.replace("12-31", "12-30")), 12, "set `until = 2026-12-31`"),
+        (card_with_two_periods("", "2026-01-01"), 2, "two periods start"),
+        (card_with_two_periods("until = 2025-01-01", "2026-02-01"), 4, "is before `from`"),
+        (card_with_two_periods("", "\"2026-02-30\""), 6, "2026-02 has 28 days"),
+        (card_with_two_periods("", "2026-02-01T00:00:00Z"), 6, "invalid date"),
         (
-            with_extra(&(year_commitment + &dated_amount("commitment", "b", "2026-12-01", "2027-01-31"))),
+            card_with_extra_line(&one_year_commitment.replace("12-31", "12-30")),
+            12,
+            "set `until = 2026-12-31`",
+        ),
+        (
+            card_with_extra_line(
+                &(one_year_commitment + &dated_amount_toml("commitment", "b", "2026-12-01", "2027-01-31")),
+            ),
             16,
             "overlapping commitments: commitment \"a\"",
         ),
-        (with_extra(&credit.repeat(2)), 14, "another name"),
-        (with_extra(&credit.replace("= 5", "= 0.005")), 10, "too precise for USD"),
-        (with_extra(&credit.replace("= 5", "= -5")), 10, "must be greater than 0"),
+        (card_with_extra_line(&credit_toml.repeat(2)), 14, "another name"),
+        (card_with_extra_line(&credit_toml.replace("= 5", "= 0.005")), 10, "too precise for USD"),
+        (card_with_extra_line(&credit_toml.replace("= 5", "= -5")), 10, "must be greater than 0"),
     ] {
-        let error = Card::parse(&text).unwrap_err();
+        let error = RateCard::parse(&text).unwrap_err();
         assert!(error.line == Some(line) && error.message.contains(expected), "{error}\n{text}");
     }
-    assert!(Card::parse(&"#".repeat(70_000)).unwrap_err().to_string().contains("64 KiB"));
+    assert!(RateCard::parse(&"#".repeat(70_000)).unwrap_err().to_string().contains("64 KiB"));
 }
 
 #[test]
 fn truncated_file_does_not_panic() {
     let full_card = documented_cards()[1];
-    let parsed_count = (0..=full_card.len()).filter(|end| Card::parse(&full_card[..*end]).is_ok()).count();
+    let parsed_count =
+        (0..=full_card.len()).filter(|end| RateCard::parse(&full_card[..*end]).is_ok()).count();
     assert!(0 < parsed_count && parsed_count < full_card.len() / 2, "{parsed_count}");
 }
 
@@ -136,7 +145,7 @@ fn rate_card_edit_may_change_only_unbilled_months() {
     let card_text = documented_cards()[1];
     let check_edit = |from: &str, to: &str, billed_month: &str| {
         assert!(card_text.contains(from), "{from}");
-        let result = parse_card(card_text).check_unchanged_through(
+        let result = parse_card(card_text).check_billed_prices_unchanged(
             &parse_card(&card_text.replacen(from, to, 1)),
             billed_month.parse().unwrap(),
         );

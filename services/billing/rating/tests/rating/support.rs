@@ -1,20 +1,20 @@
 //! Helpers for building and rating cards in tests.
 
 use meridian_rating::{
-    Amount, BillingTerms, Card, CarryOver, Charge, Counted, Day, Meter, MonthUsage, RateError,
+    Amount, BillingTerms, CarryOver, Charge, Day, Meter, MonthUsage, RateCard, RateError, UsageQuantity,
 };
 
-pub const GIB: Counted = 1 << 30;
+pub const GIB: UsageQuantity = 1 << 30;
 
 /// Meter, region, day and quantity.
-pub type UsageRow<'a> = (Meter, &'a str, &'a str, Counted);
+pub type UsageRow<'a> = (Meter, &'a str, &'a str, UsageQuantity);
 
-pub fn parse_card(text: &str) -> Card {
-    Card::parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
+pub fn parse_card(text: &str) -> RateCard {
+    RateCard::parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
 /// Returns the text of a USD card that starts in 2026 and has one per-request price.
-pub fn card_with_price(price: &str) -> String {
+pub fn card_toml_with_price(price: &str) -> String {
     format!(
         "currency = \"USD\"\n[[period]]\nfrom = 2026-01-01\n[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\n{price}\n"
     )
@@ -27,7 +27,7 @@ pub fn documented_cards() -> Vec<&'static str> {
 }
 
 pub fn try_rate(
-    card: &Card,
+    card: &RateCard,
     month: &str,
     usage_rows: &[UsageRow],
     carry_over: &mut CarryOver,
@@ -39,11 +39,11 @@ pub fn try_rate(
     card.rate(&usage, BillingTerms::All, carry_over)
 }
 
-pub fn rate(card: &Card, month: &str, usage_rows: &[UsageRow]) -> Vec<Charge> {
+pub fn rate_usage(card: &RateCard, month: &str, usage_rows: &[UsageRow]) -> Vec<Charge> {
     try_rate(card, month, usage_rows, &mut CarryOver::default()).unwrap()
 }
 
-pub fn amounts(charges: &[Charge]) -> Vec<i128> {
+pub fn charge_amounts(charges: &[Charge]) -> Vec<i128> {
     charges.iter().map(|charge| charge.amount.0).collect()
 }
 

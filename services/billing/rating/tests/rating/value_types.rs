@@ -1,6 +1,6 @@
 //! Tests days, months, meters, units and amounts.
 
-use meridian_rating::{Amount, AmountError, Currency, Day, Meter, Month, Unit, parse_amount, scaled};
+use meridian_rating::{Amount, AmountError, Currency, Day, Meter, Month, Unit, parse_amount, scale_by_ratio};
 use meridian_types::Timestamp;
 
 #[test]
@@ -60,18 +60,22 @@ fn formats_usage_for_display() {
 #[test]
 fn pricing_units_convert_to_base_units() {
     let february: Month = "2026-02".parse().unwrap();
-    let size = |meter, unit| Unit::parse(meter, unit).map(|unit| unit.size(february));
-    assert_eq!(size(Meter::Egress, "GB"), Some(1_000_000_000));
-    assert_eq!(size(Meter::Storage, "KiB-months"), Some(1_024 * 28 * 86_400));
-    assert_eq!(size(Meter::Streams, "stream-hour"), Some(3_600));
-    assert_eq!(size(Meter::Requests, "million requests"), Some(1_000_000));
+    let base_units_in = |meter, unit| Unit::parse(meter, unit).map(|unit| unit.size_in_base_units(february));
+    assert_eq!(base_units_in(Meter::Egress, "GB"), Some(1_000_000_000));
+    assert_eq!(base_units_in(Meter::Storage, "KiB-months"), Some(1_024 * 28 * 86_400));
+    assert_eq!(base_units_in(Meter::Streams, "stream-hour"), Some(3_600));
+    assert_eq!(base_units_in(Meter::Requests, "million requests"), Some(1_000_000));
     assert_eq!(
-        [size(Meter::Storage, "GiB"), size(Meter::Egress, "Gb"), size(Meter::Egress, "GB-hour")],
+        [
+            base_units_in(Meter::Storage, "GiB"),
+            base_units_in(Meter::Egress, "Gb"),
+            base_units_in(Meter::Egress, "GB-hour")
+        ],
         [None; 3]
     );
-    let gib = Unit::default_for(Meter::Ingress);
+    let gib_unit = Unit::default_for(Meter::Ingress);
     assert_eq!(
-        [0, 100, 3 << 29].map(|counted| gib.format_quantity(counted, february)),
+        [0, 100, 3 << 29].map(|counted| gib_unit.format_quantity(counted, february)),
         ["0", "0.000000093132", "1.5"]
     );
 }
@@ -96,10 +100,10 @@ fn currency_formats_and_parses_with_its_decimals() {
     for (code, text) in [("JPY", "-1205"), ("usd", "-12.05"), ("KWD", "-1.205"), ("CLF", "-0.1205")] {
         let currency: Currency = code.parse().unwrap();
         assert_eq!(
-            (currency.format(Amount(-1205)).as_str(), currency.parse(text)),
+            (currency.format(Amount(-1205)).as_str(), currency.parse_amount(text)),
             (text, Ok(Amount(-1205)))
         );
-        assert!(matches!(currency.parse("0.00001"), Err(AmountError::TooPrecise { .. })));
+        assert!(matches!(currency.parse_amount("0.00001"), Err(AmountError::TooPrecise { .. })));
     }
     assert!(
         ["", " ", "XXX", "€", "EURO"].iter().all(|invalid_text| invalid_text.parse::<Currency>().is_err())
@@ -108,7 +112,10 @@ fn currency_formats_and_parses_with_its_decimals() {
 
 #[test]
 fn scaled_handles_products_beyond_128_bits() {
-    assert_eq!(scaled(u128::MAX, u128::MAX - 1, u128::MAX), u128::MAX - 1);
-    assert_eq!(scaled(10u128.pow(25), 10u128.pow(25), 3 * 10u128.pow(30)), 33_333_333_333_333_333_333);
-    assert_eq!((scaled(u128::MAX, 3, 2), scaled(1, 1, 0)), (u128::MAX, 0));
+    assert_eq!(scale_by_ratio(u128::MAX, u128::MAX - 1, u128::MAX), u128::MAX - 1);
+    assert_eq!(
+        scale_by_ratio(10u128.pow(25), 10u128.pow(25), 3 * 10u128.pow(30)),
+        33_333_333_333_333_333_333
+    );
+    assert_eq!((scale_by_ratio(u128::MAX, 3, 2), scale_by_ratio(1, 1, 0)), (u128::MAX, 0));
 }

@@ -1,5 +1,5 @@
-//! The HTTP client for one receiver, with the common interpretation of status codes. It follows no redirects, and its
-//! messages include only the host of a URL.
+//! The HTTP client that a sink uses to reach its receiving service. The client interprets status codes in the same way
+//! for all HTTP sinks and follows no redirects. Its error messages include only the host of a URL.
 
 use std::time::Duration;
 
@@ -89,11 +89,11 @@ impl HttpClient {
     async fn call_with_bearer(&self, mut request: Builder, body: String) -> Result<HttpResponse, String> {
         let secret = self.secret()?;
         if let Some(secret) = &secret {
-            let bearer = HeaderValue::try_from(format!("Bearer {}", secret.reveal()));
-            let mut bearer =
-                bearer.map_err(|_| "the secret must be a single line that contains only the key")?;
-            bearer.set_sensitive(true);
-            request = request.header(AUTHORIZATION, bearer);
+            let bearer_header = HeaderValue::try_from(format!("Bearer {}", secret.reveal()));
+            let mut bearer_header =
+                bearer_header.map_err(|_| "the secret must be a single line that contains only the key")?;
+            bearer_header.set_sensitive(true);
+            request = request.header(AUTHORIZATION, bearer_header);
         }
         self.call(request, body, secret.as_ref()).await
     }
@@ -104,14 +104,15 @@ impl HttpClient {
         body: String,
         secret: Option<&Secret>,
     ) -> Result<HttpResponse, String> {
-        let host = self.url.authority().map(ToString::to_string).unwrap_or_default();
+        let receiver_host = self.url.authority().map(ToString::to_string).unwrap_or_default();
         let request = request.header(USER_AGENT, concat!("meridian/", env!("CARGO_PKG_VERSION")));
         let request =
             request.body(Full::from(body)).map_err(|error| format!("cannot build the request: {error}"))?;
         let send_and_read = async {
             let response = self.client.request(request).await;
-            let (head, mut body) =
-                response.map_err(|error| format!("{host}: {}", format_with_causes(&error)))?.into_parts();
+            let (head, mut body) = response
+                .map_err(|error| format!("{receiver_host}: {}", format_with_causes(&error)))?
+                .into_parts();
             let mut body_bytes = Vec::new();
             // Ignore errors while reading the body, because the status is valid even if the body is cut off.
             while body_bytes.len() < MAX_RESPONSE_BYTES
@@ -121,9 +122,10 @@ impl HttpClient {
             }
             Ok::<_, String>((head, String::from_utf8_lossy(&body_bytes).into_owned()))
         };
-        let timeout_message = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
+        let format_timeout_message =
+            |_| format!("{receiver_host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
         let (head, body_text) =
-            Box::pin(timeout(REQUEST_TIMEOUT, send_and_read)).await.map_err(timeout_message)??;
+            Box::pin(timeout(REQUEST_TIMEOUT, send_and_read)).await.map_err(format_timeout_message)??;
         let redacted_body = secret.map_or_else(|| body_text.clone(), |secret| secret.redact(&body_text));
         let excerpt: String = redacted_body
             .split_whitespace()
@@ -134,7 +136,7 @@ impl HttpClient {
             head.headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value.to_str().ok()?));
         Ok(HttpResponse {
             status: head.status,
-            error_summary: format!("{host} returned {}{excerpt}", head.status),
+            error_summary: format!("{receiver_host} returned {}{excerpt}", head.status),
             body_text,
             retry_after,
         })

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::record::format_rfc3339;
 
-pub(super) const SINGLE_MEDIA_TYPE: &str = "application/cloudevents+json";
+pub(super) const SINGLE_EVENT_MEDIA_TYPE: &str = "application/cloudevents+json";
 pub(super) const BATCH_MEDIA_TYPE: &str = "application/cloudevents-batch+json";
 
 pub(super) fn build_event(

@@ -1,36 +1,39 @@
-//! Maps usage to a billing service's customers and meters. These services create their own invoices, so none are sent
-//! to them.
+//! Maps usage to an external billing service's customers and meters. Such a service creates its own invoices, so it is
+//! not sent Meridian's invoices.
 
 use meridian_rating::Meter;
 use meridian_types::listed;
 use serde_json::{Value, json};
 
-use crate::config::ServiceMapping;
-use crate::outcome::Eligibility;
-use crate::record::{Record, ResolvedUsage};
+use crate::config::BillingServiceMapping;
+use crate::outcome::RecordEligibility;
+use crate::record::{ExportRecord, ResolvedUsage};
 
-/// The label value for an organisation that is not billed through the service.
+/// Value of the customer label that excludes an organisation from being billed through the external billing service.
 const NO_CUSTOMER_LABEL: &str = "none";
 
 pub(super) struct BillingEvent<'a> {
     pub id: &'a str,
     pub customer: &'a str,
-    /// The meter's name in the service.
+    /// The meter's name in the external billing service.
     pub meter_name: String,
     pub usage: &'a ResolvedUsage,
 }
 
-impl ServiceMapping {
-    pub(super) fn billing_event<'a>(&self, record: &'a Record) -> Result<BillingEvent<'a>, Eligibility> {
-        let usage = record.usage().ok_or(Eligibility::Skip)?;
-        let organisation = usage.organisation.as_ref().ok_or(Eligibility::Unassigned)?;
+impl BillingServiceMapping {
+    pub(super) fn billing_event<'a>(
+        &self,
+        record: &'a ExportRecord,
+    ) -> Result<BillingEvent<'a>, RecordEligibility> {
+        let usage = record.usage().ok_or(RecordEligibility::Skip)?;
+        let organisation = usage.organisation.as_ref().ok_or(RecordEligibility::Unassigned)?;
         let customer = match &self.customer_label {
             None => &organisation.name,
             Some(label) => match organisation.labels.get(label).filter(|customer| !customer.is_empty()) {
-                Some(customer) if customer == NO_CUSTOMER_LABEL => return Err(Eligibility::Skip),
+                Some(customer) if customer == NO_CUSTOMER_LABEL => return Err(RecordEligibility::Skip),
                 Some(customer) => customer,
                 None => {
-                    return Err(Eligibility::Ineligible(format!(
+                    return Err(RecordEligibility::Ineligible(format!(
                         "organisation {} has no label {label}; set the label to the customer ID, or to \
                          `{NO_CUSTOMER_LABEL}` to skip the organisation",
                         organisation.name
@@ -41,8 +44,8 @@ impl ServiceMapping {
         Ok(BillingEvent { id: &record.id, customer, meter_name: self.meter_name(usage.entry.meter), usage })
     }
 
-    /// Returns the events of the eligible records.
-    pub(super) fn billing_events<'a>(&self, records: &'a [Record]) -> Vec<BillingEvent<'a>> {
+    /// Converts usage records to billing events, omitting the records that are not eligible for this billing service.
+    pub(super) fn billing_events<'a>(&self, records: &'a [ExportRecord]) -> Vec<BillingEvent<'a>> {
         records.iter().filter_map(|record| self.billing_event(record).ok()).collect()
     }
 
@@ -110,7 +113,8 @@ impl BillingEvent<'_> {
 /// A meter as a billing service lists it.
 pub(super) struct RemoteMeter {
     name: String,
-    /// The settings that prevent the meter from summing `value`.
+    /// Descriptions of the meter's misconfigured settings, which prevent it from summing the `value` field of usage
+    /// events.
     problems: Vec<String>,
 }
 

@@ -4,14 +4,14 @@ use serde_json::{Value, json};
 
 use super::client::HttpClient;
 use super::customer::RemoteMeter;
-use crate::config::ServiceMapping;
+use crate::config::BillingServiceMapping;
 use crate::outcome::DeliveryError;
-use crate::record::Record;
+use crate::record::ExportRecord;
 
-pub(super) async fn send(
+pub(super) async fn send_records(
     client: &HttpClient,
-    mapping: &ServiceMapping,
-    records: &[Record],
+    mapping: &BillingServiceMapping,
+    records: &[ExportRecord],
 ) -> Result<(), DeliveryError> {
     let events = mapping.billing_events(records).into_iter().map(|event| {
         json!({
@@ -34,6 +34,6 @@ pub(super) async fn send(
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
     // `recurring` must be unset, because a recurring metric carries its sum into the next billing period.
     let required_settings = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];
-    let list = client.get("/api/v1/billable_metrics?per_page=100").await?;
-    Ok(RemoteMeter::parse_list(&list["billable_metrics"], "code", &required_settings))
+    let metrics_response = client.get("/api/v1/billable_metrics?per_page=100").await?;
+    Ok(RemoteMeter::parse_list(&metrics_response["billable_metrics"], "code", &required_settings))
 }

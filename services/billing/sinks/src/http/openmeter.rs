@@ -10,19 +10,19 @@ use tokio::time::{Instant, sleep};
 use super::client::HttpClient;
 use super::cloud_event::{self, BATCH_MEDIA_TYPE};
 use super::customer::RemoteMeter;
-use crate::config::ServiceMapping;
+use crate::config::BillingServiceMapping;
 use crate::outcome::DeliveryError;
-use crate::record::Record;
+use crate::record::ExportRecord;
 
 /// How long OpenMeter may take to store the test events of the deduplication check.
-const TEST_EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_EVENT_STORAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const TEST_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn send(
     client: &HttpClient,
-    mapping: &ServiceMapping,
+    mapping: &BillingServiceMapping,
     cluster: &str,
-    records: &[Record],
+    records: &[ExportRecord],
 ) -> Result<(), DeliveryError> {
     let events = mapping.billing_events(records).into_iter().map(|event| {
         cloud_event::build_event(
@@ -40,7 +40,7 @@ pub(super) async fn send(
         .into_result()
 }
 
-/// Lists OpenMeter's meters, named by the event type that they count.
+/// Lists OpenMeter's meters. Each result uses the event type that the meter counts as its name.
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
     let required_settings = [("aggregation", "SUM"), ("valueProperty", "$.value")];
     Ok(RemoteMeter::parse_list(&client.get("/api/v1/meters").await?, "eventType", &required_settings))
@@ -64,7 +64,7 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
             return Err(inconclusive_error(response.into_summary()));
         }
     }
-    let deadline = Instant::now() + TEST_EVENT_TIMEOUT;
+    let deadline = Instant::now() + TEST_EVENT_STORAGE_TIMEOUT;
     while Instant::now() < deadline {
         // One query finds all the test events, because OpenMeter's `id` filter matches part of an id.
         let stored_events =
@@ -86,6 +86,6 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
     }
     Err(inconclusive_error(format!(
         "OpenMeter did not store the test events within {} s; check that its sink worker is running",
-        TEST_EVENT_TIMEOUT.as_secs()
+        TEST_EVENT_STORAGE_TIMEOUT.as_secs()
     )))
 }

@@ -11,16 +11,17 @@ use meridian_wire::v1::invoice::Kind;
 use serde_json::{Value, json};
 
 use super::client::{HttpClient, HttpResponse};
-use super::cloud_event::{self, BATCH_MEDIA_TYPE, SINGLE_MEDIA_TYPE};
+use super::cloud_event::{self, BATCH_MEDIA_TYPE, SINGLE_EVENT_MEDIA_TYPE};
 use crate::outcome::DeliveryError;
-use crate::record::{Record, RecordBody};
+use crate::record::{ExportRecord, RecordBody};
 use crate::secret::Secret;
 
-/// Parses the signing keys. A secret has several during key rotation.
+/// Parses the signing keys in a webhook's secret. During key rotation, the secret contains several keys, separated by
+/// whitespace.
 pub(super) fn signing_keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
     let parse_key = |text: &str| {
-        let bytes = STANDARD.decode(text.strip_prefix("whsec_")?).ok()?;
-        (24..=64).contains(&bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+        let key_bytes = STANDARD.decode(text.strip_prefix("whsec_")?).ok()?;
+        (24..=64).contains(&key_bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &key_bytes))
     };
     let keys = secret.and_then(|secret| secret.reveal().split_whitespace().map(parse_key).collect());
     keys.ok_or_else(|| {
@@ -33,7 +34,7 @@ pub(super) fn signing_keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, St
 pub(super) async fn send(
     client: &HttpClient,
     cluster: &str,
-    records: &[Record],
+    records: &[ExportRecord],
     is_batched: bool,
 ) -> Result<(), DeliveryError> {
     let events = records.iter().map(|record| {
@@ -53,7 +54,11 @@ pub(super) async fn send(
 }
 
 /// Sends a test event, which is the only way to verify that the signature is accepted.
-pub(super) async fn check(client: &HttpClient, cluster: &str, is_batched: bool) -> Result<String, String> {
+pub(super) async fn send_test_event(
+    client: &HttpClient,
+    cluster: &str,
+    is_batched: bool,
+) -> Result<String, String> {
     let now = SystemClock.now();
     let event = cloud_event::build_event(
         cluster,
@@ -74,7 +79,7 @@ pub(super) async fn check(client: &HttpClient, cluster: &str, is_batched: bool) 
 async fn post(client: &HttpClient, events: Vec<Value>, is_batched: bool) -> Result<HttpResponse, String> {
     let event_ids = events.iter().filter_map(|event| event["id"].as_str()).collect::<Vec<_>>().join(" ");
     let (id, media_type, body) = match &events[..] {
-        [event] if !is_batched => (event_ids, SINGLE_MEDIA_TYPE, event.to_string()),
+        [event] if !is_batched => (event_ids, SINGLE_EVENT_MEDIA_TYPE, event.to_string()),
         _ => {
             let ids_digest = URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, event_ids.as_bytes()));
             (format!("batch-{ids_digest}"), BATCH_MEDIA_TYPE, Value::from(events).to_string())

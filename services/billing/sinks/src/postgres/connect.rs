@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
-use meridian_tls::{ClientTls, MaybeTlsStream, ServerIdentity, TlsError, Verification};
+use meridian_tls::{ClientTls, MaybeTlsStream, ServerIdentity, TlsError, VerificationMode};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -37,15 +37,16 @@ impl Drop for Connection {
 impl PostgresConnector {
     pub fn new(sink: &SinkConfig, database: &DatabaseConfig) -> Result<Self, String> {
         sink.secret.as_ref().map(SecretSource::read).transpose()?;
-        let verification = match database.sslmode {
+        let tls_verification = match database.sslmode {
             SslMode::Disable => None,
             // Like libpq, verify against the CA if one is configured.
-            SslMode::Prefer | SslMode::Require if sink.tls.ca.is_none() => Some(Verification::Disabled),
-            SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(Verification::CaOnly),
-            SslMode::VerifyFull => Some(Verification::Full),
+            SslMode::Prefer | SslMode::Require if sink.tls.ca.is_none() => Some(VerificationMode::Disabled),
+            SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(VerificationMode::CaOnly),
+            SslMode::VerifyFull => Some(VerificationMode::Full),
         };
-        let tls = verification
-            .map(|verification| ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(verification)));
+        let tls = tls_verification.map(|tls_verification| {
+            ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(tls_verification))
+        });
         let tls = tls.transpose().map_err(|error| error.to_string())?;
         Ok(Self { database: database.clone(), password: sink.secret.clone(), tls })
     }
@@ -65,11 +66,12 @@ impl PostgresConnector {
         }
         let describe_error =
             |error: &dyn std::error::Error| format!("{host}:{port}: {}", format_with_causes(error));
-        let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| describe_error(&error))?;
-        tcp.set_nodelay(true).map_err(|error| describe_error(&error))?;
+        let tcp_stream =
+            TcpStream::connect((host.as_str(), *port)).await.map_err(|error| describe_error(&error))?;
+        tcp_stream.set_nodelay(true).map_err(|error| describe_error(&error))?;
         let handshake = TlsHandshake { tls: self.tls.clone(), host: host.clone() };
         let (client, connection) =
-            settings.connect_raw(tcp, handshake).await.map_err(|error| describe_error(&error))?;
+            settings.connect_raw(tcp_stream, handshake).await.map_err(|error| describe_error(&error))?;
         Ok(Connection { client, io_task: tokio::spawn(connection) })
     }
 }
@@ -84,10 +86,10 @@ impl TlsConnect<TcpStream> for TlsHandshake {
     type Error = TlsError;
     type Future = BoxFuture<'static, Result<EncryptedStream, TlsError>>;
 
-    fn connect(self, tcp: TcpStream) -> Self::Future {
+    fn connect(self, tcp_stream: TcpStream) -> Self::Future {
         Box::pin(async move {
             let tls = self.tls.ok_or(TlsError::NoAuthority)?;
-            tls.connect(tcp, &ServerIdentity::Host(self.host)).await.map(EncryptedStream)
+            tls.connect(tcp_stream, &ServerIdentity::Host(self.host)).await.map(EncryptedStream)
         })
     }
 }

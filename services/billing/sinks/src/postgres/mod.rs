@@ -16,7 +16,7 @@ use crate::config::{DatabaseConfig, SinkConfig};
 use crate::error::format_with_causes;
 use crate::outcome::DeliveryError;
 use crate::position::ExportPosition;
-use crate::record::Record;
+use crate::record::ExportRecord;
 
 /// Timeout for connecting to PostgreSQL and running one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,12 +51,13 @@ impl PostgresReceiver {
     pub async fn store(
         &mut self,
         cluster: &str,
-        records: &[Record],
+        records: &[ExportRecord],
         current_position: &ExportPosition,
         next_position: &ExportPosition,
     ) -> Result<(), DeliveryError> {
         let store_attempt = async {
-            // The connection is cached again only on success.
+            // Take the connection out of the cache, so that it is discarded on any error. The connection is put back
+            // only on success.
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => {

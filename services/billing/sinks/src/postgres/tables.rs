@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tokio_postgres::{Error, Transaction};
 
-use crate::record::{Record, RecordBody};
+use crate::record::{ExportRecord, RecordBody};
 
 /// The migration scripts. The script at index `n` upgrades the schema from version `n` to `n + 1`.
 const MIGRATIONS: [&str; 1] = [include_str!("version_1.sql")];
@@ -34,13 +34,16 @@ pub(super) async fn migrate(
     for (_, migration) in (1..).zip(MIGRATIONS).filter(|(version, _)| *version > from_version) {
         transaction.batch_execute(migration).await?;
     }
-    let upsert = "INSERT INTO sink (version, cluster, position) VALUES ($1, $2, $3::text::jsonb) \
+    let upsert_sql = "INSERT INTO sink (version, cluster, position) VALUES ($1, $2, $3::text::jsonb) \
                 ON CONFLICT (only_row) DO UPDATE SET version = $1";
-    transaction.execute(upsert, &[&SCHEMA_VERSION, &cluster, &initial_position]).await.map(drop)
+    transaction.execute(upsert_sql, &[&SCHEMA_VERSION, &cluster, &initial_position]).await.map(drop)
 }
 
 /// Inserts the records, leaving existing rows unchanged.
-pub(super) async fn insert_records(transaction: &Transaction<'_>, records: &[Record]) -> Result<(), Error> {
+pub(super) async fn insert_records(
+    transaction: &Transaction<'_>,
+    records: &[ExportRecord],
+) -> Result<(), Error> {
     let [mut usage, mut adjustments, mut invoices, mut lines] = [const { Vec::new() }; 4];
     for record in records {
         let mut row = replace_nul_chars(record.to_json());
@@ -63,10 +66,10 @@ pub(super) async fn insert_records(transaction: &Transaction<'_>, records: &[Rec
         [("usage", usage), ("adjustments", adjustments), ("invoices", invoices), ("invoice_lines", lines)];
     for (table, rows) in tables.into_iter().filter(|(_, rows)| !rows.is_empty()) {
         // Fields map to columns by name, and decimal text becomes NUMERIC without passing through a float.
-        let insert = format!(
+        let insert_sql = format!(
             "INSERT INTO {table} SELECT * FROM jsonb_populate_recordset(NULL::{table}, $1::text::jsonb) ON CONFLICT DO NOTHING"
         );
-        transaction.execute(&insert, &[&Value::from(rows).to_string()]).await?;
+        transaction.execute(&insert_sql, &[&Value::from(rows).to_string()]).await?;
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ const NOBODY_UID: u32 = 65534;
 pub struct TestDatabase {
     dir: TempDir,
     bin_dir: PathBuf,
-    is_root: bool,
+    runs_as_root: bool,
     pub port: u16,
     /// A UDP socket that reserves `port`. Every test binds the UDP port before using the TCP port of the same number.
     _port_lock: UdpSocket,
@@ -45,13 +45,13 @@ impl TestDatabase {
             return None;
         };
         let dir = TempDir::new_in("/tmp").unwrap();
-        let validity = Validity::lasting(Duration::from_secs(3600));
+        let validity = Validity::from_now_for(Duration::from_secs(3600));
         let authority = CertificateAuthority::new("db.test", validity).unwrap();
         let server_certificate =
             authority.issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
         let key_path = server_certificate.write(dir.path(), "db").unwrap().key.unwrap();
         std::fs::write(dir.path().join("password"), API_KEY).unwrap();
-        let is_root = key_path.metadata().unwrap().uid() == 0;
+        let runs_as_root = key_path.metadata().unwrap().uid() == 0;
         // Stay below the ephemeral range, where an outgoing connection could take the port during a restart.
         let (port, _port_lock) = (20_000..32_000)
             .filter_map(|port| Some((port, UdpSocket::bind(("127.0.0.1", port)).ok()?)))
@@ -60,12 +60,12 @@ impl TestDatabase {
         let database = Self {
             dir,
             bin_dir,
-            is_root,
+            runs_as_root,
             port,
             _port_lock,
             ca_certificate: authority.certificate_and_key().certificate,
         };
-        if is_root {
+        if runs_as_root {
             for file in ["", "db.crt", "db.key", "password"] {
                 chown(database.dir.path().join(file), Some(NOBODY_UID), Some(NOBODY_UID)).unwrap();
             }
@@ -81,7 +81,7 @@ impl TestDatabase {
     fn command(&self, program: &str, args: &str) -> Command {
         let mut command = Command::new(self.bin_dir.join(program));
         command.args(args.split(' ')).current_dir(self.dir.path()).env_clear().stdin(Stdio::null());
-        if self.is_root {
+        if self.runs_as_root {
             command.uid(NOBODY_UID).gid(NOBODY_UID);
         }
         command
@@ -114,18 +114,15 @@ impl TestDatabase {
 
     /// Runs `sql` and returns the rows separated by `;`, with columns separated by `|`.
     pub async fn query(&self, sql: &str) -> String {
-        let tcp = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
+        let tcp_stream = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
         let mut settings = tokio_postgres::Config::new();
         settings.user("sink").password(API_KEY).dbname("postgres").options("-c search_path=meridian");
-        let (client, connection) = settings.connect_raw(tcp, NoTls).await.unwrap();
+        let (client, connection) = settings.connect_raw(tcp_stream, NoTls).await.unwrap();
         tokio::spawn(connection);
         let format_row = |message| match message {
-            SimpleQueryMessage::Row(format_row) => Some(
-                (0..format_row.len())
-                    .map(|index| format_row.get(index).unwrap_or(""))
-                    .collect::<Vec<_>>()
-                    .join("|"),
-            ),
+            SimpleQueryMessage::Row(row) => {
+                Some((0..row.len()).map(|index| row.get(index).unwrap_or("")).collect::<Vec<_>>().join("|"))
+            }
             _ => None,
         };
         client

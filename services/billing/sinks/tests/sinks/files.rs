@@ -13,25 +13,28 @@ const SECRET: &str = "hunter2";
 #[test]
 fn config_errors_name_sink_and_key() {
     // These configurations are only parsed, so the hosts in them are never contacted.
-    let webhook_toml = |extra: &str| sink_toml("webhook", "https://hook.invalid", extra);
+    let build_webhook_toml = |extra: &str| sink_toml("webhook", "https://hook.invalid", extra);
     let postgres_toml = |extra: &str| {
         format!("[[sink]]\nname = 'db'\nkind = 'postgres'\ndatabase = 'a'\nuser = 'b'\n{extra}")
     };
     for (text, expected) in [
         (String::new(), "no sinks are defined"),
         ("[sink]\nname = 'a'".into(), "each starting with [[sink]]"),
-        (webhook_toml("secret = 'hunter2'"), "sink webhook: secret: secrets are not allowed in this file"),
-        (webhook_toml("secret = hunter2"), "line 6: "),
-        (webhook_toml("batch = 'hunter2'"), "batch must be a number from 1 to 1000"),
-        (webhook_toml("batch = 0"), "batch must be"),
-        (webhook_toml("prefix = 'a'"), "unknown key prefix; valid keys are name, kind, url"),
-        (webhook_toml("meters = ['bytes']"), "meters from ingress, egress"),
-        (webhook_toml("since = 2026-01"), "line 6: "),
-        (webhook_toml("since = '2026-02-30'"), "since must be a date"),
-        (webhook_toml("secret_variable = 'A'"), "remove one"),
-        (webhook_toml("") + &webhook_toml(""), "duplicate sink name webhook"),
-        (webhook_toml("").replace("secret_file", "#"), "a secret is required"),
-        (webhook_toml("").replace("name = 'webhook'", "name = '../a'"), "sink 1: name must be"),
+        (
+            build_webhook_toml("secret = 'hunter2'"),
+            "sink webhook: secret: secrets are not allowed in this file",
+        ),
+        (build_webhook_toml("secret = hunter2"), "line 6: "),
+        (build_webhook_toml("batch = 'hunter2'"), "batch must be a number from 1 to 1000"),
+        (build_webhook_toml("batch = 0"), "batch must be"),
+        (build_webhook_toml("prefix = 'a'"), "unknown key prefix; valid keys are name, kind, url"),
+        (build_webhook_toml("meters = ['bytes']"), "meters from ingress, egress"),
+        (build_webhook_toml("since = 2026-01"), "line 6: "),
+        (build_webhook_toml("since = '2026-02-30'"), "since must be a date"),
+        (build_webhook_toml("secret_variable = 'A'"), "remove one"),
+        (build_webhook_toml("") + &build_webhook_toml(""), "duplicate sink name webhook"),
+        (build_webhook_toml("").replace("secret_file", "#"), "a secret is required"),
+        (build_webhook_toml("").replace("name = 'webhook'", "name = '../a'"), "sink 1: name must be"),
         (sink_toml("kafka", "", ""), "kind must be webhook, stripe"),
         (sink_toml("lago", "lago.invalid", ""), "url must be a URL"),
         (sink_toml("lago", "http://lago.invalid", ""), "not encrypted"),

@@ -95,7 +95,7 @@ impl SinkFixture {
     }
 
     pub async fn check(&self, stream: &FakeUsageStream) -> Result<String, String> {
-        meridian_sinks::check(&self.config().unwrap(), stream).await.unwrap().remove(0).result
+        meridian_sinks::check_sinks(&self.config().unwrap(), stream).await.unwrap().remove(0).result
     }
 
     /// Returns the status of the first sink.
@@ -113,9 +113,9 @@ impl SinkFixture {
 }
 
 pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let start = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     while !condition() {
-        assert!(start.elapsed() < WAIT_TIMEOUT, "never: {description}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

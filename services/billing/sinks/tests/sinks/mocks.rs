@@ -30,13 +30,13 @@ pub struct MockState {
     /// If set, the next request is processed but its response is lost.
     pub lose_next_response: bool,
     /// Requests that contain this text are rejected.
-    pub rejected_text: Option<&'static str>,
+    pub rejection_trigger_text: Option<&'static str>,
     /// JSON fields that override the defaults of the meter that the mock's list-meters endpoint returns.
     pub meter_settings: Value,
     /// Disables deduplication, like OpenMeter's default configuration.
     pub keeps_duplicates: bool,
     /// The test events sent by `meridian sink check`, in the format of OpenMeter's list-events response.
-    pub check_events: Vec<Value>,
+    pub sink_check_events: Vec<Value>,
 }
 
 pub struct MockService {
@@ -58,11 +58,11 @@ impl MockService {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<MockState>>::default());
         let shared_state = state.clone();
-        let handle = move |uri: Uri, headers: HeaderMap, body: String| {
+        let handle_request = move |uri: Uri, headers: HeaderMap, body: String| {
             let request = MockRequest { path: uri.path().to_owned(), headers, body };
             std::future::ready(shared_state.lock().unwrap().respond(handler, &request))
         };
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handle_request)).into_future());
         Self { address, url: format!("http://{address}"), state }
     }
 
@@ -174,7 +174,7 @@ pub fn handle_webhook(state: &mut MockState, request: &MockRequest) -> MockRespo
         return (401, json!("no signature fits"));
     }
     match request.parse_cloud_events() {
-        Some(_) if state.rejected_text.is_some_and(|text| request.body.contains(text)) => {
+        Some(_) if state.rejection_trigger_text.is_some_and(|text| request.body.contains(text)) => {
             (422, json!("not that one"))
         }
         Some(events) => {
@@ -185,7 +185,7 @@ pub fn handle_webhook(state: &mut MockState, request: &MockRequest) -> MockRespo
     }
 }
 
-pub fn handle_stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
+pub fn handle_stripe_request(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let reject =
         |message: &str| (400, json!({ "error": { "type": "invalid_request_error", "message": message } }));
     if let Some(response) = request.reject_bad_key() {
@@ -231,7 +231,7 @@ pub fn handle_stripe(state: &mut MockState, request: &MockRequest) -> MockRespon
 }
 
 pub fn handle_lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
-    let reject = |details: Value| {
+    let validation_error_response = |details: Value| {
         (422, json!({ "status": 422, "code": "validation_errors", "error_details": details }))
     };
     if let Some(response) = request.reject_bad_key() {
@@ -248,7 +248,7 @@ pub fn handle_lago(state: &mut MockState, request: &MockRequest) -> MockResponse
     let body: Value = serde_json::from_str(&request.body).unwrap();
     let events = body["events"].as_array().unwrap();
     if !(1..=100).contains(&events.len()) {
-        return reject(json!({ "events": ["too_many_events"] }));
+        return validation_error_response(json!({ "events": ["too_many_events"] }));
     }
     for (index, event) in events.iter().enumerate() {
         let has_required_fields = ["transaction_id", "external_subscription_id", "code"]
@@ -257,12 +257,16 @@ pub fn handle_lago(state: &mut MockState, request: &MockRequest) -> MockResponse
         if !has_required_fields
             || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100)
         {
-            return reject(json!({ index.to_string(): { "timestamp": ["invalid_format"] } }));
+            return validation_error_response(
+                json!({ index.to_string(): { "timestamp": ["invalid_format"] } }),
+            );
         }
         // A duplicate makes Lago discard the whole batch.
         if state.accepted_events.contains_key(event["transaction_id"].as_str().unwrap()) {
             state.duplicate_count += 1;
-            return reject(json!({ index.to_string(): { "transaction_id": ["value_already_exist"] } }));
+            return validation_error_response(
+                json!({ index.to_string(): { "transaction_id": ["value_already_exist"] } }),
+            );
         }
     }
     events.iter().for_each(|event| state.accept(&event["transaction_id"], event));
@@ -276,11 +280,11 @@ pub fn handle_openmeter(state: &mut MockState, request: &MockRequest) -> MockRes
             let meter = json!({ "slug": "egress", "eventType": "meridian_egress", "aggregation": "SUM", "valueProperty": "$.value" });
             (200, state.build_meter_list(meter))
         }
-        (None, "/api/v1/events", None) if request.body.is_empty() => (200, json!(state.check_events)),
+        (None, "/api/v1/events", None) if request.body.is_empty() => (200, json!(state.sink_check_events)),
         (None, "/api/v1/events", Some(events)) if events[0]["type"] == "meridian.check" => {
             let stored_event = json!({ "event": events[0] });
-            if state.keeps_duplicates || !state.check_events.contains(&stored_event) {
-                state.check_events.push(stored_event);
+            if state.keeps_duplicates || !state.sink_check_events.contains(&stored_event) {
+                state.sink_check_events.push(stored_event);
             }
             (204, Value::Null)
         }

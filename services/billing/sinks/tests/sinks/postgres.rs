@@ -6,7 +6,7 @@ use meridian_tls::{CertificateAuthority, Validity};
 
 use crate::database::TestDatabase;
 use crate::fixture::{API_KEY, SinkFixture, wait_until};
-use crate::stream::{FakeUsageStream, INJECTION_NAME, LAB_TENANT, SHOP_TENANT, US};
+use crate::stream::{FakeUsageStream, INJECTION_ATTEMPT_NAME, LAB_TENANT, SHOP_TENANT, US};
 
 const TOTALS_QUERY: &str = "SELECT count(*), sum(quantity) FROM (SELECT quantity FROM usage UNION ALL SELECT quantity FROM adjustments) AS a";
 
@@ -40,7 +40,7 @@ async fn stores_each_record_once_despite_crashes_and_restores() {
     assert_eq!(database.query(usage_query).await, expected);
     assert_eq!(database.query("SELECT quantity, reason FROM adjustments").await, "7|late");
     let invoice_totals_query = "SELECT sum(total), sum(amount), min(display_name) FROM invoices JOIN invoice_lines ON invoice = invoices.number";
-    let name = INJECTION_NAME.replace('\0', "\u{fffd}");
+    let name = INJECTION_ATTEMPT_NAME.replace('\0', "\u{fffd}");
     assert_eq!(
         database.query(invoice_totals_query).await,
         format!("12345678901234567890.02|12345678901234567890.02|{name}")
@@ -106,34 +106,38 @@ async fn sslmode_matches_libpq() {
     let Some(database) = TestDatabase::start("sslmode_matches_libpq") else { return };
     let (fixture, stream) = (new_fixture(&database), FakeUsageStream::new());
     let other_authority =
-        CertificateAuthority::new("other.test", Validity::lasting(Duration::from_secs(3600))).unwrap();
+        CertificateAuthority::new("other.test", Validity::from_now_for(Duration::from_secs(3600))).unwrap();
     fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
-    let assert_check = async |host: &str, mode: &str, ca: &str, expected: &str| {
-        let ca = if ca.is_empty() { String::new() } else { format!("tls_ca = '{ca}.crt'") };
-        fixture.write_file("sinks.toml", &sink_config(&database, host, &format!("sslmode = '{mode}'\n{ca}")));
+    let assert_sink_check = async |host: &str, mode: &str, ca_setting: &str, expected: &str| {
+        let ca_setting =
+            if ca_setting.is_empty() { String::new() } else { format!("tls_ca = '{ca_setting}.crt'") };
+        fixture.write_file(
+            "sinks.toml",
+            &sink_config(&database, host, &format!("sslmode = '{mode}'\n{ca_setting}")),
+        );
         let result = fixture.check(&stream).await;
         let should_succeed = expected.ends_with("encrypted");
         let message = format!("{result:?}");
         assert!(
             result.is_ok() == should_succeed && message.contains(expected) && !message.contains(API_KEY),
-            "{host} {mode} {ca}: {message}"
+            "{host} {mode} {ca_setting}: {message}"
         );
     };
     // The server's certificate is not valid for this name.
     let uncertified_host = "localhost";
-    assert_check("127.0.0.1", "verify-full", "ca", ", encrypted").await;
-    assert_check("127.0.0.1", "verify-full", "other", "certificate").await;
-    assert_check(uncertified_host, "verify-full", "ca", "certificate").await;
-    assert_check(uncertified_host, "verify-ca", "ca", ", encrypted").await;
-    assert_check(uncertified_host, "verify-ca", "other", "certificate").await;
-    assert_check(uncertified_host, "require", "", ", encrypted").await;
-    assert_check(uncertified_host, "require", "other", "certificate").await;
-    assert_check(uncertified_host, "prefer", "", ", encrypted").await;
-    assert_check(uncertified_host, "disable", "", "not encrypted").await;
+    assert_sink_check("127.0.0.1", "verify-full", "ca", ", encrypted").await;
+    assert_sink_check("127.0.0.1", "verify-full", "other", "certificate").await;
+    assert_sink_check(uncertified_host, "verify-full", "ca", "certificate").await;
+    assert_sink_check(uncertified_host, "verify-ca", "ca", ", encrypted").await;
+    assert_sink_check(uncertified_host, "verify-ca", "other", "certificate").await;
+    assert_sink_check(uncertified_host, "require", "", ", encrypted").await;
+    assert_sink_check(uncertified_host, "require", "other", "certificate").await;
+    assert_sink_check(uncertified_host, "prefer", "", ", encrypted").await;
+    assert_sink_check(uncertified_host, "disable", "", "not encrypted").await;
     database.kill_server();
     database.start_server(false);
-    assert_check(uncertified_host, "prefer", "", "not encrypted").await;
-    assert_check(uncertified_host, "require", "", "does not support TLS").await;
+    assert_sink_check(uncertified_host, "prefer", "", "not encrypted").await;
+    assert_sink_check(uncertified_host, "require", "", "does not support TLS").await;
     fixture.write_file("key", &format!("{API_KEY}_old"));
-    assert_check(uncertified_host, "disable", "", "password authentication failed").await;
+    assert_sink_check(uncertified_host, "disable", "", "password authentication failed").await;
 }

@@ -14,7 +14,7 @@ async fn start_services() -> [(&'static str, MockService, &'static str, (&'stati
     [
         (
             "stripe",
-            MockService::start(mocks::handle_stripe).await,
+            MockService::start(mocks::handle_stripe_request).await,
             STRIPE_VALUE_POINTER,
             ("payload[stripe_customer_id]", "cus_a&b=c d"),
         ),
@@ -87,7 +87,7 @@ async fn check_detects_wrong_key_and_missing_meters() {
 
 #[tokio::test]
 async fn usage_waits_for_customer_label() {
-    let stripe = MockService::start(mocks::handle_stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe_request).await;
     let (fixture, stream) = (
         SinkFixture::new(&sink_toml("stripe", &stripe.url, "customer_label = 'payer'")),
         FakeUsageStream::new().with_sample_records(),
@@ -109,7 +109,7 @@ async fn usage_waits_for_customer_label() {
 
 #[tokio::test]
 async fn stripe_sink_splits_large_values_and_sets_aside_old_usage() {
-    let stripe = MockService::start(mocks::handle_stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe_request).await;
     let (fixture, stream) =
         (SinkFixture::new(&sink_toml("stripe", &stripe.url, "")), FakeUsageStream::started_days_ago(40));
     stream.add_window(US, 0, &[(SHOP_TENANT, 5)]);
@@ -137,11 +137,13 @@ async fn lago_receives_rest_of_partly_duplicate_batch() {
         SinkFixture::new(&sink_toml("lago", &lago.url, "prefix = 'bus_'")),
         FakeUsageStream::new().with_sample_records(),
     );
-    let record_id = |tenant| format!("5f0c1d2e-window-1-{}-{tenant}-egress", stream.start_ms);
-    lago.state().accepted_events.insert(record_id(LAB_TENANT), json!({ "properties": { "value": "20" } }));
+    let egress_record_id = |tenant| format!("5f0c1d2e-window-1-{}-{tenant}-egress", stream.start_ms);
+    lago.state()
+        .accepted_events
+        .insert(egress_record_id(LAB_TENANT), json!({ "properties": { "value": "20" } }));
     fixture.run_once(&stream).await;
     assert_eq!((lago.sum_field("/properties/value"), fixture.status().set_aside), (1527, 0));
-    let shop_event = lago.state().accepted_events[&record_id(SHOP_TENANT)].clone();
+    let shop_event = lago.state().accepted_events[&egress_record_id(SHOP_TENANT)].clone();
     assert_eq!(
         [&shop_event["code"], &shop_event["properties"]["region"], &shop_event["properties"]["label_team"]],
         ["bus_egress", "us", "web"]
@@ -209,7 +211,7 @@ async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
 
 #[tokio::test]
 async fn old_usage_without_an_organisation_is_not_kept() {
-    let stripe = MockService::start(mocks::handle_stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe_request).await;
     let (fixture, stream) =
         (SinkFixture::new(&sink_toml("stripe", &stripe.url, "")), FakeUsageStream::started_days_ago(9));
     stream.add_window(US, 0, &[(UNASSIGNED_TENANT, 40)]);
@@ -219,7 +221,7 @@ async fn old_usage_without_an_organisation_is_not_kept() {
 
 #[tokio::test]
 async fn stripe_gets_values_in_the_configured_unit() {
-    let stripe = MockService::start(mocks::handle_stripe).await;
+    let stripe = MockService::start(mocks::handle_stripe_request).await;
     let (fixture, stream) = (
         SinkFixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")),
         FakeUsageStream::new(),

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_sinks::{SinkError, StreamExtent, UsageSource};
+use meridian_sinks::{SinkError, UsageSource, UsageStreamExtent};
 use meridian_types::{Clock as _, Incarnation, Offset, Origin, RegionId, StreamId, SystemClock};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
@@ -13,7 +13,7 @@ use meridian_wire::{Message as _, v1};
 
 pub const US: Origin = Origin::first(RegionId(1));
 pub const EU: Origin = Origin::first(RegionId(2));
-pub const US_RESTORED: Origin = Origin { incarnation: Incarnation(2), ..US };
+pub const RESTORED_US_ORIGIN: Origin = Origin { incarnation: Incarnation(2), ..US };
 pub const SHOP_TENANT: u32 = 11;
 pub const LAB_TENANT: u32 = 12;
 pub const UNASSIGNED_TENANT: u32 = 13;
@@ -21,7 +21,7 @@ pub const CLUSTER_UUID: &str = "5f0c1d2e-0000-4000-8000-000000000001";
 pub const DAY_MS: u64 = 86_400_000;
 pub const USAGE_WINDOW_MS: u64 = 60_000;
 /// A name that would inject SQL or markup, or end a C string, if it were not escaped.
-pub const INJECTION_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
+pub const INJECTION_ATTEMPT_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
 
 pub struct FakeUsageStream {
     pub cluster: String,
@@ -133,14 +133,14 @@ impl FakeUsageStream {
             .or_insert(1);
         let to_counted_row =
             |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
-        let window_ms = self.start_ms + window_index * USAGE_WINDOW_MS;
+        let window_start_ms = self.start_ms + window_index * USAGE_WINDOW_MS;
         let counts = v1::NodeCounts {
             node: origin.region.0.into(),
             boot: origin.incarnation.0.into(),
             number: report_number,
-            window_ms,
-            at_ms: window_ms + USAGE_WINDOW_MS,
-            through_ms: window_ms + USAGE_WINDOW_MS,
+            window_ms: window_start_ms,
+            at_ms: window_start_ms + USAGE_WINDOW_MS,
+            through_ms: window_start_ms + USAGE_WINDOW_MS,
             rows: egress_by_tenant.iter().map(to_counted_row).collect(),
             ..Default::default()
         };
@@ -149,10 +149,10 @@ impl FakeUsageStream {
 
     /// Seals (finalises) all usage windows before `window_index`.
     pub fn seal_windows_before(&self, origin: Origin, window_index: u64) {
-        let through_ms = self.start_ms + window_index * USAGE_WINDOW_MS;
+        let sealed_through_ms = self.start_ms + window_index * USAGE_WINDOW_MS;
         let seal = v1::WindowSeal {
-            through_ms,
-            present_ms: through_ms,
+            through_ms: sealed_through_ms,
+            present_ms: sealed_through_ms,
             window_length_ms: USAGE_WINDOW_MS,
             ..Default::default()
         };
@@ -168,7 +168,7 @@ impl FakeUsageStream {
         let line = v1::InvoiceLine {
             number: 1,
             kind: v1::invoice_line::Kind::Usage.into(),
-            description: INJECTION_NAME.into(),
+            description: INJECTION_ATTEMPT_NAME.into(),
             first_day: "2026-01-01".into(),
             amount: total.into(),
             ..Default::default()
@@ -178,7 +178,7 @@ impl FakeUsageStream {
             kind: kind.into(),
             organisation: "acme".into(),
             organisation_id: 1,
-            display_name: INJECTION_NAME.into(),
+            display_name: INJECTION_ATTEMPT_NAME.into(),
             month: "2026-01".into(),
             currency: "EUR".into(),
             total: total.into(),
@@ -201,18 +201,18 @@ impl FakeUsageStream {
 }
 
 impl UsageSource for FakeUsageStream {
-    async fn extent(&self) -> Result<StreamExtent, SinkError> {
+    async fn extent(&self) -> Result<UsageStreamExtent, SinkError> {
         if self.is_unreachable.get() {
             return Err(SinkError::MissingFrames("no node answers".into()));
         }
         let lane_ends =
             self.lanes.borrow().iter().map(|(origin, lane)| (*origin, Offset(lane.len() as u64))).collect();
-        Ok(StreamExtent { cluster: self.cluster.clone(), stream: StreamId(1), lane_ends })
+        Ok(UsageStreamExtent { cluster: self.cluster.clone(), stream: StreamId(1), lane_ends })
     }
 
     async fn read(
         &self,
-        _: &StreamExtent,
+        _: &UsageStreamExtent,
         origin: Origin,
         from: Offset,
         until: Offset,

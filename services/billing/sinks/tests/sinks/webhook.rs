@@ -10,11 +10,11 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::fixture::{SIGNING_KEY, SinkFixture, encode_webhook_secret, sink_toml, wait_until};
 use crate::mocks::{self, MockService};
 use crate::stream::{
-    CLUSTER_UUID, EU, FakeUsageStream, INJECTION_NAME, LAB_TENANT, SHOP_TENANT, UNASSIGNED_TENANT, US,
-    USAGE_WINDOW_MS,
+    CLUSTER_UUID, EU, FakeUsageStream, INJECTION_ATTEMPT_NAME, LAB_TENANT, SHOP_TENANT, UNASSIGNED_TENANT,
+    US, USAGE_WINDOW_MS,
 };
 
-pub const QUANTITY_POINTER: &str = "/data/quantity";
+pub const QUANTITY_JSON_POINTER: &str = "/data/quantity";
 
 pub async fn start_webhook(extra_toml: &str) -> (MockService, SinkFixture) {
     let webhook = MockService::start(mocks::handle_webhook).await;
@@ -43,17 +43,18 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
         },
     });
     assert_eq!(accepted_events[&id], expected);
-    let data_of = |kind: &str| &accepted_events.values().find(|event| event["type"] == kind).unwrap()["data"];
-    let adjustment = data_of("meridian.usage.adjusted");
+    let find_event_data =
+        |kind: &str| &accepted_events.values().find(|event| event["type"] == kind).unwrap()["data"];
+    let adjustment = find_event_data("meridian.usage.adjusted");
     assert_eq!([&adjustment["quantity"], &adjustment["reason"]], ["7", "late"]);
-    let invoice = data_of("meridian.invoice.sealed");
+    let invoice = find_event_data("meridian.invoice.sealed");
     assert_eq!(
         [&invoice["display_name"], &invoice["lines"][0]["amount"]],
-        [INJECTION_NAME, "12345678901234567890.12"]
+        [INJECTION_ATTEMPT_NAME, "12345678901234567890.12"]
     );
-    assert_eq!(data_of("meridian.credit_note.sealed")["total"], "-0.10");
+    assert_eq!(find_event_data("meridian.credit_note.sealed")["total"], "-0.10");
     assert_eq!(
-        (accepted_events.len(), webhook.sum_field(QUANTITY_POINTER)),
+        (accepted_events.len(), webhook.sum_field(QUANTITY_JSON_POINTER)),
         (7, 1528),
         "nothing of the open window"
     );
@@ -99,7 +100,7 @@ async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
     assert!(fixture.status().trouble.unwrap().why.contains("503"));
     webhook.state().outage_after_events = None;
     fixture.run_once(&stream).await;
-    assert_eq!((webhook.accepted_count(), webhook.sum_field(QUANTITY_POINTER)), (48, 2424));
+    assert_eq!((webhook.accepted_count(), webhook.sum_field(QUANTITY_JSON_POINTER)), (48, 2424));
     assert_eq!((webhook.state().duplicate_count, fixture.status().trouble), (0, None));
 }
 
@@ -147,14 +148,14 @@ async fn backoff_grows_and_honours_retry_after() {
         webhook.state().scripted_responses =
             responses.map(|(status, after)| (status, after.to_owned())).into();
         fixture.run_during(&stream, wait_until("six failures", || fixture.failure_count() == 6)).await;
-        let delay = |event: &SinkEvent| {
+        let delay_of = |event: &SinkEvent| {
             if let SinkEvent::Failed { retry_in, .. } = event { *retry_in } else { panic!("{event:?}") }
         };
-        let delays: Vec<Duration> = fixture.sink_events.borrow().iter().map(delay).collect();
-        for (delay, max_delay) in delays.iter().zip([2, 4, 8, 16, 20].map(Duration::from_millis)) {
-            assert!((max_delay / 2..=max_delay).contains(delay), "{delays:?}");
+        let retry_delays: Vec<Duration> = fixture.sink_events.borrow().iter().map(delay_of).collect();
+        for (delay, max_delay) in retry_delays.iter().zip([2, 4, 8, 16, 20].map(Duration::from_millis)) {
+            assert!((max_delay / 2..=max_delay).contains(delay), "{retry_delays:?}");
         }
-        assert!(expected_secs.contains(&delays[5].as_secs()), "{retry_after}: {delays:?}");
+        assert!(expected_secs.contains(&retry_delays[5].as_secs()), "{retry_after}: {retry_delays:?}");
         assert!(
             !fixture.event_log().contains("of-the-url") && fixture.status().set_aside == 0,
             "{}",
@@ -169,10 +170,10 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
         let ((webhook, fixture), stream) = (start_webhook(batch).await, FakeUsageStream::new());
         stream.add_window(US, 0, &[(SHOP_TENANT, 100), (LAB_TENANT, 10), (UNASSIGNED_TENANT, 1)]);
         stream.add_window(EU, 0, &[(SHOP_TENANT, 100), (LAB_TENANT, 10)]);
-        webhook.state().rejected_text = Some("\"lab\"");
+        webhook.state().rejection_trigger_text = Some("\"lab\"");
         for _ in 0..2 {
             fixture.run_once(&stream).await;
-            assert_eq!((webhook.sum_field(QUANTITY_POINTER), fixture.status().set_aside), (201, 2));
+            assert_eq!((webhook.sum_field(QUANTITY_JSON_POINTER), fixture.status().set_aside), (201, 2));
         }
         assert!(
             fixture.event_log().contains("SetAside") && fixture.event_log().contains("not that one"),
@@ -183,10 +184,10 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
         let rejected_file = fixture.status().refused_file;
         std::fs::write(&rejected_file, std::fs::read_to_string(&rejected_file).unwrap() + "{\"id\":\"5f")
             .unwrap();
-        webhook.state().rejected_text = None;
+        webhook.state().rejection_trigger_text = None;
         fixture.run_once(&stream).await;
         assert_eq!(
-            (webhook.sum_field(QUANTITY_POINTER), fixture.status().set_aside, rejected_file.exists()),
+            (webhook.sum_field(QUANTITY_JSON_POINTER), fixture.status().set_aside, rejected_file.exists()),
             (221, 0, false)
         );
         assert_eq!(webhook.state().duplicate_count, 0);
@@ -213,7 +214,7 @@ async fn rotates_signing_key_during_run() {
 async fn https_needs_a_certificate_that_is_trusted() {
     let ((webhook, fixture), stream) =
         (start_webhook("").await, FakeUsageStream::new().with_sample_records());
-    let validity = Validity::lasting(Duration::from_secs(3600));
+    let validity = Validity::from_now_for(Duration::from_secs(3600));
     let [authority, other_authority] =
         ["a.test", "b.test"].map(|domain| CertificateAuthority::new(domain, validity).unwrap());
     fixture.write_file("ca.crt", &authority.certificate_and_key().certificate);

@@ -33,15 +33,16 @@ fn skips_prompt_without_terminal_but_honours_piped_no() {
     assert_eq!(run_delete(Some("n\n"), &["--yes"]), (0, false));
     assert_eq!(run_delete(Some("y\n"), &[]), (0, false));
     assert_eq!(run_delete(None, &[]), (0, false));
-    // The command must not consume input that is meant for a shell loop.
+    // Inside a `while read` shell loop, the command must not consume the loop's standard input as an answer to its
+    // confirmation prompt.
     for stream in ["one", "two"] {
         assert_eq!(exit_code(&run_against(&server, &["stream", "create", stream])), 0);
     }
     let script =
         r#"printf 'one\ntwo\n' | while read -r name; do "$0" stream delete "$name" --endpoint "$1"; done"#;
-    let loop_output =
+    let shell_loop_output =
         Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
-    assert!(loop_output.unwrap().status.success());
+    assert!(shell_loop_output.unwrap().status.success());
     let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
     let remaining_streams: Vec<&str> =
         streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();

@@ -40,8 +40,8 @@ fn member_resumes_after_last_printed_event() {
     // Simulate a previous member that disappeared without leaving the group.
     server.bus.reassign(|assignment| assignment[0].repeated_before_hlc = u64::MAX);
     let output = run_against(&server, &["consume", "s", "--group", "g", "--limit", "1", "--with-metadata"]);
-    let row = stdout_json(&output);
-    assert_eq!((&row["value"], &row["may_be_repeated"]), (&"3".into(), &true.into()));
+    let event_json = stdout_json(&output);
+    assert_eq!((&event_json["value"], &event_json["may_be_repeated"]), (&"3".into(), &true.into()));
 }
 
 #[test]

@@ -11,15 +11,15 @@ use super::{exit_code, run_against, stderr, stdout, stdout_json};
 #[test]
 fn lag_output_is_same_with_older_nodes() {
     let server = FakeServer::start(60, 1);
-    let lag_json = || {
+    let run_lag_json = || {
         let output = run_against(&server, &["lag", "--json"]);
         assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
         stdout_json(&output)
     };
-    let current_node_json = lag_json();
+    let current_node_json = run_lag_json();
     assert_eq!(current_node_json["at_risk"][0]["events"], 7);
     server.control.lock().placement.is_old_version = true;
-    assert_eq!(lag_json(), current_node_json);
+    assert_eq!(run_lag_json(), current_node_json);
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn node_show_prints_status_config_and_metrics() {
     let report = stdout_json(&run_against(&server, &["node", "show", "1", "--json"]));
     assert_eq!((&report["version"], &report["full_in_seconds"]), (&"9.9.9".into(), &Value::from(259_200.0)));
     assert_eq!(stdout(&run_against(&server, &["node", "show", "--metrics"])), "# EOF\n");
-    let unknown_node = run_against(&server, &["node", "show", "nobody"]);
-    assert_eq!(exit_code(&unknown_node), 2, "{}", stderr(&unknown_node));
+    let unknown_node_output = run_against(&server, &["node", "show", "nobody"]);
+    assert_eq!(exit_code(&unknown_node_output), 2, "{}", stderr(&unknown_node_output));
     server.control.lock().placement.is_old_version = true;
     let old_node_output = run_against(&server, &["node", "show"]);
     assert_eq!(exit_code(&old_node_output), 3);
@@ -57,19 +57,20 @@ fn top_prints_a_single_page_for_pipes() {
 /// whether the terminal settings were restored. `None` if `script` is not installed.
 fn run_top_in_terminal(key_press: u8, env_assignments: &str) -> Option<(String, String, bool)> {
     let server = FakeServer::start(63, 1);
-    let meridian = env!("CARGO_BIN_EXE_meridian");
+    let meridian_binary = env!("CARGO_BIN_EXE_meridian");
     // Trap INT, because Ctrl-C reaches the shell too.
     let shell_command = format!(
-        "trap : INT; stty cols 80 rows 24; before=$(stty -g); {env_assignments} {meridian} top --endpoint {}; code=$?; \
+        "trap : INT; stty cols 80 rows 24; before=$(stty -g); {env_assignments} {meridian_binary} top --endpoint {}; code=$?; \
          [ \"$before\" = \"$(stty -g)\" ] && echo as-before; echo exit-$code",
         server.endpoint()
     );
-    let mut script = Command::new("script");
-    script.args(["-qfec", &shell_command, "/dev/null"]).env("SHELL", "/bin/sh").env("TERM", "xterm");
-    script.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR")).env_remove("NO_COLOR");
-    let mut terminal =
-        script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
-    let (mut keys, mut screen) = (terminal.stdin.take().unwrap(), terminal.stdout.take().unwrap());
+    let mut script_command = Command::new("script");
+    script_command.args(["-qfec", &shell_command, "/dev/null"]).env("SHELL", "/bin/sh").env("TERM", "xterm");
+    script_command.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR")).env_remove("NO_COLOR");
+    let mut terminal_process =
+        script_command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+    let (mut keys, mut screen) =
+        (terminal_process.stdin.take().unwrap(), terminal_process.stdout.take().unwrap());
     let (mut output, mut chunk, mut is_pressed) = (Vec::new(), [0; 4096], false);
     loop {
         let bytes_read = screen.read(&mut chunk).unwrap();
@@ -82,7 +83,7 @@ fn run_top_in_terminal(key_press: u8, env_assignments: &str) -> Option<(String, 
             is_pressed = true;
         }
     }
-    assert!(terminal.wait().unwrap().success());
+    assert!(terminal_process.wait().unwrap().success());
     let output = String::from_utf8(output).unwrap();
     let (page, text_after_exit) = output.rsplit_once("\x1b[?1049l").unwrap_or_else(|| panic!("{output}"));
     let exit_code_text =

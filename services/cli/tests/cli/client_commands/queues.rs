@@ -62,7 +62,7 @@ fn reports_command_outcomes_even_after_ctrl_c() {
 }
 
 #[test]
-fn worker_stops_at_limit() {
+fn worker_stops_at_event_limit() {
     let server = FakeServer::start(27, 1);
     server.fill_queue("q", LEASE_DURATION, 0..9);
     let endpoint = server.endpoint();

@@ -12,35 +12,35 @@ fn completes_matching_names() {
     let server = FakeServer::start(19, 1);
     let endpoint = server.endpoint();
     let complete_line = |line: &[&str]| {
-        let mut shell = meridian_command(&[&["--", "meridian"][..], line].concat());
-        stdout(&shell.env("MERIDIAN_COMPLETE", "fish").output().unwrap())
+        let mut completion_command = meridian_command(&[&["--", "meridian"][..], line].concat());
+        stdout(&completion_command.env("MERIDIAN_COMPLETE", "fish").output().unwrap())
     };
     assert_eq!(complete_line(&["consume", "--endpoint", &endpoint, "s"]), "s\n");
     assert_eq!(complete_line(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
     assert!(complete_line(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
     assert!(complete_line(&["str"]).starts_with("stream\t"));
-    for shell in ["bash", "zsh", "fish"] {
-        let script = run(&["completions", shell]);
-        assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{shell}: {}", stderr(&script));
+    for completion_command in ["bash", "zsh", "fish"] {
+        let script = run(&["completions", completion_command]);
+        assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{completion_command}: {}", stderr(&script));
     }
 }
 
 /// Returns bash's completions at the end of `line`, splitting it into words as bash does.
 fn bash_completions(line: &str) -> Option<String> {
-    let mut pieces: Vec<String> = vec![String::new()];
+    let mut shell_words: Vec<String> = vec![String::new()];
     for character in line.chars() {
         match character {
-            ' ' => pieces.push(String::new()),
-            ':' | '=' => pieces.extend([character.to_string(), String::new()]),
-            _ => pieces.last_mut().unwrap().push(character),
+            ' ' => shell_words.push(String::new()),
+            ':' | '=' => shell_words.extend([character.to_string(), String::new()]),
+            _ => shell_words.last_mut().unwrap().push(character),
         }
     }
     // Mimic bash: directly after `:` or `=`, that separator is the last word and the word being completed is empty.
-    let current_word = pieces.last().unwrap().clone();
+    let current_word = shell_words.last().unwrap().clone();
     let is_new_word = line.ends_with(' ');
-    let last_piece = pieces.pop().unwrap();
-    pieces.retain(|piece| !piece.is_empty());
-    pieces.extend((is_new_word || !last_piece.is_empty()).then_some(last_piece));
+    let last_word_fragment = shell_words.pop().unwrap();
+    shell_words.retain(|piece| !piece.is_empty());
+    shell_words.extend((is_new_word || !last_word_fragment.is_empty()).then_some(last_word_fragment));
     let script = r#"
         source <(meridian completions bash)
         COMP_LINE=$1 COMP_POINT=${#1} begun=$2
@@ -48,14 +48,15 @@ fn bash_completions(line: &str) -> Option<String> {
         COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))
         _meridian meridian "$begun"
         echo "${COMPREPLY[*]}""#;
-    let program = Path::new(env!("CARGO_BIN_EXE_meridian"));
-    let path = format!("{}:{}", path_str(program.parent().unwrap()), std::env::var("PATH").unwrap());
-    let mut bash = Command::new("bash");
-    bash.args(["-c", script, "bash", line, &current_word])
-        .args(pieces)
+    let meridian_binary = Path::new(env!("CARGO_BIN_EXE_meridian"));
+    let path = format!("{}:{}", path_str(meridian_binary.parent().unwrap()), std::env::var("PATH").unwrap());
+    let mut bash_command = Command::new("bash");
+    bash_command
+        .args(["-c", script, "bash", line, &current_word])
+        .args(shell_words)
         .env("PATH", path)
         .stdin(Stdio::null());
-    Some(stdout(&bash.output().ok()?).trim_end().to_owned())
+    Some(stdout(&bash_command.output().ok()?).trim_end().to_owned())
 }
 
 #[test]

@@ -10,7 +10,7 @@ use meridian_types::TenantName;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{DevCluster, TestUser, endpoint};
+use super::{DevCluster, TestUser, first_node_endpoint};
 
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type EventsByLane = BTreeMap<(u64, String), Vec<Value>>;
@@ -35,11 +35,12 @@ pub(super) fn assert_restored(original_events: &EventsByLane, restored_events: &
     assert!(count_events(original_events) > 0);
     assert_eq!(count_events(original_events), count_events(restored_events));
     for ((partition, _), events) in original_events {
-        let restored = restored_events
+        let restored_partition_events = restored_events
             .iter()
             .filter(|((other_partition, _), _)| other_partition == partition)
             .flat_map(|(_, events)| events);
-        let matching_events: Vec<&Value> = restored.filter(|event| events.contains(event)).collect();
+        let matching_events: Vec<&Value> =
+            restored_partition_events.filter(|event| events.contains(event)).collect();
         assert_eq!(matching_events, events.iter().collect::<Vec<_>>(), "partition {partition}");
     }
 }
@@ -78,7 +79,7 @@ fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
 fn incremental_backup_verifies_and_restores() {
     let user = TestUser(TempDir::new().unwrap());
     let (dir, backups) = (user.0.path().join("data"), user.0.path().join("backups"));
-    let dev = DevCluster::start(&user, &dir, " --secure");
+    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
     let cluster = format!("--cluster {}", dir.join("cluster.json").display());
     let (us_target_args, eu) = (format!("{cluster} --region us"), format!("{cluster} --region eu"));
     user.run_ok(&format!("tenant create shop {cluster}"));
@@ -102,16 +103,17 @@ fn incremental_backup_verifies_and_restores() {
     let verify_report = parse_json(&user.run_ok(&verify_command));
     assert_eq!((&verify_report["whole"], &verify_report["same_in_cluster"]), (&true.into(), &520.into()));
 
-    // A principal that can only consume backs up the events, and the output lists what is missing.
+    // A principal with only the consumer role can back up the events. The command's output lists what the principal
+    // could not back up.
     user.run_ok(&format!("grant create service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("api-key create service:billing --file billing.key {cluster}"));
-    let limited_backup = parse_json(
+    let non_owner_backup = parse_json(
         &user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us_target_args}")),
     );
-    assert_eq!(limited_backup["events"], 520);
+    assert_eq!(non_owner_backup["events"], 520);
     assert!(
-        limited_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"),
-        "{limited_backup}"
+        non_owner_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"),
+        "{non_owner_backup}"
     );
 
     // Once the API key loses access to a stream, the new backup is reported as incomplete, and pruning keeps that
@@ -124,9 +126,9 @@ fn incremental_backup_verifies_and_restores() {
         "{error}"
     );
     user.run_ok("backup prune theirs --keep-last 1 --yes");
-    let after_prune = parse_json(&user.run_ok("backup verify theirs --json"));
+    let report_after_prune = parse_json(&user.run_ok("backup verify theirs --json"));
     assert_eq!(
-        (&after_prune["backup"], &after_prune["streams"], &after_prune["events"]),
+        (&report_after_prune["backup"], &report_after_prune["streams"], &report_after_prune["events"]),
         (&2.into(), &2.into(), &520.into())
     );
 
@@ -156,8 +158,8 @@ fn incremental_backup_verifies_and_restores() {
     let all_events = read_events(&user, "orders", &us_target_args);
     let restore_command =
         format!("backup restore backups --stream orders --as again --json {us_target_args}");
-    let restored = parse_json(&user.run_ok(&format!("{restore_command} --backup 1")));
-    assert_eq!(restored["published"], 500);
+    let restore_summary = parse_json(&user.run_ok(&format!("{restore_command} --backup 1")));
+    assert_eq!(restore_summary["published"], 500);
     assert_restored(&orders, &read_events(&user, "again", &us_target_args));
     let restore_plan = parse_json(&user.run_ok(&format!("{restore_command} --dry-run")));
     assert_eq!(restore_plan["streams"][0]["what"], "goes on after 500 events");
@@ -188,7 +190,7 @@ fn incremental_backup_verifies_and_restores() {
     );
     assert_eq!(missing_only_summary["passed_by"][0]["stream"], "default/orders");
 
-    // A stream that was emptied by mistake is filled again.
+    // Empty the stream as if by mistake, so that a restore can refill it.
     user.run_ok(&format!("stream trim again --before now --yes {us_target_args}"));
     let deadline = Instant::now() + Duration::from_secs(60);
     while [&us_target_args, &eu]
@@ -222,7 +224,8 @@ fn incremental_backup_verifies_and_restores() {
     assert!(message.contains("it already contains other files, such as"), "{message}");
     assert!(user.run_err("backup verify data").contains("contains no backups"));
 
-    // Pruning deletes old backups and, after a full backup, their data too.
+    // Pruning deletes old backups. Their packs are deleted only after a new full backup, because incremental backups
+    // still need them.
     user.run_ok(&format!("stream delete again --yes {us_target_args}"));
     let run_prune = |options: &str| {
         parse_json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")))
@@ -243,50 +246,57 @@ fn incremental_backup_verifies_and_restores() {
         user.run_err("backup verify backups --backup 1").contains("has no backup 1; available backups: 3")
     );
     assert!(user.run_err("backup prune backups").contains("--keep-last"));
-    dev.stop();
+    dev_cluster.stop();
 
     let other_cluster_dir = user.0.path().join("other");
-    let dev = DevCluster::start(&user, &other_cluster_dir, " --secure");
+    let dev_cluster = DevCluster::start(&user, &other_cluster_dir, " --secure");
     let cluster = format!("--cluster {}", other_cluster_dir.join("cluster.json").display());
-    let other_eu = format!("{cluster} --region eu");
-    assert!(user.run_err(&format!("backup create backups {other_eu}")).contains("another cluster"));
-    let message = user.run_err(&format!("backup verify backups --against-cluster {other_eu}"));
+    let other_cluster_eu_args = format!("{cluster} --region eu");
+    assert!(
+        user.run_err(&format!("backup create backups {other_cluster_eu_args}")).contains("another cluster")
+    );
+    let message = user.run_err(&format!("backup verify backups --against-cluster {other_cluster_eu_args}"));
     assert!(message.contains("cannot compare"), "{message}");
-    let restored = parse_json(&user.run_ok(&format!("backup restore backups --json {other_eu}")));
-    assert_eq!((&restored["streams"], &restored["published"]), (&2.into(), &620.into()));
-    assert_restored(&all_events, &read_events(&user, "orders", &other_eu));
-    let stream = parse_json(&user.run_ok(&format!("stream get orders --json {other_eu}")));
+    let restore_summary =
+        parse_json(&user.run_ok(&format!("backup restore backups --json {other_cluster_eu_args}")));
+    assert_eq!((&restore_summary["streams"], &restore_summary["published"]), (&2.into(), &620.into()));
+    assert_restored(&all_events, &read_events(&user, "orders", &other_cluster_eu_args));
+    let stream = parse_json(&user.run_ok(&format!("stream get orders --json {other_cluster_eu_args}")));
     assert!(stream.to_string().contains("team"), "{stream}");
     assert!(user.run_ok(&format!("grant list {cluster}")).contains("service:billing"));
-    dev.stop();
+    dev_cluster.stop();
 
-    // Reject a newer backup format, whatever it contains.
+    // A backup with a newer format version is rejected, regardless of its other contents.
     std::fs::write(backups.join("meridian-backup.json"), r#"{"format":9,"cluster":"x"}"#).unwrap();
     assert!(user.run_err("backup verify backups").contains("format 9"));
 }
 
 #[test]
 fn restores_large_event_after_size_limit_is_lowered() {
-    const LABEL: &str = "kafka.max.message.bytes";
+    const SIZE_LIMIT_LABEL: &str = "kafka.max.message.bytes";
     let user = TestUser(TempDir::new().unwrap());
     let dir = user.0.path().join("data");
-    let dev = DevCluster::start(&user, &dir, " --secure");
+    let dev_cluster = DevCluster::start(&user, &dir, " --secure");
     let us_target_args = format!("--cluster {} --region us", dir.join("cluster.json").display());
-    user.run_ok(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us_target_args}"));
+    user.run_ok(&format!(
+        "stream create big --partitions 1 --label {SIZE_LIMIT_LABEL}=5242880 {us_target_args}"
+    ));
     let large_value = "x".repeat(3_000_000);
     std::fs::write(user.0.path().join("big.txt"), format!("a\n{large_value}\nb\n{large_value}\nc\n"))
         .unwrap();
     user.run_ok(&format!("publish big --text --file big.txt {us_target_args}"));
     let original_events = read_events(&user, "big", &us_target_args);
 
-    let lower_limit_option = format!("--label {LABEL}=2000000");
-    for (name, change) in [("lowered", lower_limit_option), ("removed", format!("--remove-label {LABEL}"))] {
+    let lower_limit_option = format!("--label {SIZE_LIMIT_LABEL}=2000000");
+    for (name, change) in
+        [("lowered", lower_limit_option), ("removed", format!("--remove-label {SIZE_LIMIT_LABEL}"))]
+    {
         user.run_ok(&format!("stream update big {change} {us_target_args}"));
         user.run_ok(&format!("backup create backups {us_target_args}"));
-        let restored = parse_json(
+        let restore_summary = parse_json(
             &user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us_target_args}")),
         );
-        assert_eq!(restored["published"], 5, "{restored}");
+        assert_eq!(restore_summary["published"], 5, "{restore_summary}");
         assert!(
             read_events(&user, name, &us_target_args).values().eq(original_events.values()),
             "{name} has other events"
@@ -297,48 +307,51 @@ fn restores_large_event_after_size_limit_is_lowered() {
         };
         assert_eq!(labels_of(name), labels_of("big"));
     }
-    dev.stop();
+    dev_cluster.stop();
 }
 
 #[test]
 fn restores_share_group_settings_of_each_tenant() {
     let user = TestUser(TempDir::new().unwrap());
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let start = |name: &str| {
+    let start_cluster = |name: &str| {
         let dir = user.0.path().join(name);
-        (DevCluster::start(&user, &dir, ""), endpoint(&dir.join("cluster.json")))
+        (DevCluster::start(&user, &dir, ""), first_node_endpoint(&dir.join("cluster.json")))
     };
     let admin = |node: &str, tenant: &str| {
         let options = ClientOptions { tenant: TenantName::new(tenant).unwrap(), ..ClientOptions::default() };
         Client::connect(vec![node.to_owned()], options).unwrap().admin()
     };
-    let put = |node: &str, tenant: &str, settings: ShareGroupSettings| {
+    let put_settings = |node: &str, tenant: &str, settings: ShareGroupSettings| {
         runtime.block_on(async { admin(node, tenant).put_share_group_settings(settings).await }).unwrap();
     };
-    let list = |node: &str, tenant: &str| {
+    let list_settings = |node: &str, tenant: &str| {
         runtime.block_on(async { admin(node, tenant).list_share_group_settings().await }).unwrap()
     };
-    let settings = |group: &str, lease_ms: u64, max_tries: u32| ShareGroupSettings {
+    let new_settings = |group: &str, lease_ms: u64, max_tries: u32| ShareGroupSettings {
         group: group.to_owned(),
         lease_ms,
         max_tries,
     };
 
-    let (dev, node) = start("original");
+    let (dev, node) = start_cluster("original");
     user.run_ok(&format!("stream create orders --partitions 1 --endpoint {node}"));
     user.run_ok(&format!("tenant create shop --endpoint {node}"));
-    put(&node, "default", settings("bills", 2000, 0));
-    put(&node, "default", settings("mails", 3000, 4));
+    put_settings(&node, "default", new_settings("bills", 2000, 0));
+    put_settings(&node, "default", new_settings("mails", 3000, 4));
     // This tenant has no streams.
-    put(&node, "shop", settings("mails", 0, 7));
+    put_settings(&node, "shop", new_settings("mails", 0, 7));
     user.run_ok(&format!("backup create backups --endpoint {node}"));
     dev.stop();
 
     // A restore keeps the settings that a group already has.
-    let (dev, node) = start("replacement");
-    put(&node, "default", settings("bills", 9000, 0));
+    let (dev, node) = start_cluster("replacement");
+    put_settings(&node, "default", new_settings("bills", 9000, 0));
     user.run_ok(&format!("backup restore backups --endpoint {node}"));
-    assert_eq!(list(&node, "default"), [settings("bills", 9000, 0), settings("mails", 3000, 4)]);
-    assert_eq!(list(&node, "shop"), [settings("mails", 0, 7)]);
+    assert_eq!(
+        list_settings(&node, "default"),
+        [new_settings("bills", 9000, 0), new_settings("mails", 3000, 4)]
+    );
+    assert_eq!(list_settings(&node, "shop"), [new_settings("mails", 0, 7)]);
     dev.stop();
 }

@@ -10,22 +10,22 @@ use super::TestUser;
 /// The clock starts at 2026-06-15T12:00:00Z (seconds since 1970).
 const START_UNIX_SECS: i64 = 1_781_524_800;
 /// A file with this name in a user's home directory puts their commands on the fake clock.
-const MARKER_FILE_NAME: &str = "fake-clock";
+const FAKE_CLOCK_MARKER_FILE: &str = "fake-clock";
 
-/// Seconds from the machine's clock to the fake one.
+/// Number of seconds that the fake clock is ahead of the machine's clock. Negative if it is behind.
 static CLOCK_OFFSET_SECS: LazyLock<i64> =
     LazyLock::new(|| START_UNIX_SECS - (read_shifted_time_ms(0) / 1000).cast_signed());
 
 /// A user whose commands, including `meridian dev`, run on the fake clock.
-pub(super) fn mid_month_user() -> TestUser {
+pub(super) fn user_on_fake_clock() -> TestUser {
     let home = TempDir::new().unwrap();
-    std::fs::write(home.path().join(MARKER_FILE_NAME), "").unwrap();
+    std::fs::write(home.path().join(FAKE_CLOCK_MARKER_FILE), "").unwrap();
     TestUser(home)
 }
 
-/// Puts `command` on the fake clock if `user` came from [`mid_month_user`].
-pub(super) fn apply(user: &TestUser, command: &mut Command) {
-    if user.0.path().join(MARKER_FILE_NAME).exists() {
+/// Makes `command` run with the fake clock, if `user` was created by [`mid_month_user`].
+pub(super) fn apply_fake_clock(user: &TestUser, command: &mut Command) {
+    if user.0.path().join(FAKE_CLOCK_MARKER_FILE).exists() {
         shift_clock(command, *CLOCK_OFFSET_SECS);
     }
 }
@@ -36,7 +36,7 @@ pub(super) fn now_ms() -> u64 {
 }
 
 fn shift_clock(command: &mut Command, seconds: i64) -> &mut Command {
-    // The dynamic linker expands $LIB.
+    // `$LIB` in the path below is expanded by the dynamic linker to the platform's library directory.
     command
         .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
         .env("FAKETIME", format!("{seconds:+}"))

@@ -30,16 +30,17 @@ impl MemberProcess {
         let text = std::fs::read_to_string(&self.stdout_path).unwrap();
         let complete_lines = text.rsplit_once('\n').map_or("", |(complete_lines, _)| complete_lines);
         let parse_event = |line: &str| {
-            let row = parse_json(line);
+            let event_json = parse_json(line);
             (
-                parse_json(row["value"].as_str().unwrap())["n"].as_u64().unwrap(),
-                row["may_be_repeated"] == true,
+                parse_json(event_json["value"].as_str().unwrap())["n"].as_u64().unwrap(),
+                event_json["may_be_repeated"] == true,
             )
         };
         complete_lines.lines().map(parse_event).collect()
     }
 
-    /// Stops the process with SIGTERM, as a service manager does, and returns its events.
+    /// Stops the process with SIGTERM, as a service manager does. Returns the number and the `may_be_repeated` flag of
+    /// each event that the process printed.
     pub fn stop(mut self) -> Vec<(u64, bool)> {
         let kill_args = ["-c", "kill -TERM \"$0\"", &self.process.id().to_string()];
         assert!(Command::new("sh").args(kill_args).status().unwrap().success());
@@ -56,9 +57,9 @@ impl Drop for MemberProcess {
 }
 
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < READY_TIMEOUT, "not in time: {description}");
+        assert!(started_at.elapsed() < READY_TIMEOUT, "not in time: {description}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -118,10 +119,10 @@ fn two_members_share_stream_and_group_can_be_reset() {
     let all_events: Vec<(u64, bool)> = first_member.into_iter().chain(second_member).collect();
     let unique_events: BTreeSet<u64> = all_events.iter().map(|(n, _)| *n).collect();
     assert_eq!(unique_events, (0..300).collect::<BTreeSet<u64>>(), "none is left out");
-    let flagged_repeats = all_events.iter().filter(|(_, may_be_repeated)| *may_be_repeated).count();
+    let flagged_repeat_count = all_events.iter().filter(|(_, may_be_repeated)| *may_be_repeated).count();
     assert!(
-        all_events.len() - unique_events.len() <= flagged_repeats,
-        "{} came twice, {flagged_repeats} say so",
+        all_events.len() - unique_events.len() <= flagged_repeat_count,
+        "{} came twice, {flagged_repeat_count} say so",
         all_events.len() - unique_events.len()
     );
     wait_until("they committed before they left", || lag_events() == 0);
@@ -134,10 +135,14 @@ fn two_members_share_stream_and_group_can_be_reset() {
     let expected_lag_metric = "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 300\n";
     let metrics = || user.run_ok(&format!("node show us-1 --metrics {cluster}"));
     wait_until("Prometheus hears of it", || metrics().contains(expected_lag_metric));
-    let batch_command = format!("consume orders --group billing --until-caught-up {us_target_args}");
-    assert_eq!(user.run_ok(&batch_command).lines().count(), 300, "the member handles all events and exits");
+    let catch_up_command = format!("consume orders --group billing --until-caught-up {us_target_args}");
     assert_eq!(
-        (lag_events(), user.run_ok(&batch_command).as_str()),
+        user.run_ok(&catch_up_command).lines().count(),
+        300,
+        "the member handles all events and exits"
+    );
+    assert_eq!(
+        (lag_events(), user.run_ok(&catch_up_command).as_str()),
         (0, ""),
         "the member committed its position"
     );

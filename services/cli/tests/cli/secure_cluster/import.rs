@@ -14,13 +14,13 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     let home = user.0.path();
     let dev = DevCluster::start(&user, &home.join("data"), " --secure --kafka");
     let read_home_file = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
-    let broker = || {
+    let find_broker = || {
         read_home_file("data.log")
             .lines()
             .find_map(|line| Some(line.strip_prefix("Kafka in us: ")?.to_owned()))
     };
-    wait_until("dev says where Kafka's clients go", || broker().is_some());
-    let broker = broker().unwrap();
+    wait_until("dev says where Kafka's clients go", || find_broker().is_some());
+    let broker = find_broker().unwrap();
     let us_target_args = "--cluster data/cluster.json --region us";
     for (file, password) in [("good", read_home_file("data/owner.key").trim()), ("bad", "not-this-one")] {
         let client_properties = format!(
@@ -33,13 +33,13 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     let import_command =
         format!("{base_import_command} --command-config good --topic orders --rename orders=copy --json");
     // Reads each partition's events in order, without the fields that an import changes.
-    let events = |stream: &str, extra_args: &str| {
+    let read_events = |stream: &str, extra_args: &str| {
         let printed_events = user.run_ok(&format!(
             "consume {stream} --until-caught-up --with-metadata {us_target_args}{extra_args}"
         ));
-        let event =
+        let summarise_event =
             |row: Value| ["partition", "key", "value", "timestamp"].map(|field| row[field].to_string());
-        let mut events: Vec<_> = printed_events.lines().map(parse_json).map(event).collect();
+        let mut events: Vec<_> = printed_events.lines().map(parse_json).map(summarise_event).collect();
         events.sort_by_key(|event| event[0].clone());
         events
     };
@@ -47,10 +47,10 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     user.run_ok(&format!("stream create orders --partitions 2 --retention 3d {us_target_args}"));
     publish(&user, 0..50, us_target_args);
     user.run_ok(&format!("stream trim orders --before now --yes {us_target_args}"));
-    wait_until("the first events are gone", || events("orders", "").is_empty());
+    wait_until("the first events are gone", || read_events("orders", "").is_empty());
     user.run_ok(&format!("group create orders billing --from end {us_target_args}"));
     publish(&user, 50..100, us_target_args);
-    assert_eq!(events("orders", " --group billing").len(), 50);
+    assert_eq!(read_events("orders", " --group billing").len(), 50);
     publish(&user, 100..130, us_target_args);
 
     for (line, code, expected) in [
@@ -66,12 +66,9 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         ),
     ] {
         let output = user.run(&line);
-        let read_home_file = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{line}: {read_home_file}");
-        assert!(
-            read_home_file.contains(expected) && !read_home_file.contains("not-this-one"),
-            "{line}: {read_home_file}"
-        );
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {stderr}");
+        assert!(stderr.contains(expected) && !stderr.contains("not-this-one"), "{line}: {stderr}");
     }
     let import_plan = parse_json(&user.run_ok(&format!("{import_command} --dry-run")));
     assert_eq!(
@@ -98,9 +95,10 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     wait_until("the second has all", || read_home_file("second").contains("\"copied\":150"));
     drop(second_import);
     publish(&user, 200..220, us_target_args);
-    let last_json = |printed: String| parse_json(printed.lines().last().unwrap());
-    let final_status =
-        last_json(user.run_ok(&format!("{import_command} --until-caught-up --global-groups bill.*")));
+    let parse_last_json_line = |printed: String| parse_json(printed.lines().last().unwrap());
+    let final_status = parse_last_json_line(
+        user.run_ok(&format!("{import_command} --until-caught-up --global-groups bill.*")),
+    );
     assert_eq!(
         parse_json(&user.run_ok(&format!("group describe copy billing --json {us_target_args}")))["scope"],
         "global"
@@ -110,34 +108,37 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
         (&170.into(), &"ready".into()),
         "{final_status}"
     );
-    let copied_events = events("copy", "");
+    let copied_events = read_events("copy", "");
     assert!(copied_events.iter().flatten().all(|field| field != "null"), "{:?}", copied_events[0]);
-    assert_eq!(copied_events, events("orders", ""));
+    assert_eq!(copied_events, read_events("orders", ""));
 
     // The imported group resumes at the same events as the source group, and a later import does not rewind it.
-    let resumed_events = events("copy", " --group billing");
+    let resumed_events = read_events("copy", " --group billing");
     assert_eq!(
-        last_json(user.run_ok(&format!("{import_command} --until-caught-up")))["groups"][0]["state"],
+        parse_last_json_line(user.run_ok(&format!("{import_command} --until-caught-up")))["groups"][0]["state"],
         "moved"
     );
-    assert!(events("copy", " --group billing").is_empty());
-    assert_eq!((resumed_events.len(), resumed_events), (120, events("orders", " --group billing")));
+    assert!(read_events("copy", " --group billing").is_empty());
+    assert_eq!((resumed_events.len(), resumed_events), (120, read_events("orders", " --group billing")));
 
     // After the imported group is reset locally, a later import does not move it forward again.
     user.run_ok(&format!("group reset copy billing --to start {us_target_args}"));
     assert_eq!(
-        last_json(user.run_ok(&format!("{import_command} --until-caught-up")))["groups"][0]["state"],
+        parse_last_json_line(user.run_ok(&format!("{import_command} --until-caught-up")))["groups"][0]["state"],
         "moved"
     );
-    assert_eq!(events("copy", " --group billing").len(), 170);
+    assert_eq!(read_events("copy", " --group billing").len(), 170);
 
     // Events from other publishers are not mistaken for imported ones after the stream is trimmed.
     user.run_ok(&format!("publish copy --file events.ndjson --key-field key {us_target_args}"));
     user.run_ok(&format!("stream trim copy --before now --yes {us_target_args}"));
-    wait_until("the copies are gone", || events("copy", "").is_empty());
+    wait_until("the copies are gone", || read_events("copy", "").is_empty());
     publish(&user, 220..225, us_target_args);
-    assert_eq!(last_json(user.run_ok(&format!("{import_command} --until-caught-up")))["copied"], 175);
-    assert_eq!(events("copy", "").len(), 5);
+    assert_eq!(
+        parse_last_json_line(user.run_ok(&format!("{import_command} --until-caught-up")))["copied"],
+        175
+    );
+    assert_eq!(read_events("copy", "").len(), 5);
 
     let repeat_output = user.run(&format!(
         "{base_import_command} --command-config good --topic orders --rename orders=other --dry-run"
@@ -162,15 +163,15 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     // The import reports events that the source deleted before they were copied, even if the partition was empty at
     // the previous import.
     user.run_ok(&format!("stream create late {us_target_args}"));
-    let late_import_command = format!(
+    let import_late_topic_command = format!(
         "{base_import_command} --command-config good --topic late --rename late=later --until-caught-up"
     );
-    user.run_ok(&late_import_command);
+    user.run_ok(&import_late_topic_command);
     user.run_ok(&format!("publish late --file events.ndjson --key-field key {us_target_args}"));
     user.run_ok(&format!("stream trim late --before now --yes {us_target_args}"));
-    wait_until("the events are gone", || events("late", "").is_empty());
-    let dropped_output = user.run(&late_import_command);
-    assert_eq!(dropped_output.status.code(), Some(3));
-    assert!(String::from_utf8(dropped_output.stderr).unwrap().contains("Kafka deleted offsets"));
+    wait_until("the events are gone", || read_events("late", "").is_empty());
+    let deleted_offsets_output = user.run(&import_late_topic_command);
+    assert_eq!(deleted_offsets_output.status.code(), Some(3));
+    assert!(String::from_utf8(deleted_offsets_output.stderr).unwrap().contains("Kafka deleted offsets"));
     dev.stop();
 }

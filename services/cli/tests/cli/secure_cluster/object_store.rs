@@ -121,26 +121,31 @@ fn backup_round_trips_through_object_store() {
     let dir = TempDir::new().unwrap();
     let store = SeaweedStore::start(&seaweedfs_path, dir.path());
     let data_dir = user.0.path().join("data");
-    let dev = DevCluster::start(&user, &data_dir, "");
-    let target = format!("--cluster {} --region us", data_dir.join("cluster.json").display());
-    user.run_ok(&format!("stream create orders --partitions 2 {target}"));
+    let dev_cluster = DevCluster::start(&user, &data_dir, "");
+    let cluster_args = format!("--cluster {} --region us", data_dir.join("cluster.json").display());
+    user.run_ok(&format!("stream create orders --partitions 2 {cluster_args}"));
     let run = |key: &str, line: &str| run_with_store(&user, store.port, key, line);
-    let create_command = format!("backup create s3://backups/a/b --json {target}");
+    let create_command = format!("backup create s3://backups/a/b --json {cluster_args}");
     for (range, number) in [(0..200, 1), (200..300, 2)] {
-        let count = range.len();
-        publish(&user, "orders", range, &target);
+        let event_count = range.len();
+        publish(&user, "orders", range, &cluster_args);
         let backup_summary = parse_json(&run("writer", &create_command).unwrap());
         assert_eq!(
             (&backup_summary["backup"], &backup_summary["new_events"]),
-            (&number.into(), &count.into())
+            (&number.into(), &event_count.into())
         );
     }
     let verify_report = parse_json(
-        &run("reader", &format!("backup verify s3://backups/a/b --json --against-cluster {target}")).unwrap(),
+        &run("reader", &format!("backup verify s3://backups/a/b --json --against-cluster {cluster_args}"))
+            .unwrap(),
     );
     assert_eq!((&verify_report["whole"], &verify_report["same_in_cluster"]), (&true.into(), &300.into()));
-    run("reader", &format!("backup restore s3://backups/a/b --stream orders --as again {target}")).unwrap();
-    assert_restored(&read_events(&user, "orders", &target), &read_events(&user, "again", &target));
+    run("reader", &format!("backup restore s3://backups/a/b --stream orders --as again {cluster_args}"))
+        .unwrap();
+    assert_restored(
+        &read_events(&user, "orders", &cluster_args),
+        &read_events(&user, "again", &cluster_args),
+    );
 
     // A read-only key, an unknown key and an empty location all fail.
     let error = run("reader", &create_command).unwrap_err();
@@ -159,7 +164,7 @@ fn backup_round_trips_through_object_store() {
     let verify_report = parse_json(&run("reader", "backup verify s3://backups/a/b --json").unwrap());
     assert_eq!((&verify_report["backup"], &verify_report["events"]), (&3.into(), &full_backup["events"]));
     assert_eq!(parse_json(&run("writer", prune_command).unwrap())["removed"], false);
-    dev.stop();
+    dev_cluster.stop();
 }
 
 #[test]

@@ -50,8 +50,8 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
     let explain_poison_event = || run_queue_command(&format!("why orders mails {position}"));
     assert_eq!(explain_poison_event(), "waiting for a worker\n");
     run_queue_command("create orders later --from end");
-    let before_start_status = run_queue_command(&format!("why orders later {position}"));
-    assert_eq!(before_start_status, "not delivered: the event precedes the queue's start position\n");
+    let why_output_before_start = run_queue_command(&format!("why orders later {position}"));
+    assert_eq!(why_output_before_start, "not delivered: the event precedes the queue's start position\n");
     run_queue_command("delete orders later");
     user.run_ok(&format!("group create orders readers {us_target_args}"));
     let error = user.run_err(&format!("queue update orders readers --lease 5m {us_target_args}"));

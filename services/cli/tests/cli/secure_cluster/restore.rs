@@ -12,7 +12,8 @@ use super::{DevCluster, TestUser};
 const US_TARGET_ARGS: &str = "--cluster data/cluster.json --region us";
 const EU_TARGET_ARGS: &str = "--cluster data/cluster.json --region eu";
 
-/// Publishes one event for each key, and waits until both regions have them. A value of `null` deletes the key.
+/// Publishes one event for each key, and waits until both regions have the events. A `value` of `null` publishes
+/// tombstones.
 fn publish_keys(user: &TestUser, keys: std::ops::Range<u32>, value: &str, target: &str) {
     let lines: String = keys.map(|key| format!("{{\"key\":\"{key}\",\"value\":{value}}}\n")).collect();
     std::fs::write(user.0.path().join("events.ndjson"), lines).unwrap();
@@ -20,7 +21,7 @@ fn publish_keys(user: &TestUser, keys: std::ops::Range<u32>, value: &str, target
     user.run_ok("verify orders --wait 30s --cluster data/cluster.json");
 }
 
-fn start() -> (TestUser, DevCluster) {
+fn start_dev_cluster() -> (TestUser, DevCluster) {
     let user = TestUser(TempDir::new().unwrap());
     let dev = DevCluster::start(&user, &user.0.path().join("data"), "");
     (user, dev)
@@ -28,7 +29,7 @@ fn start() -> (TestUser, DevCluster) {
 
 #[test]
 fn restores_latest_values_across_regions_and_added_partitions() {
-    let (user, _dev) = start();
+    let (user, _dev) = start_dev_cluster();
     user.run_ok(&format!("stream create orders --partitions 2 {US_TARGET_ARGS}"));
     publish_keys(&user, 0..20, "\"old\"", US_TARGET_ARGS);
     publish_keys(&user, 20..40, "\"old\"", EU_TARGET_ARGS);
@@ -37,21 +38,21 @@ fn restores_latest_values_across_regions_and_added_partitions() {
     user.run_ok(&format!("stream update orders --partitions 5 --yes {US_TARGET_ARGS}"));
     publish_keys(&user, 5..20, "\"new\"", EU_TARGET_ARGS);
     publish_keys(&user, 25..40, "\"new\"", US_TARGET_ARGS);
-    let latest_by_key = |stream: &str| {
+    let consume_latest_by_key = |stream: &str| {
         let events = user.run_ok(&format!(
             "consume {stream} --latest-by-key --with-metadata --until-latest {US_TARGET_ARGS}"
         ));
         let to_key_value = |event: Value| (event["key"].to_string(), event["value"].clone());
         events.lines().map(parse_json).map(to_key_value).collect::<BTreeMap<_, _>>()
     };
-    let original_values = latest_by_key("orders");
+    let original_values = consume_latest_by_key("orders");
     assert!(
         original_values.len() == 30 && original_values.values().all(|value| value == "new"),
         "{original_values:?}"
     );
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
-    assert_eq!(latest_by_key("again"), original_values);
+    assert_eq!(consume_latest_by_key("again"), original_values);
 }
 
 #[test]
@@ -79,8 +80,8 @@ fn missing_home_tenants_are_restored_and_existing_ones_stay() {
 
 #[test]
 fn restores_group_and_queue_positions_of_all_regions() {
-    let (user, _dev) = start();
-    let consume_count = |stream: &str, group: &str, target: &str| {
+    let (user, _dev) = start_dev_cluster();
+    let consume_and_count = |stream: &str, group: &str, target: &str| {
         user.run_ok(&format!("consume {stream} --group {group} --until-caught-up {target}")).lines().count()
     };
     let describe_restored = |kind: &str, name: &str| {
@@ -97,9 +98,9 @@ fn restores_group_and_queue_positions_of_all_regions() {
     ));
     publish_keys(&user, 0..1, "\"retry\"", US_TARGET_ARGS);
     publish_keys(&user, 1..2, "\"reject\"", EU_TARGET_ARGS);
-    assert_eq!(consume_count("orders", "local", EU_TARGET_ARGS), 2);
+    assert_eq!(consume_and_count("orders", "local", EU_TARGET_ARGS), 2);
     publish_keys(&user, 2..6, "\"good\"", EU_TARGET_ARGS);
-    assert_eq!(consume_count("orders", "billing", US_TARGET_ARGS), 6);
+    assert_eq!(consume_and_count("orders", "billing", US_TARGET_ARGS), 6);
     run_worker("orders", 6, "case $(cat) in *retry*) exit 1;; *reject*) exit 65;; esac");
     wait_until("the letter is written", || {
         user.run(&format!("stream get orders.mails.dead {US_TARGET_ARGS}")).status.success()
@@ -121,7 +122,10 @@ fn restores_group_and_queue_positions_of_all_regions() {
     );
     assert_eq!(describe_restored("group", "billing")["scope"], "global");
     assert_eq!(
-        [consume_count("again", "billing", US_TARGET_ARGS), consume_count("again", "local", EU_TARGET_ARGS)],
+        [
+            consume_and_count("again", "billing", US_TARGET_ARGS),
+            consume_and_count("again", "local", EU_TARGET_ARGS)
+        ],
         [3, 7]
     );
     assert_eq!(
@@ -147,7 +151,7 @@ fn restores_group_and_queue_positions_of_all_regions() {
 
 #[test]
 fn repeated_restore_succeeds_after_queue_rewrites_dead_letters() {
-    let (user, _dev) = start();
+    let (user, _dev) = start_dev_cluster();
     let dead_letter_count =
         || user.run_ok(&format!("consume orders.mails.dead --until-latest {US_TARGET_ARGS}")).lines().count();
     user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));
@@ -177,17 +181,17 @@ fn repeated_restore_succeeds_after_queue_rewrites_dead_letters() {
 
 #[test]
 fn deletion_protection_of_groups_and_queues_is_restored() {
-    let (user, _dev) = start();
+    let (user, _dev) = start_dev_cluster();
     user.run_ok(&format!("stream create orders --partitions 1 {US_TARGET_ARGS}"));
     publish_keys(&user, 0..1, "1", US_TARGET_ARGS);
-    let kinds = [("group", "billing"), ("queue", "mails")];
-    for (kind, name) in kinds {
+    let kinds_and_names = [("group", "billing"), ("queue", "mails")];
+    for (kind, name) in kinds_and_names {
         user.run_ok(&format!("{kind} create orders {name} --deletion-protection {US_TARGET_ARGS}"));
     }
     user.run_ok(&format!("queue update orders mails --max-tries 2 {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
-    for (kind, name) in kinds {
+    for (kind, name) in kinds_and_names {
         let description =
             parse_json(&user.run_ok(&format!("{kind} describe again {name} --json {US_TARGET_ARGS}")));
         assert_eq!(description["deletion_protection"], true);

@@ -20,7 +20,7 @@ const RATE_CARD_TOML: &str = "currency = 'EUR'\n[[period]]\nfrom = 2020-01-01\n[
 struct WebhookState {
     is_down: bool,
     events: BTreeMap<String, Value>,
-    duplicates: usize,
+    duplicate_count: usize,
 }
 
 fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
@@ -36,7 +36,7 @@ fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
     if !webhook.is_down {
         for event in serde_json::from_slice::<Vec<Value>>(&body).unwrap() {
             let previous_event = webhook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
-            webhook.duplicates += usize::from(previous_event.is_some());
+            webhook.duplicate_count += usize::from(previous_event.is_some());
         }
     }
     let status = if webhook.is_down { "503 Service Unavailable" } else { "200 OK" };
@@ -45,10 +45,10 @@ fn handle_request(mut stream: &TcpStream, webhook: &Mutex<WebhookState>) {
 
 #[test]
 fn webhook_receives_usage_and_invoice() {
-    let user = clock::mid_month_user();
-    let dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
-    let with_cluster = |line: &str| format!("{line} --cluster data/cluster.json");
-    let run_ok = |line: &str| user.run_ok(&with_cluster(line));
+    let user = clock::user_on_fake_clock();
+    let dev_cluster = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+    let add_cluster_flag = |line: &str| format!("{line} --cluster data/cluster.json");
+    let run_ok = |line: &str| user.run_ok(&add_cluster_flag(line));
     let webhook = Arc::new(Mutex::new(WebhookState::default()));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let sinks_toml = format!(
@@ -66,7 +66,9 @@ fn webhook_receives_usage_and_invoice() {
         meridian_files::replace_atomically(&user.0.path().join(name), text.as_bytes(), ReadAccess::Owner)
             .unwrap();
     }
-    assert!(user.run_err(&with_cluster("sink check --config sinks.toml")).contains("meridian billing start"));
+    assert!(
+        user.run_err(&add_cluster_flag("sink check --config sinks.toml")).contains("meridian billing start")
+    );
 
     for line in [
         "billing start --window 1s",
@@ -80,11 +82,12 @@ fn webhook_receives_usage_and_invoice() {
         run_ok(line);
     }
     let grant_command = "grant create service:sinks auditor system/usage";
-    let error = user.run_err(&with_cluster("sink run --once --config sinks.toml --api-key-file sinks.key"));
+    let error =
+        user.run_err(&add_cluster_flag("sink run --once --config sinks.toml --api-key-file sinks.key"));
     assert!(error.contains(grant_command), "{error}");
     run_ok(grant_command);
     for region in ["us", "eu"] {
-        publish(&user, "orders", 0..100, &with_cluster(&format!("--tenant shop --region {region}")));
+        publish(&user, "orders", 0..100, &add_cluster_flag(&format!("--tenant shop --region {region}")));
     }
     let now = clock::now_ms();
     let deadline = Instant::now() + Duration::from_secs(120);
@@ -99,7 +102,7 @@ fn webhook_receives_usage_and_invoice() {
     run_ok("invoice seal acme --month this --early --yes");
 
     let sink_command =
-        |line: &str| with_cluster(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
+        |line: &str| add_cluster_flag(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
     assert!(user.run_ok(&sink_command("check")).contains("accepted a signed event"));
     webhook.lock().is_down = true;
     let failed_run = user.run(&sink_command("run --once --timeout 3s"));
@@ -129,8 +132,8 @@ fn webhook_receives_usage_and_invoice() {
         "{ingress_bytes}: {usage}"
     );
     assert_eq!(
-        (webhook.duplicates, &status["sinks"][0]["sent"]),
+        (webhook.duplicate_count, &status["sinks"][0]["sent"]),
         (0, &Value::from(webhook.events.len() - 1))
     );
-    dev.stop();
+    dev_cluster.stop();
 }

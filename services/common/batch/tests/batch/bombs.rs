@@ -8,10 +8,11 @@ use crate::common::raw_batch;
 use meridian_batch::{BatchError, Codec, Limits, validate};
 
 /// The environment variable that marks the child process in which the test runs alone.
-const ISOLATED_CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
+const ISOLATED_CHILD_ENV_VAR: &str = "MERIDIAN_TEST_ISOLATED";
 const GIB: u64 = 1 << 30;
 const LIMITS: Limits = Limits::DEFAULT;
-/// The memory that rejecting a bomb may use: enough for the capped records, the decoder's window and buffer growth.
+/// The memory that rejecting a decompression bomb may use: enough for the records up to the size limit, the decoder's
+/// window and buffer growth.
 const MAX_MEMORY_GROWTH_BYTES: u64 = 40 << 20;
 
 fn proc_status_bytes(field: &str) -> u64 {
@@ -20,7 +21,7 @@ fn proc_status_bytes(field: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
 }
 
-/// Returns the process's peak memory use during `work` above its current use, in bytes.
+/// Runs `work` and returns by how many bytes the process's peak memory use exceeded its use before the call.
 fn peak_memory_growth(work: impl FnOnce()) -> u64 {
     // Reset the peak to the current usage (proc(5), clear_refs), or an earlier peak would hide this one.
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
@@ -63,10 +64,10 @@ fn snappy_bomb() -> Vec<u8> {
 fn bombs_and_forged_lengths_use_bounded_memory() {
     use lz4_flex::frame::BlockSize;
     // Rerun this test alone in a child process, because memory is measured for the whole process.
-    if std::env::var_os(ISOLATED_CHILD_ENV).is_none() {
+    if std::env::var_os(ISOLATED_CHILD_ENV_VAR).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "bombs::bombs_and_forged_lengths_use_bounded_memory"])
-            .env(ISOLATED_CHILD_ENV, "1")
+            .env(ISOLATED_CHILD_ENV_VAR, "1")
             .output()
             .unwrap();
         let child_stdout = String::from_utf8_lossy(&output.stdout);
@@ -81,7 +82,8 @@ fn bombs_and_forged_lengths_use_bounded_memory() {
         (Codec::Gzip, gzip_bomb()),
         (Codec::Snappy, snappy_bomb()),
         (Codec::Lz4, lz4_bomb(BlockSize::Max4MB)),
-        // Kafka and Meridian write LZ4 frames with 64 KiB blocks, so these have their own decoding path.
+        // LZ4 frames with 64 KiB blocks need their own test case. Kafka and Meridian write that block size, so it has
+        // a separate decoding path.
         (Codec::Lz4, lz4_bomb(BlockSize::Max64KB)),
         (Codec::Zstd, zstd_bomb()),
     ];
@@ -120,7 +122,7 @@ fn bombs_and_forged_lengths_use_bounded_memory() {
                 "{codec}: {error:?}"
             );
         }
-        // Records that declare huge counts or lengths must not cause allocations either.
+        // Records that declare a huge count or length must be rejected without allocating memory for that size.
         for records in [&[0xfe, 0xff, 0xff, 0xff, 0x0f][..], &[12, 0, 0, 0, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]]
         {
             assert!(validate(&raw_batch(0, LIMITS.events as i32, records), &LIMITS).is_err());

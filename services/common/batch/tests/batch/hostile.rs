@@ -3,22 +3,22 @@
 use crate::common::{MINIMAL_RECORD, raw_batch, repair_header, sample_batch};
 use bytes::{BufMut, Bytes};
 use meridian_batch::layout::{
-    ATTRIBUTES, BASE_OFFSET, BASE_SEQUENCE, BASE_TIMESTAMP, LAST_OFFSET_DELTA, MAX_TIMESTAMP, PRODUCER_EPOCH,
-    PRODUCER_ID, RECORDS_COUNT,
+    ATTRIBUTES, BASE_OFFSET, BASE_SEQUENCE, BASE_TIMESTAMP_POSITION, LAST_OFFSET_DELTA,
+    MAX_TIMESTAMP_POSITION, PRODUCER_EPOCH, PRODUCER_ID, RECORDS_COUNT_OFFSET,
 };
 use meridian_batch::{BatchError, Codec, Limits, RecordFault, decode, validate};
 
-/// Asserts that `validate` and `decode` reject `batch` with the same error, and returns it.
+/// Asserts that `validate` and `decode` reject `batch` with the same error, and returns that error.
 fn expect_rejected(batch: &[u8]) -> BatchError {
     let error = validate(batch, &Limits::DEFAULT).expect_err("a lie");
-    let decoded = decode(Bytes::copy_from_slice(batch), &Limits::DEFAULT).expect_err("a lie");
-    assert_eq!(decoded, error);
+    let decode_error = decode(Bytes::copy_from_slice(batch), &Limits::DEFAULT).expect_err("a lie");
+    assert_eq!(decode_error, error);
     assert!(!error.to_string().is_empty());
     error
 }
 
 /// Returns the error for a one-event batch with `field` written at `byte_offset`.
-fn error_with_field(byte_offset: usize, field: &[u8]) -> BatchError {
+fn error_after_overwriting_field(byte_offset: usize, field: &[u8]) -> BatchError {
     let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
     batch[byte_offset..byte_offset + field.len()].copy_from_slice(field);
     repair_header(&mut batch);
@@ -26,7 +26,7 @@ fn error_with_field(byte_offset: usize, field: &[u8]) -> BatchError {
 }
 
 /// Returns the fault reported for a batch that contains only `record`.
-fn record_fault(record: &[u8]) -> RecordFault {
+fn expect_record_fault(record: &[u8]) -> RecordFault {
     match expect_rejected(&raw_batch(0, 1, record)) {
         BatchError::Record { index: 0, fault } => fault,
         other => panic!("{other:?}"),
@@ -71,17 +71,17 @@ fn rejects_wrong_record_counts() {
     for count in [0, -1, i32::MIN] {
         assert_eq!(expect_rejected(&raw_batch(0, count, &MINIMAL_RECORD)), BatchError::Empty(count));
     }
-    let limit = Limits::DEFAULT.events;
-    for count in [limit as i32 + 1, i32::MAX] {
+    let max_events = Limits::DEFAULT.events;
+    for count in [max_events as i32 + 1, i32::MAX] {
         assert_eq!(
             expect_rejected(&raw_batch(0, count, &MINIMAL_RECORD)),
-            BatchError::TooManyEvents { events: count as usize, limit }
+            BatchError::TooManyEvents { events: count as usize, limit: max_events }
         );
     }
-    // Declare one event too many, a million too many, and one too few.
+    // Test batch headers that declare the wrong event count: one too many, a million too many, and one too few.
     let truncation_error = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
     assert_eq!(expect_rejected(&raw_batch(0, 2, &MINIMAL_RECORD)), truncation_error(1));
-    assert_eq!(expect_rejected(&raw_batch(0, limit as i32, &MINIMAL_RECORD)), truncation_error(1));
+    assert_eq!(expect_rejected(&raw_batch(0, max_events as i32, &MINIMAL_RECORD)), truncation_error(1));
     let second_record = [12, 0, 0, 2, 1, 1, 0];
     assert_eq!(
         expect_rejected(&raw_batch(0, 1, &[MINIMAL_RECORD, second_record].concat())),
@@ -90,11 +90,11 @@ fn rejects_wrong_record_counts() {
     assert!(validate(&raw_batch(0, 2, &[MINIMAL_RECORD, second_record].concat()), &Limits::DEFAULT).is_ok());
     // Header fields that contradict each other.
     assert_eq!(
-        error_with_field(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
+        error_after_overwriting_field(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 1, events: 1 }
     );
     assert_eq!(
-        error_with_field(RECORDS_COUNT, &2i32.to_be_bytes()),
+        error_after_overwriting_field(RECORDS_COUNT_OFFSET, &2i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 0, events: 2 }
     );
 }
@@ -102,10 +102,13 @@ fn rejects_wrong_record_counts() {
 #[test]
 fn rejects_invalid_offsets() {
     for base in [-1, i64::MIN, i64::MAX] {
-        assert_eq!(error_with_field(BASE_OFFSET, &base.to_be_bytes()), BatchError::BaseOffset(base));
+        assert_eq!(
+            error_after_overwriting_field(BASE_OFFSET, &base.to_be_bytes()),
+            BatchError::BaseOffset(base)
+        );
     }
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
     let duplicate_delta_batch = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
     assert_eq!(
         expect_rejected(&duplicate_delta_batch),
@@ -115,7 +118,7 @@ fn rejects_invalid_offsets() {
 
 #[test]
 fn validates_producer_fields() {
-    let batch_with_producer = |id: i64, epoch: i16, sequence: i32| {
+    let build_batch_with_producer = |id: i64, epoch: i16, sequence: i32| {
         let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
         batch[PRODUCER_ID..PRODUCER_ID + 8].copy_from_slice(&id.to_be_bytes());
         batch[PRODUCER_EPOCH..PRODUCER_EPOCH + 2].copy_from_slice(&epoch.to_be_bytes());
@@ -126,18 +129,18 @@ fn validates_producer_fields() {
     for (id, epoch, sequence) in [(5, -1, -1), (5, 0, -1), (5, -1, 0), (-2, -2, -2), (-2, -1, -1), (-2, 0, 0)]
     {
         assert_eq!(
-            expect_rejected(&batch_with_producer(id, epoch, sequence)),
+            expect_rejected(&build_batch_with_producer(id, epoch, sequence)),
             BatchError::Producer { id, epoch, sequence }
         );
     }
     // Without a producer id, any epoch and sequence are accepted, because kafkajs writes epoch 0, and franz-go and
     // sarama write sequences.
     for (epoch, sequence) in [(-1, -1), (-1, 0), (-1, 7), (0, 0), (0, -1)] {
-        let info = validate(&batch_with_producer(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
+        let info = validate(&build_batch_with_producer(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
         assert_eq!(info.producer, None);
     }
     let producer_with_max_fields =
-        validate(&batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT)
+        validate(&build_batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT)
             .unwrap()
             .producer
             .unwrap();
@@ -154,20 +157,23 @@ fn validates_producer_fields() {
 #[test]
 fn rejects_invalid_timestamps() {
     for base in [-1, 1 << 48, i64::MAX, i64::MIN] {
-        assert_eq!(error_with_field(BASE_TIMESTAMP, &base.to_be_bytes()), BatchError::BaseTimestamp(base));
+        assert_eq!(
+            error_after_overwriting_field(BASE_TIMESTAMP_POSITION, &base.to_be_bytes()),
+            BatchError::BaseTimestamp(base)
+        );
     }
     for max in [1, -1, i64::MAX] {
         assert_eq!(
-            error_with_field(MAX_TIMESTAMP, &max.to_be_bytes()),
+            error_after_overwriting_field(MAX_TIMESTAMP_POSITION, &max.to_be_bytes()),
             BatchError::MaxTimestamp { stored: max, computed: 0 }
         );
     }
-    assert_eq!(record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
     let mut huge_timestamp_record = vec![0, 0xfe];
     huge_timestamp_record.extend([0xff; 8]);
     huge_timestamp_record.extend([1, 0, 1, 1, 0]);
     assert_eq!(
-        record_fault(&length_prefixed(&huge_timestamp_record)),
+        expect_record_fault(&length_prefixed(&huge_timestamp_record)),
         RecordFault::Timestamp(i128::from(i64::MAX))
     );
 }
@@ -175,59 +181,72 @@ fn rejects_invalid_timestamps() {
 #[test]
 fn rejects_invalid_record_field_lengths() {
     use RecordFault::{Beyond, CutShort, Negative, Tail, Varint};
-    assert_eq!(record_fault(&[]), CutShort("length"));
-    assert_eq!(record_fault(&[1]), Negative { field: "length", length: -1 });
-    assert_eq!(record_fault(&[0]), CutShort("attributes"));
-    assert_eq!(record_fault(&[14, 0, 0, 0, 1, 1, 0]), Beyond { field: "length", length: 7, left: 6 });
+    assert_eq!(expect_record_fault(&[]), CutShort("length"));
+    assert_eq!(expect_record_fault(&[1]), Negative { field: "length", length: -1 });
+    assert_eq!(expect_record_fault(&[0]), CutShort("attributes"));
+    assert_eq!(expect_record_fault(&[14, 0, 0, 0, 1, 1, 0]), Beyond { field: "length", length: 7, left: 6 });
     assert_eq!(
-        record_fault(&[0xfe, 0xff, 0xff, 0xff, 0x0f]),
+        expect_record_fault(&[0xfe, 0xff, 0xff, 0xff, 0x0f]),
         Beyond { field: "length", length: i32::MAX as usize, left: 0 }
     );
-    assert_eq!(record_fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Negative { field: "length", length: i32::MIN });
-    assert_eq!(record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
-    assert_eq!(record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
-    // Test a record length that ends before the last field, and one that leaves a trailing byte.
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
-    assert_eq!(record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
     assert_eq!(
-        record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])),
+        expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]),
+        Negative { field: "length", length: i32::MIN }
+    );
+    assert_eq!(expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
+    assert_eq!(expect_record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
+    // Test a record length that ends before the last field, and one that leaves a trailing byte.
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])),
         Negative { field: "key length", length: -2 }
     );
     assert_eq!(
-        record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])),
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])),
         Negative { field: "value length", length: -3 }
     );
     assert_eq!(
-        record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])),
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])),
         Beyond { field: "key length", length: 4, left: 2 }
     );
     assert_eq!(
-        record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])),
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])),
         Negative { field: "count of headers", length: -1 }
     );
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 4])), CutShort("length of a header's key"));
     assert_eq!(
-        record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 1, 1])),
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 4])),
+        CutShort("length of a header's key")
+    );
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 1, 1])),
         Negative { field: "length of a header's key", length: -1 }
     );
     assert_eq!(
-        record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, b'h', 3])),
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, b'h', 3])),
         Negative { field: "length of a header's value", length: -2 }
     );
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])), RecordFault::HeaderKey);
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])),
+        RecordFault::HeaderKey
+    );
     let mut unterminated_varint_record = vec![0];
     unterminated_varint_record.extend([0xff; 12]);
-    assert_eq!(record_fault(&length_prefixed(&unterminated_varint_record)), Varint("timestamp delta"));
+    assert_eq!(expect_record_fault(&length_prefixed(&unterminated_varint_record)), Varint("timestamp delta"));
 }
 
 #[test]
 fn rejects_too_many_headers() {
-    let headers = i32::MAX as usize;
+    let header_count = i32::MAX as usize;
     let record = length_prefixed(&[0, 0, 0, 1, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]);
     assert_eq!(
         expect_rejected(&raw_batch(0, 1, &record)),
-        BatchError::TooManyHeaders { index: 0, headers, limit: Limits::DEFAULT.event_headers }
+        BatchError::TooManyHeaders {
+            index: 0,
+            headers: header_count,
+            limit: Limits::DEFAULT.max_headers_per_event
+        }
     );
 }
 
@@ -267,7 +286,7 @@ fn rejects_invalid_compressed_streams() {
                 "{codec}: {error:?}"
             );
         }
-        // A complete stream followed by a second stream, or by one byte.
+        // Test a complete compressed stream followed by trailing data: a second stream, or a single byte.
         let stream = sample_batch(codec)[61..].to_vec();
         for tail in [&stream[..], &[0]] {
             let stream_with_tail = [&stream[..], tail].concat();

@@ -93,7 +93,7 @@ proptest! {
     }
 }
 
-/// Incompressible records stay uncompressed, so the property tests may miss a codec. This test covers each one.
+/// Covers each codec explicitly. The property tests may miss a codec, because incompressible records stay uncompressed.
 #[test]
 fn every_codec_interoperates_both_ways() {
     for codec in Codec::ALL {

@@ -5,10 +5,12 @@ use crate::common::{
     sample_events,
 };
 use bytes::Bytes;
-use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP};
+use meridian_batch::layout::{
+    ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP_POSITION,
+};
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, HEADER_BYTES, Limits, accept, decode, stamp, stamped,
-    validate,
+    BatchBuilder, BatchError, BatchView, Codec, Event, HEADER_BYTES, Limits, accept_non_transactional,
+    decode, stamp, stamped, validate,
 };
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use proptest::prelude::*;
@@ -57,18 +59,18 @@ proptest! {
     ) {
         let correct_batch = build_batch(codec, None, &events);
         let mut sent_batch = correct_batch.to_vec();
-        sent_batch[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&declared.to_be_bytes());
+        sent_batch[MAX_TIMESTAMP_POSITION..MAX_TIMESTAMP_POSITION + 8].copy_from_slice(&declared.to_be_bytes());
         repair_header(&mut sent_batch);
-        let info = validate(&correct_batch, &LIMITS).unwrap();
-        prop_assert_eq!(accept(sent_batch.into(), &LIMITS), Ok((correct_batch.clone(), info)));
-        prop_assert_eq!(accept(correct_batch.clone(), &LIMITS), Ok((correct_batch, info)));
+        let batch_info = validate(&correct_batch, &LIMITS).unwrap();
+        prop_assert_eq!(accept_non_transactional(sent_batch.into(), &LIMITS), Ok((correct_batch.clone(), batch_info)));
+        prop_assert_eq!(accept_non_transactional(correct_batch.clone(), &LIMITS), Ok((correct_batch, batch_info)));
     }
 
     #[test]
     fn stamping_changes_only_offset_and_epoch(codec in codecs(), base in 0..i64::MAX as u64 / 2, epoch: u32) {
         let original_batch = sample_batch(codec);
         let mut stamped_batch = original_batch.to_vec();
-        stamp(&mut stamped_batch, Offset(base), LogEpoch(epoch));
+        stamp_offset_and_epoch(&mut stamped_batch, Offset(base), LogEpoch(epoch));
         prop_assert_eq!(&stamped_batch[8..12], &original_batch[8..12]);
         prop_assert_eq!(&stamped_batch[16..], &original_batch[16..]);
         let view = BatchView::new(&stamped_batch).unwrap();
@@ -98,16 +100,16 @@ fn detects_every_bit_flip_covered_by_crc() {
             match position {
                 // A base offset is rejected if it is negative or the events would overflow it. Any other value is
                 // valid.
-                0..BATCH_LENGTH if result.is_err() => {
+                0..BATCH_LENGTH_OFFSET if result.is_err() => {
                     assert!(matches!(result, Err(BatchError::BaseOffset(_))), "bit {bit}: {result:?}");
                 }
-                0..BATCH_LENGTH | LEADER_EPOCH..MAGIC => {
+                0..BATCH_LENGTH_OFFSET | LEADER_EPOCH..MAGIC => {
                     assert_eq!(result, Ok(info), "bit {bit}");
                     let decoded_events: Vec<_> =
                         decode(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
                     assert_eq!(decoded_events, events, "bit {bit}");
                 }
-                BATCH_LENGTH..LEADER_EPOCH => {
+                BATCH_LENGTH_OFFSET..LEADER_EPOCH => {
                     assert!(matches!(result, Err(BatchError::Length { .. })), "bit {bit}: {result:?}");
                 }
                 MAGIC => assert!(matches!(result, Err(BatchError::Magic(_))), "bit {bit}: {result:?}"),
@@ -205,9 +207,9 @@ fn full_builder_rejects_event_and_is_unchanged() {
             };
             assert!(error.is_full(), "{error}");
             assert_eq!(builder.event_count(), 4);
-            let bytes = builder.bytes();
+            let uncompressed_size = builder.uncompressed_bytes();
             let batch = builder.build().unwrap();
-            assert!(batch.len() <= bytes);
+            assert!(batch.len() <= uncompressed_size);
             assert_eq!(validate(&batch, &limits).unwrap().events, 4);
         }
     }
@@ -215,11 +217,11 @@ fn full_builder_rejects_event_and_is_unchanged() {
 
 #[test]
 fn builder_enforces_exact_limits() {
-    let limits = Limits { event_bytes: 100, event_headers: 1, ..LIMITS };
+    let limits = Limits { event_bytes: 100, max_headers_per_event: 1, ..LIMITS };
     let push_to_new_builder = |event: &Event| BatchBuilder::new(Codec::None).with_limits(limits).push(event);
     let mut event = sample_events().remove(0);
     event.value = Some(Bytes::from(vec![0; 100 - 5 - 5 - 16]));
-    assert_eq!(event.bytes(), 100);
+    assert_eq!(event.payload_bytes(), 100);
     push_to_new_builder(&event).unwrap();
     event.key = Some(Bytes::from_static(b"key-00"));
     assert_eq!(

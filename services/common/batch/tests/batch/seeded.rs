@@ -45,7 +45,8 @@ fn random_bytes_pass_fuzz_checks() {
     }
 }
 
-/// The harness uses the crate's CRC and the tests use an independent one. They must agree.
+/// The fuzz harness uses this crate's CRC implementation, and the tests use an independent one. Both must compute the
+/// same CRC.
 #[test]
 fn harness_and_tests_compute_same_crc() {
     let mut batch = sample_batch(Codec::Gzip).to_vec();

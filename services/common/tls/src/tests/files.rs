@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
 
-fn load_error(files: TlsFiles) -> String {
+fn expect_load_error(files: TlsFiles) -> String {
     ServerTls::read(ListenerAudience::Clients, files, false)
         .err()
         .expect("the files should be rejected")
@@ -19,33 +19,36 @@ fn chmod(file: &Path, mode: u32) {
 fn errors_name_the_invalid_file() {
     let test_ca = TestCa::new();
     let valid_files = test_ca.issue_server_files();
-    client_listener(valid_files.clone());
+    client_listener_tls(valid_files.clone());
     let (certificate, key) = (valid_files.certificate.clone().unwrap(), valid_files.key.clone().unwrap());
-    let some_path = |file: &Path| Some(file.to_owned());
+    let to_optional_path = |file: &Path| Some(file.to_owned());
 
     let missing_path = test_ca.path("missing.crt");
-    let message = load_error(TlsFiles { certificate: some_path(&missing_path), ..valid_files.clone() });
+    let message =
+        expect_load_error(TlsFiles { certificate: to_optional_path(&missing_path), ..valid_files.clone() });
     assert_contains_all(&message, &["cannot read", "missing.crt", "No such file"]);
-    let message = load_error(TlsFiles { certificate: some_path(&key), ..valid_files.clone() });
+    let message = expect_load_error(TlsFiles { certificate: to_optional_path(&key), ..valid_files.clone() });
     assert_contains_all(&message, &["server.key contains no certificate", "BEGIN CERTIFICATE"]);
-    let message = load_error(TlsFiles { key: None, ..valid_files.clone() });
+    let message = expect_load_error(TlsFiles { key: None, ..valid_files.clone() });
     assert_contains_all(&message, &["server.crt cannot be used alone"]);
 
     let non_key_path = test_ca.path("public.key");
     std::fs::copy(&certificate, &non_key_path).unwrap();
     chmod(&non_key_path, 0o600);
-    let message = load_error(TlsFiles { key: some_path(&non_key_path), ..valid_files.clone() });
+    let message = expect_load_error(TlsFiles { key: to_optional_path(&non_key_path), ..valid_files.clone() });
     assert_contains_all(&message, &["public.key contains no private key"]);
     let other_files = test_ca.issue("other", &CertificateSubject::Service("billing".to_owned()));
-    let message = load_error(TlsFiles { key: other_files.key, ..valid_files.clone() });
+    let message = expect_load_error(TlsFiles { key: other_files.key, ..valid_files.clone() });
     assert_contains_all(&message, &["other.key is not the private key for", "server.crt", "issued together"]);
 
     let corrupt_pem = std::fs::read_to_string(&certificate).unwrap().replace("-----END", "----END");
     write_file(&test_ca.path("cut.crt"), &corrupt_pem);
-    let message =
-        load_error(TlsFiles { certificate: some_path(&test_ca.path("cut.crt")), ..valid_files.clone() });
+    let message = expect_load_error(TlsFiles {
+        certificate: to_optional_path(&test_ca.path("cut.crt")),
+        ..valid_files.clone()
+    });
     assert_contains_all(&message, &["cut.crt: invalid PEM file"]);
-    let message = load_error(TlsFiles { crl: some_path(&certificate), ..valid_files.clone() });
+    let message = expect_load_error(TlsFiles { crl: to_optional_path(&certificate), ..valid_files.clone() });
     assert_contains_all(&message, &["server.crt contains no revocation list"]);
 }
 
@@ -57,7 +60,7 @@ fn rejects_key_accessible_to_others() {
     for mode in [0o644, 0o604, 0o620] {
         chmod(&key_path, mode);
         assert_contains_all(
-            &load_error(valid_files.clone()),
+            &expect_load_error(valid_files.clone()),
             &["server.key is accessible to other users", &format!("{mode:04o}"), "chmod 600"],
         );
     }
@@ -66,7 +69,7 @@ fn rejects_key_accessible_to_others() {
     chmod(&key_path, 0o640);
     assert_eq!(ServerTls::read(ListenerAudience::Clients, valid_files.clone(), false).is_ok(), is_root);
     chmod(&key_path, 0o400);
-    client_listener(valid_files);
+    client_listener_tls(valid_files);
 }
 
 #[test]
@@ -108,12 +111,12 @@ fn extracts_subject_names() {
     let server =
         issue_and_read_names(&CertificateSubject::Server(vec!["*.example.com".to_owned(), "::1".to_owned()]));
     assert_eq!(server.to_string(), "*.example.com, ::1");
-    assert!(server.not_before < SystemTime::now() && server.not_after > from_now(DAY / 2));
+    assert!(server.not_before < SystemTime::now() && server.not_after > time_from_now(DAY / 2));
     for invalid_hosts in [vec![], vec!["two words".to_owned()], vec![String::new()]] {
         assert!(
             test_ca
                 .authority
-                .issue(&CertificateSubject::Server(invalid_hosts.clone()), Validity::lasting(DAY))
+                .issue(&CertificateSubject::Server(invalid_hosts.clone()), Validity::from_now_for(DAY))
                 .is_err(),
             "{invalid_hosts:?}"
         );
@@ -126,13 +129,17 @@ fn reports_expiry_in_last_fifth_of_lifetime() {
     test_ca.issue_with_validity(
         "x",
         &CertificateSubject::Service("b".to_owned()),
-        Validity { not_before: ago(4 * DAY), not_after: from_now(DAY) },
+        Validity { not_before: time_ago(4 * DAY), not_after: time_from_now(DAY) },
     );
     let names = CertificateNames::from_file(&test_ca.path("x.crt")).unwrap();
     let minute = Duration::from_secs(60);
-    assert_eq!(names.remaining_if_expiring(SystemTime::now() - minute), None);
-    assert!(names.remaining_if_expiring(SystemTime::now() + minute).unwrap() > DAY - 2 * minute);
-    assert_eq!(names.remaining_if_expiring(from_now(2 * DAY)), Some(Duration::ZERO), "it has expired");
+    assert_eq!(names.remaining_lifetime_if_expiring(SystemTime::now() - minute), None);
+    assert!(names.remaining_lifetime_if_expiring(SystemTime::now() + minute).unwrap() > DAY - 2 * minute);
+    assert_eq!(
+        names.remaining_lifetime_if_expiring(time_from_now(2 * DAY)),
+        Some(Duration::ZERO),
+        "it has expired"
+    );
 }
 
 #[test]
@@ -140,7 +147,7 @@ fn reloaded_ca_issues_certificates() {
     let test_ca = TestCa::new();
     let reloaded_ca = CertificateAuthority::read(&test_ca.path("ca.crt"), &test_ca.path("ca.key")).unwrap();
     let issued_certificate = reloaded_ca
-        .issue(&CertificateSubject::Service("billing".to_owned()), Validity::lasting(DAY))
+        .issue(&CertificateSubject::Service("billing".to_owned()), Validity::from_now_for(DAY))
         .unwrap();
     let files = TlsFiles {
         ca: Some(test_ca.path("ca.crt")),
@@ -162,7 +169,7 @@ fn reloaded_ca_issues_certificates() {
         .unwrap()
         .to_string();
     assert_contains_all(&not_a_ca_error, &["server.crt: is not a CA"]);
-    assert!(CertificateAuthority::new("Example Inc.", Validity::lasting(DAY)).is_err());
+    assert!(CertificateAuthority::new("Example Inc.", Validity::from_now_for(DAY)).is_err());
 }
 
 #[test]
@@ -171,22 +178,26 @@ fn ca_validity_bounds_issued_certificates() {
         CertificateAuthority::new("example.com", Validity { not_before, not_after }).unwrap()
     };
     let (billing, week_validity) =
-        (CertificateSubject::Service("billing".to_owned()), Validity::lasting(7 * DAY));
+        (CertificateSubject::Service("billing".to_owned()), Validity::from_now_for(7 * DAY));
     let dir = tempfile::tempdir().unwrap();
-    let short_lived_ca = create_ca(ago(DAY), from_now(DAY));
+    let short_lived_ca = create_ca(time_ago(DAY), time_from_now(DAY));
     let files = short_lived_ca.issue(&billing, week_validity).unwrap().write(dir.path(), "x").unwrap();
     let names = CertificateNames::from_file(&files.certificate.unwrap()).unwrap();
-    assert!(names.not_after <= short_lived_ca.validity().not_after && names.not_after > from_now(DAY / 2));
+    assert!(
+        names.not_after <= short_lived_ca.validity().not_after && names.not_after > time_from_now(DAY / 2)
+    );
 
     let started_at = SystemTime::now();
-    for invalid_ca in [create_ca(ago(3 * DAY), ago(DAY)), create_ca(from_now(DAY), from_now(3 * DAY))] {
+    for invalid_ca in
+        [create_ca(time_ago(3 * DAY), time_ago(DAY)), create_ca(time_from_now(DAY), time_from_now(3 * DAY))]
+    {
         let error = invalid_ca
             .issue(&billing, week_validity)
             .err()
             .expect("the CA should not issue certificates")
             .to_string();
         assert_contains_all(&error, &["this CA is valid from ", " until ", "pki init"]);
-        assert_reports_time(&error, started_at);
+        assert_reports_local_clock(&error, started_at);
     }
 }
 
@@ -194,7 +205,8 @@ fn ca_validity_bounds_issued_certificates() {
 fn node_certificate_is_checked_against_local_ca() {
     let (test_ca, other_ca) = (TestCa::new(), TestCa::new());
     let node_files = test_ca.issue("own", &CertificateSubject::Node(node_name(3)));
-    let check_node_files = |files: TlsFiles| ServerTls::check(ListenerAudience::Nodes(node_name(3)), files);
+    let check_node_files =
+        |files: TlsFiles| ServerTls::check_files(ListenerAudience::Nodes(node_name(3)), files);
     check_node_files(node_files.clone()).unwrap();
     let files_with_other_ca = TlsFiles { ca: Some(other_ca.path("ca.crt")), ..node_files.clone() };
     let error = check_node_files(files_with_other_ca.clone()).unwrap_err().to_string();
@@ -212,7 +224,7 @@ fn node_certificate_is_checked_against_local_ca() {
     assert_contains_all(&error, &["own.crt is revoked"]);
     // The CA trusted for clients may differ from the one that signed the listener's certificate.
     let server_files = TlsFiles { ca: Some(other_ca.path("ca.crt")), ..test_ca.issue_server_files() };
-    ServerTls::check(ListenerAudience::Clients, server_files).unwrap();
+    ServerTls::check_files(ListenerAudience::Clients, server_files).unwrap();
 }
 
 #[test]
@@ -224,7 +236,7 @@ fn reports_encrypted_key() {
         "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nAAAA\n-----END RSA PRIVATE KEY-----\n",
     ] {
         std::fs::write(test_ca.path("server.key"), pem).unwrap();
-        assert_contains_all(&load_error(files.clone()), &["server.key is encrypted", "openssl pkey"]);
+        assert_contains_all(&expect_load_error(files.clone()), &["server.key is encrypted", "openssl pkey"]);
     }
 }
 
@@ -234,7 +246,7 @@ fn reports_version_1_certificate() {
     let files = test_ca.issue_server_files();
     write_file(&test_ca.path("server.crt"), include_str!("version_1.crt"));
     assert_contains_all(
-        &load_error(files),
+        &expect_load_error(files),
         &["server.crt is an X.509 version 1 certificate", "subjectAltName"],
     );
 }
@@ -247,7 +259,7 @@ async fn a_ca_used_as_a_leaf_fails_the_check_and_the_handshake() {
         key: Some(test_ca.path("ca.key")),
         ..TlsFiles::default()
     };
-    let error = ServerTls::check(ListenerAudience::Clients, files.clone()).unwrap_err().to_string();
+    let error = ServerTls::check_files(ListenerAudience::Clients, files.clone()).unwrap_err().to_string();
     assert_contains_all(&error, &["ca.crt is a CA certificate", "CA:FALSE"]);
     // The listener still starts, because some clients accept a self-signed certificate of this kind.
     let server = ServerTls::read(ListenerAudience::Clients, files, false).unwrap();

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn client_and_server_exchange_data() {
     let test_ca = TestCa::new();
-    let server = client_listener(test_ca.issue_server_files());
+    let server = client_listener_tls(test_ca.issue_server_files());
     for identity in [host_identity("localhost"), host_identity("127.0.0.1")] {
         let (server_side, client_side) = connect_pair(&server, &test_ca.anonymous_client(), &identity).await;
         let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
@@ -31,7 +31,7 @@ async fn client_and_server_exchange_data() {
 #[tokio::test(start_paused = true)]
 async fn rejects_wrong_host_and_untrusted_server() {
     let (test_ca, other_ca) = (TestCa::new(), TestCa::new());
-    let server = client_listener(test_ca.issue_server_files());
+    let server = client_listener_tls(test_ca.issue_server_files());
     let (server_error, client_error) =
         rejection_messages(&server, &test_ca.anonymous_client(), &host_identity("eu.example.com")).await;
     assert_contains_all(
@@ -70,17 +70,17 @@ async fn client_on_peer_port_gets_clear_error() {
 async fn rejects_expired_and_future_certificates() {
     let test_ca = TestCa::new();
     let subject = CertificateSubject::Server(vec!["localhost".to_owned()]);
-    let expired_validity = Validity { not_before: ago(3 * DAY), not_after: ago(DAY) };
-    let future_validity = Validity { not_before: from_now(DAY), not_after: from_now(2 * DAY) };
+    let expired_validity = Validity { not_before: time_ago(3 * DAY), not_after: time_ago(DAY) };
+    let future_validity = Validity { not_before: time_from_now(DAY), not_after: time_from_now(2 * DAY) };
     let started_at = SystemTime::now();
     for (validity, expected_fragments) in
         [(expired_validity, "expired at "), (future_validity, "is not valid before ")]
     {
-        let server = client_listener(test_ca.issue_with_validity("server", &subject, validity));
+        let server = client_listener_tls(test_ca.issue_with_validity("server", &subject, validity));
         let (server_error, client_error) =
             rejection_messages(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
         assert_contains_all(&client_error, &["the server's certificate ", expected_fragments, "clock"]);
-        assert_reports_time(&client_error, started_at);
+        assert_reports_local_clock(&client_error, started_at);
         assert_contains_all(&server_error, &["expired or not yet valid"]);
         // A client with an invalid certificate fails before the handshake.
         let client = ClientTls::read(test_ca.issue_with_validity(
@@ -115,8 +115,9 @@ async fn nodes_authenticate_each_other() {
         &["expected to reach node 3 of cluster", "but the certificate belongs to node 2 of cluster"],
     );
     let foreign_node = NodeName { cluster: ClusterUuid(Uuid::from_u128(6)), ..node_name(1) };
-    let files = test_ca.issue("elsewhere", &CertificateSubject::Node(foreign_node));
-    let foreign_listener = ServerTls::read(ListenerAudience::Nodes(foreign_node), files, false).unwrap();
+    let foreign_certificate_files = test_ca.issue("elsewhere", &CertificateSubject::Node(foreign_node));
+    let foreign_listener =
+        ServerTls::read(ListenerAudience::Nodes(foreign_node), foreign_certificate_files, false).unwrap();
     let (server_error, client_error) =
         rejection_messages(&node_2, &foreign_listener.dialer(), &ServerIdentity::Node(node_name(2))).await;
     assert_contains_all(
@@ -129,7 +130,8 @@ async fn nodes_authenticate_each_other() {
 #[tokio::test(start_paused = true)]
 async fn node_and_client_certificates_are_not_interchangeable() {
     let test_ca = TestCa::new();
-    let (peer_listener, server) = (test_ca.node_listener(2), client_listener(test_ca.issue_server_files()));
+    let (peer_listener, server) =
+        (test_ca.node_listener(2), client_listener_tls(test_ca.issue_server_files()));
     let (server_error, client_error) =
         rejection_messages(&peer_listener, &test_ca.anonymous_client(), &ServerIdentity::Node(node_name(2)))
             .await;
@@ -193,7 +195,7 @@ async fn plaintext_exchange(server: &ServerTls, request: &[u8]) -> (Result<(), T
 
 #[tokio::test(start_paused = true)]
 async fn plain_text_on_a_tls_port_is_answered_in_plain_text() {
-    let server = client_listener(TestCa::new().issue_server_files());
+    let server = client_listener_tls(TestCa::new().issue_server_files());
     let (error, response) = plaintext_exchange(&server, b"GET / HTTP/1.1\r\n\r\n").await;
     assert_eq!(error, Err(TlsError::PlainText));
     assert_contains_all(
@@ -245,7 +247,7 @@ async fn listener_accepts_tls_and_plaintext() {
 
 #[tokio::test(start_paused = true)]
 async fn probe_accepts_any_ca() {
-    let server = client_listener(TestCa::new().issue_server_files());
+    let server = client_listener_tls(TestCa::new().issue_server_files());
     let probe_host = async |host| {
         let (client_io, server_io) = duplex(64 * 1024);
         tokio::join!(server.accept(server_io, client_address()), crate::probe(client_io, host)).1
@@ -258,7 +260,7 @@ async fn probe_accepts_any_ca() {
 #[tokio::test(start_paused = true)]
 async fn transfers_large_payload_intact() {
     let test_ca = TestCa::new();
-    let server = client_listener(test_ca.issue_server_files());
+    let server = client_listener_tls(test_ca.issue_server_files());
     let (server_side, client_side) =
         connect_pair(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());

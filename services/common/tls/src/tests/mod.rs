@@ -41,7 +41,7 @@ struct TestCa {
 impl TestCa {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = CertificateAuthority::new("example.com", Validity::lasting(365 * DAY)).unwrap();
+        let authority = CertificateAuthority::new("example.com", Validity::from_now_for(365 * DAY)).unwrap();
         authority.certificate_and_key().write(dir.path(), "ca").unwrap();
         Self { authority, dir }
     }
@@ -52,7 +52,7 @@ impl TestCa {
 
     /// Issues a certificate that is valid for a day, and returns files that trust this CA.
     fn issue(&self, name: &str, subject: &CertificateSubject) -> TlsFiles {
-        self.issue_with_validity(name, subject, Validity::lasting(DAY))
+        self.issue_with_validity(name, subject, Validity::from_now_for(DAY))
     }
 
     fn issue_with_validity(&self, name: &str, subject: &CertificateSubject, validity: Validity) -> TlsFiles {
@@ -80,16 +80,16 @@ impl TestCa {
 
     /// Revokes the certificates in the named files.
     fn revoke(&self, names: &[&str]) {
-        let revoked: Vec<CertificateNames> =
+        let revoked_certificates: Vec<CertificateNames> =
             names.iter().map(|name| CertificateNames::from_file(&self.path(name)).unwrap()).collect();
-        let previous_list = std::fs::read_to_string(self.path("revoked.crl")).ok();
+        let previous_crl = std::fs::read_to_string(self.path("revoked.crl")).ok();
         let revocation_list =
-            self.authority.sign_revocation_list(previous_list.as_deref(), &revoked).unwrap();
+            self.authority.sign_revocation_list(previous_crl.as_deref(), &revoked_certificates).unwrap();
         std::fs::write(self.path("revoked.crl"), revocation_list).unwrap();
     }
 }
 
-fn client_listener(files: TlsFiles) -> ServerTls {
+fn client_listener_tls(files: TlsFiles) -> ServerTls {
     ServerTls::read(ListenerAudience::Clients, files, false).unwrap()
 }
 
@@ -138,11 +138,11 @@ async fn ping_pong(
     Ok(())
 }
 
-fn ago(duration: Duration) -> SystemTime {
+fn time_ago(duration: Duration) -> SystemTime {
     SystemTime::now() - duration
 }
 
-fn from_now(duration: Duration) -> SystemTime {
+fn time_from_now(duration: Duration) -> SystemTime {
     SystemTime::now() + duration
 }
 
@@ -155,7 +155,7 @@ fn assert_contains_all(text: &str, parts: &[&str]) {
 
 /// Asserts that an error reports a local time between `since` and now.
 #[track_caller]
-fn assert_reports_time(text: &str, since: SystemTime) {
+fn assert_reports_local_clock(text: &str, since: SystemTime) {
     let (_, reported_time) = text.split_once(" (the local clock reads ").expect(text);
     let (earliest, latest) = (crate::error::format_time(since), crate::error::format_time(SystemTime::now()));
     // RFC 3339 times in UTC sort as text.

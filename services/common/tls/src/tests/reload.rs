@@ -18,7 +18,7 @@ async fn wait_for_close_error(stream: &mut MaybeTlsStream<DuplexStream>) -> Stri
 #[tokio::test(start_paused = true)]
 async fn reloads_certificates_repeatedly_without_failure() {
     let test_ca = TestCa::new();
-    let (server, client) = (client_listener(test_ca.issue_server_files()), test_ca.anonymous_client());
+    let (server, client) = (client_listener_tls(test_ca.issue_server_files()), test_ca.anonymous_client());
     let (server_side, client_side) = connect_pair(&server, &client, &host_identity("localhost")).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     for count in 1..=100 {
@@ -36,7 +36,7 @@ async fn reloads_certificates_repeatedly_without_failure() {
 #[tokio::test(start_paused = true)]
 async fn mismatched_key_keeps_old_certificate() {
     let test_ca = TestCa::new();
-    let server = client_listener(test_ca.issue_server_files());
+    let server = client_listener_tls(test_ca.issue_server_files());
     let initial_status = server.status();
     let other_files = test_ca.issue("other", &CertificateSubject::Server(vec!["localhost".to_owned()]));
     std::fs::copy(other_files.certificate.unwrap(), test_ca.path("server.crt")).unwrap();
@@ -56,7 +56,7 @@ async fn mismatched_key_keeps_old_certificate() {
 #[tokio::test(start_paused = true)]
 async fn ca_rotation_disconnects_clients_of_removed_ca() {
     let (old_pki, new_pki) = (TestCa::new(), TestCa::new());
-    let server = client_listener(old_pki.issue_server_files());
+    let server = client_listener_tls(old_pki.issue_server_files());
     let create_client = |test_ca: &TestCa| {
         let files = test_ca.issue("billing", &CertificateSubject::Service("billing".to_owned()));
         ClientTls::read(TlsFiles { ca: Some(old_pki.path("trusted.crt")), ..files }).unwrap()
@@ -138,8 +138,9 @@ async fn revocation_closes_and_blocks_connections() {
 #[tokio::test]
 async fn a_connection_ends_when_its_certificate_expires() {
     let test_ca = TestCa::new();
-    let server = client_listener(test_ca.issue_server_files());
-    let short_validity = Validity { not_before: ago(DAY), not_after: from_now(Duration::from_millis(1500)) };
+    let server = client_listener_tls(test_ca.issue_server_files());
+    let short_validity =
+        Validity { not_before: time_ago(DAY), not_after: time_from_now(Duration::from_millis(1500)) };
     let client = ClientTls::read(test_ca.issue_with_validity(
         "billing",
         &CertificateSubject::Service("billing".to_owned()),

@@ -21,7 +21,8 @@ use meridian_types::{LeaderEpoch, Seq};
 use super::{Replica, Role, ShardKind};
 use crate::Effect;
 
-/// Records that damage may have destroyed the log's frames from some seq on, and how far recovery has got.
+/// The state of a replica that is in doubt: disk damage may have destroyed its frames from `first_seq` onwards. Also
+/// tracks the progress of recovery.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogDoubt {
     first_seq: Seq,
@@ -35,53 +36,55 @@ enum DoubtStage {
     /// The volume has no record yet that frames may be missing, but recovery would find the same damage again after a
     /// restart.
     Unwritten,
-    /// The record that frames may be missing has been submitted to the volume.
+    /// An entry that marks the replica as in doubt has been submitted to the volume.
     Written,
-    /// The record that the log is complete again is submitted, but not yet synced.
+    /// The record that ends the doubt has been submitted to the volume, but is not yet synced.
     Clearing,
 }
 
 impl Replica {
-    /// Marks the frames starting at `from` as possibly missing or stale.
-    pub fn set_doubt(&mut self, first_seq: Seq) {
-        let doubt = self.doubt.get_or_insert(LogDoubt {
+    /// Marks the frames from `first_seq` onwards as possibly missing or stale.
+    pub fn mark_in_doubt_from(&mut self, first_seq: Seq) {
+        let log_doubt = self.log_doubt.get_or_insert(LogDoubt {
             first_seq,
             knows_latest_epoch: false,
             stage: DoubtStage::Unwritten,
         });
-        doubt.first_seq = doubt.first_seq.min(first_seq);
+        log_doubt.first_seq = log_doubt.first_seq.min(first_seq);
     }
 
-    /// Records that damage may hide a promise of this replica, although its log is intact.
+    /// Records that disk damage may have destroyed this replica's promise to reject leaders of earlier epochs, although
+    /// the replica's log is intact.
     pub fn set_promise_maybe_lost(&mut self) {
         self.promise_maybe_lost = true;
     }
 
     /// Returns the first seq that damage may have destroyed.
     pub fn doubt_from(&self) -> Option<Seq> {
-        self.doubt.map(|doubt| doubt.first_seq)
+        self.log_doubt.map(|doubt| doubt.first_seq)
     }
 
-    /// Returns the first seq that may be missing, if the volume must record it. It is written again with every frame,
-    /// so that one lost disk write cannot erase the record.
+    /// Returns the first seq that this replica may have lost, if that seq must be recorded in the volume. The record is
+    /// written again with every frame, so that one lost disk write cannot erase it.
     pub fn doubt_to_write(&self) -> Option<Seq> {
-        self.doubt.filter(|doubt| doubt.stage == DoubtStage::Written).map(|doubt| doubt.first_seq)
+        self.log_doubt.filter(|doubt| doubt.stage == DoubtStage::Written).map(|doubt| doubt.first_seq)
     }
 
-    /// Returns whether a damaged replica still needs [`crate::Input::LatestEpoch`].
+    /// Returns whether this replica, after disk damage, must still learn the epoch of the shard's latest election
+    /// ([`crate::Input::LatestEpoch`]) before it may follow a leader.
     pub fn awaits_latest_epoch(&self) -> bool {
-        !self.may_follow()
+        !self.may_follow_leader()
     }
 
-    pub(super) fn may_follow(&self) -> bool {
-        !self.promise_maybe_lost && self.doubt.is_none_or(|doubt| doubt.knows_latest_epoch)
+    pub(super) fn may_follow_leader(&self) -> bool {
+        !self.promise_maybe_lost && self.log_doubt.is_none_or(|doubt| doubt.knows_latest_epoch)
     }
 
-    /// Persists a promise for the epoch of the shard's latest election. This replaces any promise lost to damage,
-    /// because no earlier promise can be higher.
+    /// Persists a promise to ignore leaders from before `epoch`, the epoch of the shard's latest election. This promise
+    /// replaces any promise lost to volume damage, because no earlier promise can have a higher epoch.
     pub(super) fn on_latest_epoch(&mut self, epoch: LeaderEpoch, never_led: bool, out: &mut Vec<Effect>) {
         let promise_was_maybe_lost = std::mem::take(&mut self.promise_maybe_lost);
-        let Some(doubt) = &mut self.doubt else {
+        let Some(doubt) = &mut self.log_doubt else {
             if promise_was_maybe_lost {
                 self.renew_promise(epoch, out);
             }
@@ -110,19 +113,20 @@ impl Replica {
     /// Records in the volume that frames may be missing, and truncates everything after the last good frame. Called
     /// before the replica first follows a leader.
     pub(super) fn persist_doubt(&mut self, out: &mut Vec<Effect>) {
-        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Unwritten) {
+        if let Some(doubt) = self.log_doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Unwritten) {
             doubt.stage = DoubtStage::Written;
             out.push(Effect::WriteDoubt { from: Some(doubt.first_seq) });
             out.push(Effect::Truncate { after: self.log_end() });
         }
     }
 
-    /// Truncates a damaged log after its last good frame, and trusts the log again immediately. This is safe for a
-    /// mirror's leader, which refetches from the origin, and for a shard that never had a leader.
+    /// Truncates a damaged log after its last good frame, and immediately marks the replica as no longer in doubt. This
+    /// is safe for a mirror's leader, which refetches the frames from the origin, and for a shard that never had a
+    /// leader.
     pub(super) fn discard_doubtful_frames(&mut self, out: &mut Vec<Effect>) {
-        if self.doubt.is_some() {
+        if self.log_doubt.is_some() {
             self.persist_doubt(out);
-            self.doubt = None;
+            self.log_doubt = None;
             out.push(Effect::WriteDoubt { from: None });
         }
     }
@@ -131,7 +135,7 @@ impl Replica {
     pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<Effect>) {
         let is_follower = matches!(self.role, Role::Follower(_));
         let is_caught_up = is_follower && self.has_caught_up();
-        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Written)
+        if let Some(doubt) = self.log_doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Written)
             && is_caught_up
         {
             doubt.stage = DoubtStage::Clearing;
@@ -139,8 +143,8 @@ impl Replica {
         }
     }
 
-    /// Marks a damaged log as trustworthy again, once the record of its recovery is synced.
+    /// Ends the replica's in-doubt state. Called when the record that clears this state has been synced.
     pub(super) fn on_doubt_cleared(&mut self) {
-        self.doubt = self.doubt.filter(|doubt| doubt.stage != DoubtStage::Clearing);
+        self.log_doubt = self.log_doubt.filter(|doubt| doubt.stage != DoubtStage::Clearing);
     }
 }

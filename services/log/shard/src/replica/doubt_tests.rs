@@ -35,13 +35,13 @@ struct PersistedState {
     promised_epoch: LeaderEpoch,
     doubt_from: Option<Seq>,
     /// The first seq that recovery would report as missing.
-    damaged_from: Option<Seq>,
+    first_damaged_seq: Option<Seq>,
     applied_seq: Seq,
 }
 
 struct SimNode {
     id: NodeId,
-    boot: u64,
+    boot_number: u64,
     replica: Replica,
     /// The node's log, including unsynced frames.
     log: Vec<Frame>,
@@ -68,12 +68,12 @@ struct FenceReply {
 /// Counts the situations that the seeds exercised, to check the test's coverage.
 #[derive(Debug, Default)]
 struct Coverage {
-    damaged_restarts: u64,
+    restarts_with_damage: u64,
     committed_frame_losses: u64,
     lost_promises: u64,
-    doubts_written: u64,
+    doubt_records_written: u64,
     doubts_cleared: u64,
-    leaders_elected: u64,
+    elected_leader_count: u64,
     elected_after_damage: u64,
     committed_frames: u64,
 }
@@ -82,7 +82,7 @@ struct SimCluster {
     seed: u64,
     rng: Rng,
     nodes: Vec<SimNode>,
-    in_flight: Vec<(usize, u64, NodeId, NetworkMessage)>,
+    in_flight_messages: Vec<(usize, u64, NodeId, NetworkMessage)>,
     latest_epoch: LeaderEpoch,
     fence_replies: BTreeMap<NodeId, FenceReply>,
     elections: Vec<Election>,
@@ -98,7 +98,7 @@ fn log_point_of(frame: &Frame) -> LogPoint {
 }
 
 fn open_replica(id: NodeId, boot: u64, disk: &PersistedState) -> Replica {
-    let applied = disk.applied_seq.0.checked_sub(1).map(|node_index| {
+    let applied_mark = disk.applied_seq.0.checked_sub(1).map(|node_index| {
         let header = disk.log[node_index as usize].header;
         AppliedMark {
             seq: header.seq,
@@ -113,13 +113,13 @@ fn open_replica(id: NodeId, boot: u64, disk: &PersistedState) -> Replica {
             next_offsets.insert((frame.header.stream, frame.header.partition), frame.header.next_offset());
         }
     }
-    let recovery = RecoveredState { applied, next_offsets, promised_epoch: disk.promised_epoch };
+    let recovery = RecoveredState { applied_mark, next_offsets, promised_epoch: disk.promised_epoch };
     let mut replica = Replica::recover(SHARD, id, Boot(boot), ShardKind::Origin, recovery, 16);
     for frame in &disk.log[disk.applied_seq.0 as usize..] {
         replica.replay(frame).expect("stored frames should be contiguous");
     }
-    for from in [disk.doubt_from, disk.damaged_from].into_iter().flatten() {
-        replica.set_doubt(from);
+    for from in [disk.doubt_from, disk.first_damaged_seq].into_iter().flatten() {
+        replica.mark_in_doubt_from(from);
     }
     replica
 }
@@ -128,7 +128,7 @@ impl SimCluster {
     fn new(seed: u64, coverage: Coverage) -> Self {
         let nodes = (1..=NODE_COUNT as u32).map(|id| SimNode {
             id: NodeId(id),
-            boot: 1,
+            boot_number: 1,
             replica: open_replica(NodeId(id), 1, &PersistedState::default()),
             log: Vec::new(),
             unsynced_entries: Vec::new(),
@@ -139,7 +139,7 @@ impl SimCluster {
             seed,
             rng: Rng::seed_from_u64(seed),
             nodes: nodes.collect(),
-            in_flight: Vec::new(),
+            in_flight_messages: Vec::new(),
             latest_epoch: LeaderEpoch(0),
             fence_replies: BTreeMap::new(),
             elections: Vec::new(),
@@ -176,12 +176,12 @@ impl SimCluster {
                 node.id,
                 missing_frame.map(|(i, _)| i + 1)
             );
-            self.coverage.leaders_elected += 1;
+            self.coverage.elected_leader_count += 1;
             self.coverage.elected_after_damage += u64::from(self.was_ever_damaged[node_index]);
         }
-        // Check only the frames already in `node.log`, because a nested step can run before the outer step's appends
-        // are executed.
-        let committed_count = node.log.len().min(node.replica.marks().committed.0 as usize);
+        // Check only the frames already in `node.log`. Executing one effect can run another step before the remaining
+        // append effects are executed, so the committed seq may be ahead of the log.
+        let committed_count = node.log.len().min(node.replica.log_positions().committed.0 as usize);
         for i in 0..committed_count {
             let chain_hash = node.log[i].header.chain_hash;
             match self.committed_chain_hashes.get(i) {
@@ -222,13 +222,13 @@ impl SimCluster {
             Effect::Promise(promise) => node.unsynced_entries.push(VolumeEntry::Promise(promise.epoch)),
             Effect::WriteDoubt { from } => {
                 self.was_ever_damaged[node_index] = true;
-                self.coverage.doubts_written += u64::from(from.is_some());
+                self.coverage.doubt_records_written += u64::from(from.is_some());
                 self.coverage.doubts_cleared += u64::from(from.is_none());
                 self.nodes[node_index].unsynced_entries.push(VolumeEntry::Doubt(from));
             }
             Effect::RespondToFence(FenceResponse::Promised { epoch, end, doubt_from }) => {
                 if epoch == self.latest_epoch {
-                    let reply = FenceReply { boot: node.boot, end, in_doubt: doubt_from.is_some() };
+                    let reply = FenceReply { boot: node.boot_number, end, in_doubt: doubt_from.is_some() };
                     self.fence_replies.insert(node.id, reply);
                 }
             }
@@ -237,8 +237,8 @@ impl SimCluster {
             }
             Effect::Send { to, message } => {
                 let (from, to) = (node.id, to.0 as usize - 1);
-                let boot = self.nodes[to].boot;
-                self.in_flight.push((to, boot, from, NetworkMessage::Replica(message)));
+                let boot = self.nodes[to].boot_number;
+                self.in_flight_messages.push((to, boot, from, NetworkMessage::Replica(message)));
             }
             Effect::StartFeeding { to, epoch, after } => drop(node.feeds.insert(to, (epoch, after.next()))),
             Effect::StopFeeding => node.feeds.clear(),
@@ -276,7 +276,7 @@ impl SimCluster {
                 }
                 VolumeEntry::Doubt(Some(from)) => {
                     disk.doubt_from = Some(disk.doubt_from.map_or(from, |existing| existing.min(from)));
-                    disk.damaged_from = None;
+                    disk.first_damaged_seq = None;
                 }
                 VolumeEntry::Doubt(None) => {
                     disk.doubt_from = None;
@@ -289,48 +289,56 @@ impl SimCluster {
         }
     }
 
-    /// Restarts a node. With `damage`, its disk loses the end of the log and possibly its promises.
+    /// Restarts a node. If `damage` is set, the node's disk loses the end of the log, and may also lose its election
+    /// promises.
     fn restart(&mut self, node_index: usize, damage: bool) {
-        let committed = self.committed_chain_hashes.len() as u64;
+        let committed_count = self.committed_chain_hashes.len() as u64;
         let node = &mut self.nodes[node_index];
-        let applied = node.replica.marks().applied;
-        node.disk.applied_seq = Seq(self.rng.random_range(node.disk.applied_seq.0..=applied.0));
+        let applied_seq = node.replica.log_positions().applied;
+        node.disk.applied_seq = Seq(self.rng.random_range(node.disk.applied_seq.0..=applied_seq.0));
         if damage {
             let surviving_frames =
                 self.rng.random_range(node.disk.applied_seq.0..=node.disk.log.len() as u64);
-            self.coverage.damaged_restarts += 1;
+            self.coverage.restarts_with_damage += 1;
             self.coverage.committed_frame_losses +=
-                u64::from(surviving_frames < committed.min(node.disk.log.len() as u64));
+                u64::from(surviving_frames < committed_count.min(node.disk.log.len() as u64));
             node.disk.log.truncate(surviving_frames as usize);
             let from = Seq(surviving_frames).next();
-            node.disk.damaged_from = Some(node.disk.damaged_from.map_or(from, |existing| existing.min(from)));
+            node.disk.first_damaged_seq =
+                Some(node.disk.first_damaged_seq.map_or(from, |existing| existing.min(from)));
             if self.rng.random_bool(0.5) {
                 self.coverage.lost_promises += 1;
                 node.disk.promised_epoch = LeaderEpoch(0);
             }
         }
-        node.boot += 1;
+        node.boot_number += 1;
         node.unsynced_entries.clear();
         node.feeds.clear();
         node.log = node.disk.log.clone();
-        node.replica = open_replica(node.id, node.boot, &node.disk);
-        let boot = node.boot;
-        self.in_flight.retain(|(to, target_boot, ..)| *to != node_index || *target_boot == boot);
+        node.replica = open_replica(node.id, node.boot_number, &node.disk);
+        let boot = node.boot_number;
+        self.in_flight_messages.retain(|(to, target_boot, ..)| *to != node_index || *target_boot == boot);
     }
 
     fn deliver_random_message(&mut self) {
-        if self.in_flight.is_empty() {
+        if self.in_flight_messages.is_empty() {
             return;
         }
-        let message_index = self.rng.random_range(0..self.in_flight.len().min(6));
-        let (to, _, from, event) = self.in_flight.remove(message_index);
+        let message_index = self.rng.random_range(0..self.in_flight_messages.len().min(6));
+        let (to, _, from, event) = self.in_flight_messages.remove(message_index);
         match event {
             NetworkMessage::Replica(message) => {
-                let applied_point = self.nodes[to].replica.required_lookup(&message).map(|(seq, epoch)| {
-                    let is_candidate =
-                        |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
-                    self.nodes[to].log.iter().rev().find(is_candidate).map_or(LogPoint::START, log_point_of)
-                });
+                let applied_point =
+                    self.nodes[to].replica.required_index_lookup(&message).map(|(seq, epoch)| {
+                        let is_within_bound =
+                            |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
+                        self.nodes[to]
+                            .log
+                            .iter()
+                            .rev()
+                            .find(is_within_bound)
+                            .map_or(LogPoint::START, log_point_of)
+                    });
                 self.step(to, Input::PeerMessage { node: from, message, applied_point });
             }
             NetworkMessage::Fence(epoch) => self.step(to, Input::Fence { epoch }),
@@ -340,14 +348,14 @@ impl SimCluster {
 
     fn feed_followers(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
-        let committed = node.replica.marks().committed;
+        let committed_seq = node.replica.log_positions().committed;
         let mut messages = Vec::new();
         for (to, (epoch, next_seq)) in &mut node.feeds {
             let frames: Vec<Frame> = node.log.iter().skip(next_seq.0 as usize - 1).take(3).cloned().collect();
             *next_seq = Seq(next_seq.0 + frames.len() as u64);
             let message = match frames.is_empty() {
-                true => Message::Committed { epoch: *epoch, seq: committed },
-                false => Message::Frames { epoch: *epoch, frames, committed },
+                true => Message::Committed { epoch: *epoch, seq: committed_seq },
+                false => Message::Frames { epoch: *epoch, frames, committed: committed_seq },
             };
             messages.push((*to, message));
         }
@@ -357,8 +365,8 @@ impl SimCluster {
     }
 
     fn send_from_placement(&mut self, node_index: usize, event: NetworkMessage) {
-        let boot = self.nodes[node_index].boot;
-        self.in_flight.push((node_index, boot, NodeId(0), event));
+        let boot = self.nodes[node_index].boot_number;
+        self.in_flight_messages.push((node_index, boot, NodeId(0), event));
     }
 
     /// Runs one random placement action: start an epoch, fence, elect or announce. Messages may be lost or repeated.
@@ -411,7 +419,7 @@ impl SimCluster {
         }
     }
 
-    /// Reports the latest epoch to the replica, if it is waiting for it.
+    /// Tells the replica the latest epoch, if the replica is waiting for that information.
     fn report_latest_epoch(&mut self, node_index: usize) {
         if self.nodes[node_index].replica.awaits_latest_epoch() {
             let (epoch, never_led) = (self.latest_epoch, self.elections.is_empty());
@@ -435,14 +443,14 @@ impl SimCluster {
                 390..=394 => self.step(node_index, Input::Connected),
                 395..=396 => self.restart(node_index, false),
                 _ => {
-                    // Rarely damage a second node: with two of three in doubt, no election can succeed, which is
-                    // correct but tests little.
+                    // Damage a second node only rarely. With two of three replicas in doubt, no election can succeed,
+                    // which is correct but exercises little code.
                     let is_intact =
                         |(i, node): (usize, &SimNode)| i == node_index || node.replica.doubt_from().is_none();
-                    let others_intact = self.nodes.iter().enumerate().all(is_intact);
-                    let damage = if others_intact { 0.6 } else { 0.01 };
-                    let damage = self.rng.random_bool(damage);
-                    self.restart(node_index, damage);
+                    let are_other_nodes_intact = self.nodes.iter().enumerate().all(is_intact);
+                    let should_damage = if are_other_nodes_intact { 0.6 } else { 0.01 };
+                    let should_damage = self.rng.random_bool(should_damage);
+                    self.restart(node_index, should_damage);
                 }
             }
         }
@@ -453,8 +461,8 @@ impl SimCluster {
 fn leader_has_all_committed_frames_despite_log_loss() {
     let mut coverage = Coverage::default();
     let fixed_seed = std::env::var("MERIDIAN_SEED").ok().map(|seed| seed.parse().expect("a number"));
-    let count: u64 = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("a number"));
-    for seed in fixed_seed.map_or(0..SEED_COUNT * count, |seed: u64| seed..seed + 1) {
+    let seed_multiplier: u64 = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("a number"));
+    for seed in fixed_seed.map_or(0..SEED_COUNT * seed_multiplier, |seed: u64| seed..seed + 1) {
         let mut cluster = SimCluster::new(seed, std::mem::take(&mut coverage));
         cluster.run();
         coverage = cluster.coverage;
@@ -462,14 +470,17 @@ fn leader_has_all_committed_frames_despite_log_loss() {
     println!("{coverage:?}");
     if fixed_seed.is_none() {
         let coverage_counts = [
-            coverage.damaged_restarts,
+            coverage.restarts_with_damage,
             coverage.lost_promises,
-            coverage.doubts_written,
+            coverage.doubt_records_written,
             coverage.doubts_cleared,
-            coverage.leaders_elected,
+            coverage.elected_leader_count,
             coverage.committed_frames,
         ];
-        assert!(coverage_counts.into_iter().all(|count| count > SEED_COUNT), "{coverage:?}");
+        assert!(
+            coverage_counts.into_iter().all(|seed_multiplier| seed_multiplier > SEED_COUNT),
+            "{coverage:?}"
+        );
         assert!(
             coverage.committed_frame_losses > SEED_COUNT / 4
                 && coverage.elected_after_damage > SEED_COUNT / 4,

@@ -20,14 +20,14 @@ pub(super) struct Follower {
     reported_flushed_seq: Seq,
     /// The highest committed seq that the leader has reported.
     leader_committed_seq: Seq,
-    /// The leader's last seq when the two logs first matched in this epoch and boot. A follower that reaches this seq
-    /// has regained every frame that it may have lost.
+    /// The leader's last seq when this follower's log first matched the leader's, in the current epoch and since this
+    /// node started. A follower that reaches this seq has regained every frame that it may have lost.
     pub catch_up_target: Option<Seq>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MatchState {
-    /// Waiting for the leader's response to a probe for `point`.
+    /// The follower has asked whether the leader's log contains `point`, and is waiting for the response.
     Probing {
         attempt: u32,
         point: LogPoint,
@@ -42,7 +42,7 @@ impl Follower {
     }
 
     /// Records that the log matches the leader's up to `seq`.
-    pub fn advance_matched(&mut self, seq: Seq) {
+    pub fn advance_matched_seq(&mut self, seq: Seq) {
         self.matched_seq = self.matched_seq.max(seq);
     }
 }
@@ -77,8 +77,8 @@ impl Replica {
         }
     }
 
-    /// Resends the log-matching probe when the leader announces itself, because earlier probes or their responses may
-    /// have been lost. A follower whose log already matches resends it only if it does not know the leader's log end.
+    /// Handles a leader's announcement by resending the log-matching probe, in case an earlier probe or its response
+    /// was lost. No probe is needed if the logs already match and this follower knows the leader's log end.
     pub(super) fn on_new_leader(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role
             && (follower.leader, follower.epoch) == (leader, epoch)
@@ -90,18 +90,19 @@ impl Replica {
 
     fn send_probe(&mut self, point: LogPoint, out: &mut Vec<Effect>) {
         self.probe_attempts = self.probe_attempts.wrapping_add(1);
-        let (attempt, in_doubt) = (self.probe_attempts, self.doubt.is_some());
+        let (attempt, in_doubt) = (self.probe_attempts, self.log_doubt.is_some());
         if let Role::Follower(follower) = &mut self.role {
             follower.match_state = MatchState::Probing { attempt, point };
             // Frames received from this leader are known to match its log, even if the leader has since deleted them.
-            let is_known_to_match = point.seq <= self.marks.committed.max(follower.matched_seq);
+            let is_known_to_match = point.seq <= self.log_positions.committed.max(follower.matched_seq);
             let message =
                 Message::Probe { epoch: follower.epoch, attempt, point, in_doubt, is_known_to_match };
             out.push(Effect::Send { to: follower.leader, message });
         }
     }
 
-    /// Returns the probed point, if this replica is waiting for the response to `attempt` in `epoch`.
+    /// Returns the log position that this follower sent in probe number `attempt` of `epoch`, if the follower is still
+    /// waiting for the response to that probe.
     fn pending_probe(&self, epoch: LeaderEpoch, attempt: u32) -> Option<LogPoint> {
         match &self.role {
             Role::Follower(Follower {
@@ -125,9 +126,10 @@ impl Replica {
             // Next, probe the newest local frame that the leader may have. It is always below the last probe, so
             // probing terminates.
             ShardKind::Origin => {
-                let newest_point =
-                    self.log.newest_point(leader_point.seq.min(probed_point.seq.prev()), leader_point.epoch);
-                newest_point.filter(|point| point.seq >= self.marks.committed)
+                let newest_point = self
+                    .log
+                    .newest_point_up_to(leader_point.seq.min(probed_point.seq.prev()), leader_point.epoch);
+                newest_point.filter(|point| point.seq >= self.log_positions.committed)
             }
             // A mirror has only frames that its origin committed, so a leader with a shorter log is merely behind. Any
             // other mismatch is a fault.
@@ -141,21 +143,23 @@ impl Replica {
         };
         match next_probe_point {
             Some(next_probe_point) => self.send_probe(next_probe_point, out),
-            // Probe the last committed frame instead. The leader accepts a committed frame without comparing it, even
-            // if it has deleted its own copy.
-            None if self.kind == ShardKind::Origin && probed_point.seq > self.marks.committed => {
+            // Probe with the last committed frame instead. The leader accepts a committed frame without comparing it,
+            // so the probe succeeds even if the leader has deleted its own copy of the frame.
+            None if self.kind == ShardKind::Origin && probed_point.seq > self.log_positions.committed => {
                 let committed_point =
-                    self.log.point_at(self.marks.committed).unwrap_or(self.log.applied_point());
+                    self.log.point_at(self.log_positions.committed).unwrap_or(self.log.applied_point());
                 self.send_probe(committed_point, out);
             }
             None => self.enter_faulted_state(
-                ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed_point.seq) },
+                ReplicationError::LeaderMissingFrame {
+                    seq: self.log_positions.committed.min(probed_point.seq),
+                },
                 out,
             ),
         }
     }
 
-    /// Tells a mirror's leader that this follower has applied more frames than the leader has. The follower's log stays
+    /// Reports this follower's applied seq to a mirror's leader that has fewer frames. The follower's log stays
     /// unchanged, and the leader either steps down or catches up with the origin.
     fn report_applied(&self, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role {
@@ -164,7 +168,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_match(
+    pub(super) fn on_log_match(
         &mut self,
         epoch: LeaderEpoch,
         attempt: u32,
@@ -187,16 +191,16 @@ impl Replica {
         if probed_point != point {
             return;
         }
-        if self.kind == ShardKind::Origin && point.seq < self.marks.committed {
+        if self.kind == ShardKind::Origin && point.seq < self.log_positions.committed {
             return self.enter_faulted_state(
-                ReplicationError::LeaderMissingFrame { seq: self.marks.committed },
+                ReplicationError::LeaderMissingFrame { seq: self.log_positions.committed },
                 out,
             );
         }
         if self.kind == ShardKind::Origin && invariants::must_truncate(self.log_end().seq, point.seq) {
             self.log.truncate(point.seq);
-            self.marks.appended = point.seq;
-            self.marks.flushed = self.marks.flushed.min(point.seq);
+            self.log_positions.appended = point.seq;
+            self.log_positions.flushed = self.log_positions.flushed.min(point.seq);
             out.push(Effect::Truncate { after: point });
         }
         if let Role::Follower(follower) = &mut self.role {
@@ -211,7 +215,7 @@ impl Replica {
     /// Returns whether this replica has flushed everything that the leader had when their logs first matched.
     pub(super) fn has_caught_up(&self) -> bool {
         matches!(&self.role, Role::Follower(Follower { match_state: MatchState::Matched, catch_up_target: Some(catch_up_target), matched_seq, .. })
-            if self.marks.flushed.min(*matched_seq) >= *catch_up_target)
+            if self.log_positions.flushed.min(*matched_seq) >= *catch_up_target)
     }
 
     pub(super) fn on_frames(&mut self, epoch: LeaderEpoch, frames: Vec<Frame>, out: &mut Vec<Effect>) {
@@ -222,12 +226,12 @@ impl Replica {
         }) = self.role
             && current_epoch == epoch
             && frames.first().is_some_and(|first_frame| {
-                first_frame.header.seq == point.seq.next() && first_frame.follows(point.chain_hash)
+                first_frame.header.seq == point.seq.next() && first_frame.directly_follows(point.chain_hash)
             })
         {
-            // These frames arrived before the response to the probe. Their hash chain proves that the leader's log
-            // contains the probed point.
-            self.on_match(epoch, attempt, point, None, out);
+            // Treat these frames as a successful response to the probe, which has not been answered yet. Their hash
+            // chain proves that the leader's log contains the probed point.
+            self.on_log_match(epoch, attempt, point, None, out);
         }
         for frame in frames {
             let Role::Follower(follower) = &mut self.role else { return };
@@ -235,7 +239,7 @@ impl Replica {
                 return;
             }
             let (seq, chain) = (frame.header.seq, frame.header.chain_hash);
-            if seq <= self.marks.appended {
+            if seq <= self.log_positions.appended {
                 match self.log.point_at(seq) {
                     // The frame is already applied, and was verified on arrival.
                     None => {}
@@ -253,12 +257,14 @@ impl Replica {
                 }
                 continue;
             }
-            if seq > self.marks.appended.next() {
-                // Earlier frames were lost in transit, so probe again.
+            if seq > self.log_positions.appended.next() {
+                // Frames before this one were lost in transit, so send the leader a new probe to find where the two
+                // logs match.
                 return self.send_probe(self.log_end(), out);
             }
             if self.kind == ShardKind::Origin && frame.header.log_epoch > epoch.in_origin() {
-                // The frame is from a later epoch, so the sender no longer leads that log.
+                // Ignore a frame that was written in a later epoch than the sender's, because the sender is then no
+                // longer the shard's leader.
                 return;
             }
             if let Err(error) = self.log.check_next(&frame) {
@@ -267,7 +273,7 @@ impl Replica {
             follower.matched_seq = seq;
             self.append(frame, out);
         }
-        // Newly matched frames may already be flushed.
+        // Report the flushed position now, because frames just found to match the leader's log may already be flushed.
         self.report_flushed(false, out);
         self.clear_doubt_if_caught_up(out);
     }
@@ -286,13 +292,13 @@ impl Replica {
     fn advance_committed(&mut self, out: &mut Vec<Effect>) {
         let Role::Follower(follower) = &self.role else { return };
         let seq = follower.leader_committed_seq.min(follower.matched_seq);
-        if follower.match_state == MatchState::Matched && seq > self.marks.committed {
-            self.marks.committed = seq;
+        if follower.match_state == MatchState::Matched && seq > self.log_positions.committed {
+            self.log_positions.committed = seq;
             self.commit_and_apply(out);
         }
     }
 
-    pub(super) fn on_confirm(
+    pub(super) fn on_confirm_leadership(
         &mut self,
         leader: NodeId,
         epoch: LeaderEpoch,
@@ -307,7 +313,7 @@ impl Replica {
 
     /// Reports the flushed mark to the leader if it has advanced, or always if `force` is set.
     pub(super) fn report_flushed(&mut self, force: bool, out: &mut Vec<Effect>) {
-        let flushed_seq = self.marks.flushed;
+        let flushed_seq = self.log_positions.flushed;
         let Role::Follower(follower) = &mut self.role else { return };
         if follower.match_state != MatchState::Matched {
             return;

@@ -13,29 +13,29 @@ struct TestNode {
     replica: Replica,
     volume: Vec<Frame>,
     outbox: Vec<(NodeId, Message)>,
-    feeds: Vec<(NodeId, LeaderEpoch, Seq)>,
+    started_feeds: Vec<(NodeId, LeaderEpoch, Seq)>,
     acked_requests: Vec<RequestId>,
     confirmed_reads: Vec<Seq>,
     faults: Vec<ReplicationError>,
     truncations: Vec<Seq>,
-    doubt_writes: Vec<Option<Seq>>,
+    persisted_doubt_seqs: Vec<Option<Seq>>,
 }
 
 impl TestNode {
     fn new(id: u32, kind: ShardKind) -> Self {
         let replica = Replica::recover(SHARD, NodeId(id), Boot(1), kind, RecoveredState::default(), 16);
-        let (volume, outbox, feeds, truncations) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (volume, outbox, started_feeds, truncations) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (acked_requests, confirmed_reads, faults) = (Vec::new(), Vec::new(), Vec::new());
         Self {
             replica,
             volume,
             outbox,
-            feeds,
+            started_feeds,
             acked_requests,
             confirmed_reads,
             faults,
             truncations,
-            doubt_writes: Vec::new(),
+            persisted_doubt_seqs: Vec::new(),
         }
     }
 
@@ -52,21 +52,21 @@ impl TestNode {
                 Effect::Promise(promise) => self.step(Input::Promised { epoch: promise.epoch }),
                 Effect::Apply { through: expected_applied } => self.step(Input::Applied(expected_applied)),
                 Effect::Send { to, message } => self.outbox.push((to, message)),
-                Effect::StartFeeding { to, epoch, after } => self.feeds.push((to, epoch, after)),
-                Effect::StopFeeding => self.feeds.clear(),
+                Effect::StartFeeding { to, epoch, after } => self.started_feeds.push((to, epoch, after)),
+                Effect::StopFeeding => self.started_feeds.clear(),
                 Effect::Ack { request, .. } => self.acked_requests.push(request),
                 Effect::ReadConfirmed { committed: committed_seq, .. } => {
                     self.confirmed_reads.push(committed_seq)
                 }
                 Effect::Fault(fault) => self.faults.push(fault),
-                Effect::WriteDoubt { from } => self.doubt_writes.push(from),
+                Effect::WriteDoubt { from } => self.persisted_doubt_seqs.push(from),
                 Effect::RespondToFence(_) | Effect::Reject { .. } => {}
             }
         }
     }
 
     fn receive(&mut self, node: NodeId, message: Message) {
-        let applied_point = self.replica.required_lookup(&message).map(|(seq, epoch)| {
+        let applied_point = self.replica.required_index_lookup(&message).map(|(seq, epoch)| {
             let is_candidate = |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
             self.volume.iter().rev().find(is_candidate).map_or(LogPoint::START, |frame| {
                 let header = &frame.header;
@@ -106,11 +106,11 @@ fn deliver_all(nodes: &mut [TestNode; 3], connected_nodes: &[u32]) {
         for index in 0..3 {
             let from = NodeId(index as u32 + 1);
             let outbox = std::mem::take(&mut nodes[index].outbox);
-            let feeds = std::mem::take(&mut nodes[index].feeds);
+            let feeds = std::mem::take(&mut nodes[index].started_feeds);
             let mut messages: Vec<(NodeId, Message)> = outbox;
             for (to, epoch, after) in feeds {
                 let frames = nodes[index].volume.iter().filter(|f| f.header.seq > after).cloned().collect();
-                let committed_seq = nodes[index].replica.marks().committed;
+                let committed_seq = nodes[index].replica.log_positions().committed;
                 messages.push((to, Message::Frames { epoch, frames, committed: committed_seq }));
             }
             for (to, message) in messages {
@@ -128,13 +128,13 @@ fn deliver_all(nodes: &mut [TestNode; 3], connected_nodes: &[u32]) {
     panic!("message delivery did not terminate");
 }
 
-fn three_nodes(kind: ShardKind) -> [TestNode; 3] {
+fn create_three_nodes(kind: ShardKind) -> [TestNode; 3] {
     [1, 2, 3].map(|id| TestNode::new(id, kind))
 }
 
 /// Returns three nodes with `batches` committed batches, where node 1 leads in epoch 1.
 fn cluster_with_commits(batches: u64) -> [TestNode; 3] {
-    let mut nodes = three_nodes(ShardKind::Origin);
+    let mut nodes = create_three_nodes(ShardKind::Origin);
     for node in &mut nodes {
         node.fence(1);
         node.elect(1, 1);
@@ -149,7 +149,8 @@ fn cluster_with_commits(batches: u64) -> [TestNode; 3] {
     nodes
 }
 
-/// Simulates a live feed: the followers probe again and so receive all new frames.
+/// Replicates all new frames to the followers in `connected_nodes`, by simulating a reconnection so that they probe the
+/// leader again.
 fn replicate(nodes: &mut [TestNode; 3], connected_nodes: &[u32]) {
     for _ in 0..2 {
         for node in nodes.iter_mut() {
@@ -164,7 +165,7 @@ fn followers_replicate_frames_and_commit_position() {
     let nodes = cluster_with_commits(5);
     for node in &nodes {
         assert_eq!(node.volume, nodes[0].volume);
-        let marks = node.replica.marks();
+        let marks = node.replica.log_positions();
         assert_eq!((marks.committed, marks.applied), (Seq(6), Seq(6)));
     }
     assert_eq!(nodes[0].acked_requests.len(), 5);
@@ -188,14 +189,14 @@ fn old_leader_truncates_uncommitted_frames() {
     nodes[1].flush_log();
     replicate(&mut nodes, &[2, 3]);
     assert_eq!(nodes[1].acked_requests, [RequestId(20)]);
-    assert_eq!(nodes[0].replica.marks().appended, Seq(7));
+    assert_eq!(nodes[0].replica.log_positions().appended, Seq(7));
     // The old leader rejoins.
     nodes[0].elect(2, 2);
     deliver_all(&mut nodes, &[1, 2, 3]);
     assert_eq!(nodes[0].truncations, [Seq(3)]);
     assert_eq!(nodes[0].volume, nodes[1].volume);
     assert_eq!(nodes[0].acked_requests.len(), 2, "what was truncated was never acknowledged");
-    assert_eq!(nodes[0].replica.marks().applied, Seq(5));
+    assert_eq!(nodes[0].replica.log_positions().applied, Seq(5));
 }
 
 #[test]
@@ -216,7 +217,7 @@ fn ignores_flush_of_truncated_frame() {
             nodes[1].step(Input::PeerMessage { node: NodeId(1), message, applied_point: None });
         }
         to_follower.append(&mut nodes[1].outbox);
-        for (to, epoch, after) in std::mem::take(&mut nodes[1].feeds) {
+        for (to, epoch, after) in std::mem::take(&mut nodes[1].started_feeds) {
             let frames = nodes[1].volume.iter().filter(|f| f.header.seq > after).cloned().collect();
             to_follower.push((to, Message::Frames { epoch, frames, committed: Seq::ZERO }));
         }
@@ -226,13 +227,13 @@ fn ignores_flush_of_truncated_frame() {
         to_leader = std::mem::take(&mut nodes[0].outbox);
     }
     assert_eq!(
-        (nodes[0].replica.log_end().seq, nodes[0].replica.marks().flushed),
+        (nodes[0].replica.log_end().seq, nodes[0].replica.log_positions().flushed),
         (truncated_point.seq, Seq(2))
     );
     nodes[0].step(Input::Flushed { seq: truncated_point.seq, chain_hash: truncated_point.chain_hash });
-    assert_eq!(nodes[0].replica.marks().flushed, Seq(2), "it was another frame");
+    assert_eq!(nodes[0].replica.log_positions().flushed, Seq(2), "it was another frame");
     nodes[0].flush_log();
-    assert_eq!(nodes[0].replica.marks().flushed, Seq(3));
+    assert_eq!(nodes[0].replica.log_positions().flushed, Seq(3));
 }
 
 #[test]
@@ -241,7 +242,7 @@ fn stale_probe_response_does_not_truncate() {
     let stale_match = Message::Match { epoch: LeaderEpoch(1), attempt: 1, point: LogPoint::START, end: None };
     nodes[1].step(Input::Connected);
     nodes[1].step(Input::PeerMessage { node: NodeId(1), message: stale_match, applied_point: None });
-    assert_eq!(nodes[1].replica.marks().appended, Seq(2));
+    assert_eq!(nodes[1].replica.log_positions().appended, Seq(2));
     assert!(nodes[1].truncations.is_empty());
 }
 
@@ -272,7 +273,7 @@ fn fenced_follower_ignores_old_leader() {
     for node in &mut nodes[1..] {
         let message = Message::Frames { epoch, frames: vec![frame.clone()], committed: Seq(2) };
         node.step(Input::PeerMessage { node: NodeId(1), message, applied_point: None });
-        assert_eq!(node.replica.marks().appended, Seq(2));
+        assert_eq!(node.replica.log_positions().appended, Seq(2));
     }
     deliver_all(&mut nodes, &[1, 2, 3]);
     assert_eq!(nodes[0].acked_requests.len(), 1);
@@ -310,7 +311,7 @@ fn ignores_election_of_earlier_boot() {
 #[test]
 fn longer_mirror_follower_is_not_truncated() {
     let origin = cluster_with_commits(4);
-    let mut nodes = three_nodes(ShardKind::Mirror);
+    let mut nodes = create_three_nodes(ShardKind::Mirror);
     for node in &mut nodes {
         node.fence(7);
     }
@@ -332,24 +333,24 @@ fn longer_mirror_follower_is_not_truncated() {
     nodes[1].flush_log();
     nodes[0].elect(8, 2);
     deliver_all(&mut nodes, &[1, 2]);
-    assert_eq!(nodes[0].replica.marks().appended, Seq(5));
+    assert_eq!(nodes[0].replica.log_positions().appended, Seq(5));
     assert!(nodes[0].truncations.is_empty() && nodes[0].faults.is_empty());
-    assert_eq!(nodes[1].replica.marks().committed, Seq(2));
+    assert_eq!(nodes[1].replica.log_positions().committed, Seq(2));
     for frame in &origin[0].volume[2..] {
         nodes[1].mirror_frame(frame.clone());
     }
     nodes[1].flush_log();
     replicate(&mut nodes, &[1, 2]);
-    assert_eq!(nodes[1].replica.marks().committed, Seq(5));
+    assert_eq!(nodes[1].replica.log_positions().committed, Seq(5));
     assert_eq!(nodes[0].volume, nodes[1].volume);
 }
 
-/// A mirror's new replica set may elect a leader with an empty log, which must step down if another member has applied
-/// frames.
+/// A mirror's new replica set may elect a leader with an empty log. That leader must step down if another member has
+/// already applied frames.
 #[test]
 fn mirror_leader_yields_to_member_with_more_applied() {
     let origin = cluster_with_commits(4);
-    let mut nodes = three_nodes(ShardKind::Mirror);
+    let mut nodes = create_three_nodes(ShardKind::Mirror);
     for node in &mut nodes {
         node.fence(7);
     }
@@ -361,20 +362,25 @@ fn mirror_leader_yields_to_member_with_more_applied() {
         nodes[0].mirror_frame(frame.clone());
     }
     nodes[0].flush_log();
-    assert_eq!((nodes[0].replica.marks().applied, nodes[0].replica.durable_seq()), (Seq(5), Seq(5)));
-    // Node 1 is accepted as a learner, because it has everything that the leader has.
+    assert_eq!((nodes[0].replica.log_positions().applied, nodes[0].replica.durable_seq()), (Seq(5), Seq(5)));
+    // Elect node 2 in a replica set that excludes node 1. Node 2 accepts node 1 as a learner, because node 1 has every
+    // frame that node 2 has.
     for node in &mut nodes[1..] {
         node.fence(8);
     }
-    let other_nodes_set = ReplicaSet { version: SetVersion(1), members: vec![NodeId(2), NodeId(3)] };
-    let election =
-        Election { epoch: LeaderEpoch(8), leader: NodeId(2), boot: Boot(1), replica_set: other_nodes_set };
+    let set_without_local_node = ReplicaSet { version: SetVersion(1), members: vec![NodeId(2), NodeId(3)] };
+    let election = Election {
+        epoch: LeaderEpoch(8),
+        leader: NodeId(2),
+        boot: Boot(1),
+        replica_set: set_without_local_node,
+    };
     for node in [1, 0] {
         nodes[node].step(Input::Elected(election.clone()));
     }
     deliver_all(&mut nodes, &[1, 2]);
     assert_eq!(
-        (nodes[1].replica.leader_epoch(), nodes[1].replica.flushed_by(NodeId(1))),
+        (nodes[1].replica.leader_epoch(), nodes[1].replica.flushed_seq_of(NodeId(1))),
         (Some(LeaderEpoch(8)), Some(Seq(0)))
     );
     let count_sent_to_node_1 =
@@ -391,7 +397,8 @@ fn mirror_leader_yields_to_member_with_more_applied() {
     deliver_all(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.followed_leader(), Some((NodeId(2), LeaderEpoch(8))));
     nodes[1] = TestNode::new(2, ShardKind::Mirror);
-    // As a member, node 1 must take over as leader.
+    // Node 1 is a member of the replica set and has applied more frames, so the elected node 2 must yield the
+    // leadership to node 1.
     for node in &mut nodes {
         node.fence(9);
         node.elect(9, 2);
@@ -419,7 +426,7 @@ fn leader_matches_lagging_follower_by_index_lookup() {
         in_doubt: false,
         is_known_to_match: false,
     };
-    assert_eq!(nodes[0].replica.required_lookup(&probe), Some((Seq(2), LogEpoch(1))));
+    assert_eq!(nodes[0].replica.required_index_lookup(&probe), Some((Seq(2), LogEpoch(1))));
     nodes[0].outbox.clear();
     let applied_point =
         LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain_hash: nodes[0].volume[1].header.chain_hash };
@@ -430,8 +437,8 @@ fn leader_matches_lagging_follower_by_index_lookup() {
 }
 
 #[test]
-fn matches_follower_that_learns_of_election_first() {
-    let mut nodes = three_nodes(ShardKind::Origin);
+fn finds_log_match_when_follower_learns_of_election_first() {
+    let mut nodes = create_three_nodes(ShardKind::Origin);
     for node in &mut nodes {
         node.fence(1);
     }
@@ -441,7 +448,7 @@ fn matches_follower_that_learns_of_election_first() {
     nodes[0].elect(1, 1);
     nodes[0].flush_log();
     deliver_all(&mut nodes, &[1, 2, 3]);
-    assert!(nodes[0].replica.is_ready(), "{:?}", nodes[0].replica.marks());
+    assert!(nodes[0].replica.is_ready(), "{:?}", nodes[0].replica.log_positions());
 }
 
 #[test]
@@ -451,7 +458,7 @@ fn probe_trusts_committed_frame_before_flush() {
     nodes[0].flush_log();
     let frames = vec![nodes[0].volume[1].clone()];
     nodes[1].receive(NodeId(1), Message::Frames { epoch: LeaderEpoch(1), frames, committed: Seq(2) });
-    assert_eq!(nodes[1].replica.marks().applied, Seq(1), "its disk is slow");
+    assert_eq!(nodes[1].replica.log_positions().applied, Seq(1), "its disk is slow");
     nodes[1].outbox.clear();
     nodes[1].step(Input::Connected);
     let (_, Message::Probe { point: probed_point, is_known_to_match, attempt, .. }) =
@@ -468,8 +475,9 @@ fn probe_trusts_committed_frame_before_flush() {
     assert_eq!(nodes[1].faults, [ReplicationError::LeaderMissingFrame { seq: Seq(2) }]);
 }
 
-/// If such a frame counted as matching, a checkpoint that arrives before the probe response would be discarded, and the
-/// follower would stay behind after truncating its log.
+/// While a follower probes, an uncommitted frame must not count as matching the leader's log. Otherwise a checkpoint
+/// that arrives before the probe response would be discarded, and the follower would stay behind after truncating its
+/// log.
 #[test]
 fn uncommitted_frame_is_not_known_to_match_while_probing() {
     let mut nodes = cluster_with_commits(0);
@@ -495,7 +503,7 @@ fn keeps_frames_and_commits_received_before_probe_response() {
     let frames = Message::Frames { epoch, frames: vec![frame], committed: Seq(1) };
     nodes[1].step(Input::PeerMessage { node: NodeId(1), message: frames, applied_point: None });
     nodes[1].flush_log();
-    let marks = nodes[1].replica.marks();
+    let marks = nodes[1].replica.log_positions();
     assert_eq!((marks.appended, marks.committed, marks.applied), (Seq(2), Seq(2), Seq(2)));
 }
 
@@ -507,13 +515,13 @@ fn damage_third_node(nodes: &mut [TestNode; 3], surviving_frames: usize) {
         nodes[2].replica.replay(frame).unwrap();
     }
     nodes[2].volume = volume;
-    nodes[2].replica.set_doubt(Seq(surviving_frames as u64 + 1));
+    nodes[2].replica.mark_in_doubt_from(Seq(surviving_frames as u64 + 1));
 }
 
 #[test]
 fn damaged_replica_needs_latest_epoch_to_follow() {
     let mut nodes = cluster_with_commits(3);
-    // Node 3 responds to a fence, but never learns the result of that election.
+    // Node 3 promises epoch 2, but never learns the result of that epoch's election.
     nodes[2].fence(2);
     damage_third_node(&mut nodes, 2);
     nodes[2].elect(1, 1);
@@ -588,10 +596,14 @@ fn reapplies_only_intact_frames_after_restart() {
             nodes[2].replica.replay(frame).unwrap();
         }
         if let Some(from) = doubt_from {
-            nodes[2].replica.set_doubt(Seq(from));
+            nodes[2].replica.mark_in_doubt_from(Seq(from));
         }
         nodes[2].step(Input::RecoveredAppliedMark(Seq(applied_mark)));
-        assert_eq!(nodes[2].replica.marks().applied, Seq(expected_applied), "{doubt_from:?} {applied_mark}");
+        assert_eq!(
+            nodes[2].replica.log_positions().applied,
+            Seq(expected_applied),
+            "{doubt_from:?} {applied_mark}"
+        );
     }
 }
 
@@ -601,28 +613,28 @@ fn damaged_log_is_trusted_after_catch_up_is_synced() {
     damage_third_node(&mut nodes, 2);
     nodes[2].step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: false });
     nodes[2].elect(1, 1);
-    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3))]);
+    assert_eq!(nodes[2].persisted_doubt_seqs, [Some(Seq(3))]);
     assert_eq!(nodes[2].truncations, [Seq(2)], "whatever is beyond it in the volume goes");
     deliver_all(&mut nodes, &[1, 3]);
     assert_eq!(nodes[2].volume, nodes[0].volume);
-    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3)), None]);
+    assert_eq!(nodes[2].persisted_doubt_seqs, [Some(Seq(3)), None]);
     assert_eq!(nodes[2].replica.doubt_from(), Some(Seq(3)), "not before it is synced");
     nodes[2].step(Input::DoubtCleared);
     assert_eq!(nodes[2].replica.doubt_from(), None);
     // The leader counts only the flushes that node 3 reported after its disk was damaged.
-    assert_eq!(nodes[0].replica.flushed_by(NodeId(3)), Some(Seq(4)));
+    assert_eq!(nodes[0].replica.flushed_seq_of(NodeId(3)), Some(Seq(4)));
 }
 
 #[test]
 fn leader_discards_flush_reports_of_damaged_replica() {
     let mut nodes = cluster_with_commits(3);
-    assert_eq!(nodes[0].replica.flushed_by(NodeId(3)), Some(Seq(4)));
+    assert_eq!(nodes[0].replica.flushed_seq_of(NodeId(3)), Some(Seq(4)));
     damage_third_node(&mut nodes, 2);
     nodes[2].step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: false });
     nodes[2].elect(1, 1);
     let (_, probe) = nodes[2].outbox.remove(0);
     nodes[0].receive(NodeId(3), probe);
-    assert_eq!(nodes[0].replica.flushed_by(NodeId(3)), Some(Seq::ZERO));
+    assert_eq!(nodes[0].replica.flushed_seq_of(NodeId(3)), Some(Seq::ZERO));
 }
 
 #[test]
@@ -638,10 +650,10 @@ fn damaged_replica_probes_again_after_lost_response() {
     nodes[2].receive(NodeId(1), frames);
     nodes[2].flush_log();
     assert_eq!(nodes[2].volume, nodes[0].volume);
-    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3))], "the end of the leader's log is still unknown");
+    assert_eq!(nodes[2].persisted_doubt_seqs, [Some(Seq(3))], "the end of the leader's log is still unknown");
     nodes[2].receive(NodeId(1), Message::NewLeader { epoch });
     deliver_all(&mut nodes, &[1, 3]);
-    assert_eq!(nodes[2].doubt_writes, [Some(Seq(3)), None]);
+    assert_eq!(nodes[2].persisted_doubt_seqs, [Some(Seq(3)), None]);
 }
 
 #[test]
@@ -661,12 +673,12 @@ fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
     nodes[2].receive(NodeId(1), response);
     assert!(!nodes[2].replica.is_caught_up(), "it knows what it lacks");
     deliver_all(&mut nodes, &[1, 3]);
-    assert_eq!(nodes[2].replica.marks().applied, nodes[0].replica.marks().applied);
+    assert_eq!(nodes[2].replica.log_positions().applied, nodes[0].replica.log_positions().applied);
     assert!(nodes[2].replica.is_caught_up());
 }
 
-/// A follower's probe flags frames that came from the leader as known to match, because the leader may have deleted its
-/// own copies and be unable to compare them.
+/// A follower's probe sets `is_known_to_match` for frames that the follower received from the current leader, because
+/// the leader may have deleted its own copies and be unable to compare them.
 #[test]
 fn probe_after_reconnect_trusts_frames_from_leader() {
     let mut nodes = cluster_with_commits(1);
@@ -693,5 +705,5 @@ fn leader_notifies_learner_ahead_after_checkpoint() {
     assert_eq!(leader.outbox, []);
     leader.step(Input::SkippedDroppedRun(DroppedRun::new(&crate::tests_support::tick_frame(5).header, NOW)));
     assert_eq!(leader.outbox, [(NodeId(4), Message::NewLeader { epoch })]);
-    assert_eq!(leader.replica.flushed_by(NodeId(4)), None, "nothing is known to be the same");
+    assert_eq!(leader.replica.flushed_seq_of(NodeId(4)), None, "nothing is known to be the same");
 }

@@ -30,7 +30,7 @@ struct PendingAck {
 struct PendingConfirmation {
     request: RequestId,
     confirmation_round: u64,
-    /// The effect to emit after the confirmation.
+    /// The effect to emit once this replica's leadership is confirmed.
     response: Effect,
 }
 
@@ -46,30 +46,32 @@ struct InheritedBatch {
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
     pub quorum: QuorumTracker,
-    /// The lowest seq that this leader may commit: in the origin region, the first frame of its epoch; in a mirror, the
-    /// last frame applied when it became leader.
+    /// The lowest seq that this leader may commit. In the origin region, this is the first frame of the leader's epoch.
+    /// In a mirror, it is the last frame that was applied when the replica became leader.
     pub first_committable_seq: Seq,
     /// Once a majority has flushed this seq, the current replica set has every frame that an earlier replica set may
     /// have committed.
     pub settled_seq: Seq,
-    /// Producer state for every appended frame: from the index, from inherited batches, and from this leader's appends.
-    /// It is rebuilt in each epoch, so a truncation never has to roll it back.
+    /// Producer state that covers every appended frame. It comes from the index, from batches that earlier leaders
+    /// appended, and from this leader's appends. The cache is rebuilt in each epoch, so a truncation never has to roll
+    /// it back.
     pub producers: ProducerCache,
     inherited_batches: BTreeMap<ProducerKey, Vec<InheritedBatch>>,
     /// Publishes that wait for their frames to commit, sorted by seq.
     pending_acks: VecDeque<PendingAck>,
     /// Retries whose original batch is not committed yet. The list is short and unordered.
-    pending_duplicates: Vec<PendingAck>,
+    pending_duplicate_acks: Vec<PendingAck>,
     pending_confirmations: VecDeque<PendingConfirmation>,
     confirmation_round: u64,
     confirmed_round_by_node: BTreeMap<NodeId, u64>,
-    /// In a mirror, the learners (non-voting replicas) that have applied more frames than this leader has, each with
-    /// its last applied seq. They are notified when the leader catches up.
+    /// The learners (non-voting replicas) that have applied more frames than this leader, each with its last applied
+    /// seq. Used only in mirror shards. The leader notifies each learner once it has caught up with that learner.
     pub learners_ahead: BTreeMap<NodeId, Seq>,
 }
 
 impl Leader {
-    /// Caches a producer's state from the index, plus its unapplied batches from earlier leaders.
+    /// Caches a producer's state from the index, and adds the producer's batches that earlier leaders appended but that
+    /// are not yet applied.
     pub fn load_producer(
         &mut self,
         key: ProducerKey,
@@ -78,13 +80,14 @@ impl Leader {
         applied: Seq,
     ) {
         let (stream, partition, id) = key;
-        self.producers.evict_periodically(applied);
+        self.producers.evict_if_due(applied);
         self.producers.load(stream, partition, id, state);
         if let Some(past_state) = past_state {
             self.producers.load_past_incarnation(stream, partition, id, past_state);
         }
         for batch in self.inherited_batches.get(&key).into_iter().flatten() {
-            // Applied batches are already in the state from the index.
+            // Record only unapplied batches, because the producer state loaded from the index already includes the
+            // applied ones.
             if batch.position.1 > applied {
                 self.producers.record_append(
                     (stream, partition),
@@ -99,20 +102,20 @@ impl Leader {
     pub fn evict_applied(&mut self, applied: Seq) {
         self.producers.evict(applied);
         if applied >= self.first_committable_seq {
-            // Forget the batches inherited from earlier leaders once they are applied, because the index then covers
-            // them.
+            // Forget the batches inherited from earlier leaders once they are applied, because they can then be looked
+            // up in the index.
             self.inherited_batches
                 .retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
         }
     }
 
-    pub fn acknowledge(&mut self, committed_seq: Seq, out: &mut Vec<Effect>) {
+    pub fn acknowledge_committed(&mut self, committed_seq: Seq, out: &mut Vec<Effect>) {
         let to_ack_effect = |pending: &PendingAck| Effect::Ack { request: pending.request, ack: pending.ack };
         while let Some(pending) = self.pending_acks.pop_front_if(|pending| pending.ack.seq <= committed_seq) {
             out.push(to_ack_effect(&pending));
         }
         out.extend(
-            self.pending_duplicates
+            self.pending_duplicate_acks
                 .extract_if(.., |pending| pending.ack.seq <= committed_seq)
                 .map(|pending| to_ack_effect(&pending)),
         );
@@ -124,7 +127,7 @@ impl Leader {
             self.pending_confirmations.iter().map(|confirmation| confirmation.request);
         self.pending_acks
             .iter()
-            .chain(&self.pending_duplicates)
+            .chain(&self.pending_duplicate_acks)
             .map(|pending| pending.request)
             .chain(awaiting_confirmation)
     }
@@ -145,7 +148,7 @@ impl Replica {
         let first_committable_seq = match self.kind {
             ShardKind::Origin => log_end_seq.next(),
             // A mirror's frames are already committed in the origin, whichever node leads here.
-            ShardKind::Mirror => self.marks.applied,
+            ShardKind::Mirror => self.log_positions.applied,
         };
         let mut followers: BTreeSet<NodeId> = election.replica_set.members.iter().copied().collect();
         followers.extend(
@@ -160,13 +163,13 @@ impl Replica {
         }
         self.role = Role::Leader(Box::new(Leader {
             epoch: election.epoch,
-            quorum: QuorumTracker::new(self.local_node, election.replica_set, self.marks.flushed),
+            quorum: QuorumTracker::new(self.local_node, election.replica_set, self.log_positions.flushed),
             first_committable_seq,
             settled_seq: first_committable_seq.max(log_end_seq),
             producers: ProducerCache::new(self.producer_cache_size),
             inherited_batches,
             pending_acks: VecDeque::new(),
-            pending_duplicates: Vec::new(),
+            pending_duplicate_acks: Vec::new(),
             pending_confirmations: VecDeque::new(),
             confirmation_round: 0,
             confirmed_round_by_node: BTreeMap::new(),
@@ -187,13 +190,13 @@ impl Replica {
         let Publish { request, tenant, stream, partition, batch, event_count, producer, partitioning } =
             publish;
         let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
-        if self.doubt.is_some() && matches!(self.role, Role::Idle) {
+        if self.log_doubt.is_some() && matches!(self.role, Role::Idle) {
             return send_rejection(PublishRejection::Damaged);
         }
         if !self.is_ready() || self.kind != ShardKind::Origin {
             return send_rejection(PublishRejection::NotLeader);
         }
-        let committed_seq = self.marks.committed;
+        let committed_seq = self.log_positions.committed;
         let Role::Leader(leader) = &mut self.role else { return send_rejection(PublishRejection::NotLeader) };
         let epoch = leader.epoch;
         let lane = Lane { stream, partition, origin: self.shard.origin };
@@ -202,7 +205,7 @@ impl Replica {
             match leader.producers.check_sequence(stream, partition, producer, event_count) {
                 SequenceCheck::NextInSequence => is_next_in_sequence = true,
                 SequenceCheck::Expired
-                    if partitioning.is_some_and(|partitioning| partitioning.continues_sequence) => {}
+                    if partitioning.is_some_and(|partitioning| partitioning.may_continue_sequence) => {}
                 SequenceCheck::Expired | SequenceCheck::OutOfSequence(_)
                     if partitioning.is_some_and(|c| c.is_outdated()) => {}
                 SequenceCheck::Duplicate(original_batch) => {
@@ -217,11 +220,12 @@ impl Replica {
                     if invariants::may_acknowledge_duplicate(original_batch.seq, committed_seq) {
                         out.push(Effect::Ack { request, ack });
                     } else {
-                        leader.pending_duplicates.push(PendingAck { request, ack });
+                        leader.pending_duplicate_acks.push(PendingAck { request, ack });
                     }
                     return;
                 }
-                // Acknowledge immediately, because all frames of an earlier incarnation are committed.
+                // The batch duplicates one that an earlier incarnation of the region stored. All frames of an earlier
+                // incarnation are committed, so acknowledge immediately.
                 SequenceCheck::DuplicateFromPastIncarnation(
                     origin,
                     RecentBatch { base_offset, seq, hlc, .. },
@@ -237,12 +241,16 @@ impl Replica {
                     });
                 }
                 SequenceCheck::Expired => {
-                    return self.reject_if_leading(request, PublishRejection::ProducerExpired, out);
+                    return self.reject_after_confirming_leadership(
+                        request,
+                        PublishRejection::ProducerExpired,
+                        out,
+                    );
                 }
                 SequenceCheck::OutOfSequence(expected) => {
                     let rejection =
                         PublishRejection::OutOfSequence { received: producer.sequence.get(), expected };
-                    return self.reject_if_leading(request, rejection, out);
+                    return self.reject_after_confirming_leadership(request, rejection, out);
                 }
             }
         }
@@ -251,7 +259,7 @@ impl Replica {
         {
             let rejection =
                 PublishRejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
-            return self.reject_if_leading(request, rejection, out);
+            return self.reject_after_confirming_leadership(request, rejection, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
         let log_epoch = epoch.in_origin();
@@ -284,7 +292,12 @@ impl Replica {
 
     /// Rejects a batch, but only after a majority confirms that this replica still leads. A deposed leader may be
     /// unaware that the batch is stored, and its rejection would make the client publish a duplicate.
-    fn reject_if_leading(&mut self, request: RequestId, rejection: PublishRejection, out: &mut Vec<Effect>) {
+    fn reject_after_confirming_leadership(
+        &mut self,
+        request: RequestId,
+        rejection: PublishRejection,
+        out: &mut Vec<Effect>,
+    ) {
         self.confirm_leadership(request, Effect::Reject { request, reason: rejection }, out);
     }
 
@@ -314,10 +327,10 @@ impl Replica {
     /// A frame that was requested in an earlier epoch is ignored, and is not treated as a gap in the log. The link
     /// requests it again once it learns of the current epoch.
     pub(super) fn append_mirrored_frame(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
-        let is_leader = self.leader_epoch() == Some(epoch) && self.kind == ShardKind::Mirror;
-        if !is_leader || self.is_faulted || frame.header.seq <= self.log_end().seq {
-            // Ignore the frame if this replica must not append it, or if it is a duplicate. The stored frame was
-            // verified on arrival.
+        let is_mirror_leader = self.leader_epoch() == Some(epoch) && self.kind == ShardKind::Mirror;
+        if !is_mirror_leader || self.is_faulted || frame.header.seq <= self.log_end().seq {
+            // Ignore the frame if this replica must not append it, or if it is a duplicate. A duplicate needs no
+            // check, because the stored copy was verified on arrival.
             return;
         }
         if let Err(error) = self.log.check_next(&frame) {
@@ -328,8 +341,8 @@ impl Replica {
         self.notify_learners_ahead(out);
     }
 
-    /// Tells each learner (non-voting replica) whose log was longer than this leader's to probe again, once the leader
-    /// has caught up with that learner.
+    /// Prompts learners (non-voting replicas) to probe this leader again. Applies to each learner whose log was longer
+    /// than the leader's, once the leader's log has reached the same length.
     pub(super) fn notify_learners_ahead(&mut self, out: &mut Vec<Effect>) {
         let log_end_seq = self.log_end().seq;
         if let Role::Leader(leader) = &mut self.role {
@@ -371,10 +384,11 @@ impl Replica {
         out: &mut Vec<Effect>,
     ) {
         let log_end_seq = self.log_end().seq;
-        // Find the newest frame that both logs may have. Epochs never decrease in a log.
-        let leader_point = match point.seq {
+        // Find the newest frame that both logs may have in common. Because epochs never decrease within a log, neither
+        // the seq nor the epoch of that frame can exceed those of the probed point.
+        let candidate_match_point = match point.seq {
             Seq::ZERO => Some(LogPoint::START),
-            seq => self.log.newest_point(seq, point.epoch).or(applied_point),
+            seq => self.log.newest_point_up_to(seq, point.epoch).or(applied_point),
         };
         let leader = match &mut self.role {
             Role::Leader(leader) if leader.epoch == epoch => leader,
@@ -387,9 +401,9 @@ impl Replica {
             leader.quorum.forget_node(node);
         }
         // Do not respond if the frame to compare with the follower's probe was trimmed or is unreadable.
-        let Some(leader_point) = leader_point else { return };
-        if leader_point != point {
-            let message = Message::Mismatch { epoch, attempt, leader_point };
+        let Some(candidate_match_point) = candidate_match_point else { return };
+        if candidate_match_point != point {
+            let message = Message::Mismatch { epoch, attempt, leader_point: candidate_match_point };
             return out.push(Effect::Send { to: node, message });
         }
         leader.quorum.mark_matched(node);
@@ -424,9 +438,9 @@ impl Replica {
             && self.kind == ShardKind::Mirror
             && leader.quorum.flushed_seq_of(node).is_none()
         {
-            // A node whose log has not been matched reports a flush only if it had applied more than this leader. If
-            // that node is still ahead, it may have the only copy, so step down to let it lead. A learner cannot lead,
-            // so only record its position.
+            // A node whose log has not been matched with the leader's reports a flush only if it had applied more
+            // frames than this leader. If that node is still ahead, it may have the only copy of those frames, so step
+            // down to let it lead. A learner cannot lead, so for a learner only record its seq.
             if seq <= log_end_seq {
                 return out.push(Effect::Send { to: node, message: Message::NewLeader { epoch } });
             }
@@ -444,11 +458,12 @@ impl Replica {
 
     /// Responds with the last committed seq, after a majority confirms that this replica still leads.
     pub(super) fn read_committed_mark(&mut self, request: RequestId, out: &mut Vec<Effect>) {
-        let committed_seq = self.marks.committed;
+        let committed_seq = self.log_positions.committed;
         self.confirm_leadership(request, Effect::ReadConfirmed { request, committed: committed_seq }, out);
     }
 
-    /// Emits `response` once a majority has confirmed, after this call, that no other replica can have become leader.
+    /// Starts a new round of leadership confirmation, and emits `response` once a majority has answered. That proves
+    /// that no other replica had become leader before this call.
     fn confirm_leadership(&mut self, request: RequestId, response: Effect, out: &mut Vec<Effect>) {
         let (ready, local_node) = (self.is_ready(), self.local_node);
         let Role::Leader(leader) = &mut self.role else {
@@ -463,10 +478,10 @@ impl Replica {
         for &to in leader.quorum.replica_set().members.iter().filter(|&&node| node != local_node) {
             out.push(Effect::Send { to, message: Message::Confirm { epoch, round: confirmation_round } });
         }
-        self.on_confirmed(local_node, epoch, confirmation_round, out);
+        self.on_leadership_confirmed(local_node, epoch, confirmation_round, out);
     }
 
-    pub(super) fn on_confirmed(
+    pub(super) fn on_leadership_confirmed(
         &mut self,
         node: NodeId,
         epoch: LeaderEpoch,

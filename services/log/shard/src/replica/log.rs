@@ -1,5 +1,5 @@
-//! Tracks the log metadata that the replica needs: the log end, each lane's next offset, and enough about each
-//! unapplied frame to truncate it.
+//! Tracks the log metadata that the replica needs: the log end, each lane's next offset, and the details needed to
+//! truncate each unapplied frame.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,7 +10,7 @@ use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 use crate::message::LogPoint;
 use crate::{ReplicationError, invariants};
 
-/// The point and HLC timestamp of a log's last frame.
+/// The position ([`LogPoint`]) and HLC timestamp of a log's last frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogTip {
     pub point: LogPoint,
@@ -68,12 +68,12 @@ impl Log {
         self.unapplied_frames.get(unapplied_index).map(|frame| frame.tip.point)
     }
 
-    /// Returns the newest frame at or below `seq` whose epoch is at most `epoch`. `None` if that frame precedes the
-    /// last applied frame.
-    pub fn newest_point(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
-        let is_candidate = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
-        let unapplied = self.unapplied_frames.iter().rev().map(|frame| frame.tip.point);
-        unapplied.chain([self.applied_tip.point]).find(is_candidate)
+    /// Returns the position of the newest frame at or below `seq` whose epoch is at most `epoch`. Searches only the
+    /// last applied frame and later frames, and returns `None` if none of them qualifies.
+    pub fn newest_point_up_to(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
+        let is_within_bounds = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
+        let unapplied_points = self.unapplied_frames.iter().rev().map(|frame| frame.tip.point);
+        unapplied_points.chain([self.applied_tip.point]).find(is_within_bounds)
     }
 
     pub fn unapplied_frames(&self) -> impl Iterator<Item = &UnappliedFrame> {
@@ -91,7 +91,7 @@ impl Log {
         if header.seq != last_point.seq.next() {
             return invariants::reject_seq_gap(out_of_order_error("its sequence number is not the next one"));
         }
-        if !frame.follows(last_point.chain_hash) {
+        if !frame.directly_follows(last_point.chain_hash) {
             return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last_point.seq });
         }
         if header.log_epoch < last_point.epoch {

@@ -12,11 +12,11 @@ impl Replica {
     /// Truncates the uncommitted frames after this node has left the replica set. `epoch` is the latest epoch that this
     /// node knows.
     ///
-    /// Does nothing if the replica has promised a later epoch, because it then belongs to a newer replica set. Also
-    /// does nothing for a learner, which follows without being in any set.
+    /// Does nothing if the replica has promised a later epoch, because the replica then belongs to a newer replica set.
+    /// Also does nothing for a learner, which follows the leader without being a member of the replica set.
     pub(super) fn on_removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
-        // Leave a log that may be damaged untouched.
-        let is_intact = self.doubt.is_none() && !self.promise_maybe_lost && !self.is_faulted;
+        // If the log may be damaged, do not change it.
+        let is_intact = self.log_doubt.is_none() && !self.promise_maybe_lost && !self.is_faulted;
         if self.is_all_applied() || !is_intact {
             return;
         }
@@ -27,16 +27,18 @@ impl Replica {
         if epoch < self.promised_epoch || !is_idle {
             return;
         }
-        // The log end is about to change, so election (fence) requests for this epoch must be rejected from now on.
+        // Reject further fence requests for this epoch, because the truncation below changes the log end that this
+        // replica would report to the election.
         self.last_active_epoch = epoch;
-        // Truncate a mirror's uncommitted frames too, although its origin committed them. If applied, they would count
-        // as stored by the region, yet nobody can fetch them from a node outside the replica set.
+        // In a mirror too, truncate the frames that this region has not committed, although the origin has committed
+        // them. If applied, these frames would count as stored by the region, but they cannot be fetched from a node
+        // outside the replica set.
         let last_committed =
-            self.log.point_at(self.marks.committed).unwrap_or_else(|| self.log.applied_point());
-        if last_committed.seq < self.marks.appended {
+            self.log.point_at(self.log_positions.committed).unwrap_or_else(|| self.log.applied_point());
+        if last_committed.seq < self.log_positions.appended {
             self.log.truncate(last_committed.seq);
-            self.marks.appended = last_committed.seq;
-            self.marks.flushed = self.marks.flushed.min(last_committed.seq);
+            self.log_positions.appended = last_committed.seq;
+            self.log_positions.flushed = self.log_positions.flushed.min(last_committed.seq);
             out.push(Effect::Truncate { after: last_committed });
         }
     }

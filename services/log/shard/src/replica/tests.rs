@@ -72,9 +72,10 @@ impl Fixture {
         self.step(Input::PeerMessage { node: NodeId(node), message, applied_point: None })
     }
 
-    /// Syncs all frames, and applies those that are eligible.
+    /// Simulates a sync of all appended frames, then completes any `Effect::Apply` that results. Returns the effects of
+    /// both steps.
     fn flush_all(&mut self) -> Vec<Effect> {
-        let mut out = self.flush_to(self.replica.marks().appended.0);
+        let mut out = self.flush_to(self.replica.log_positions().appended.0);
         if let Some(through) = applied_through(&out) {
             out.extend(self.step(Input::Applied(through)));
         }
@@ -110,7 +111,7 @@ fn rejections_in(effects: &[Effect]) -> Vec<PublishRejection> {
 }
 
 #[test]
-fn promises_before_leading_and_starts_epoch_before_publishes() {
+fn new_leader_promises_and_starts_epoch_before_accepting_publishes() {
     let mut fixture = Fixture::new(ShardKind::Origin);
     assert_eq!(
         rejections_in(&fixture.step(Input::Publish(build_publish(1, 1, None)))),
@@ -158,10 +159,14 @@ fn ack_waits_for_flush() {
 fn commits_on_majority_and_applies_after_local_flush() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     let epoch = LeaderEpoch(1);
-    let flushed_message = |seq| Message::Flushed { epoch, set: SetVersion(1), seq: Seq(seq) };
-    fixture.receive(2, flushed_message(1));
-    fixture.receive(3, flushed_message(1));
-    assert_eq!(fixture.replica.marks().committed, Seq(0), "unmatched logs are not counted (fault 32)");
+    let build_flushed_message = |seq| Message::Flushed { epoch, set: SetVersion(1), seq: Seq(seq) };
+    fixture.receive(2, build_flushed_message(1));
+    fixture.receive(3, build_flushed_message(1));
+    assert_eq!(
+        fixture.replica.log_positions().committed,
+        Seq(0),
+        "unmatched logs are not counted (fault 32)"
+    );
     for node in [2, 3] {
         let out = fixture.receive(
             node,
@@ -175,9 +180,9 @@ fn commits_on_majority_and_applies_after_local_flush() {
         );
         assert!(matches!(out[1], Effect::StartFeeding { after: Seq::ZERO, .. }));
     }
-    assert!(applied_through(&fixture.receive(2, flushed_message(1))).is_none());
-    let out = fixture.receive(3, flushed_message(1));
-    assert_eq!(fixture.replica.marks().committed, Seq(1), "two of three");
+    assert!(applied_through(&fixture.receive(2, build_flushed_message(1))).is_none());
+    let out = fixture.receive(3, build_flushed_message(1));
+    assert_eq!(fixture.replica.log_positions().committed, Seq(1), "two of three");
     assert!(applied_through(&out).is_none(), "committed elsewhere, not flushed here: not applied (fault 31)");
     assert_eq!(applied_through(&fixture.flush_to(1)), Some(Seq(1)));
 }
@@ -201,14 +206,14 @@ fn ignores_flush_reports_from_other_epoch_or_set() {
     fixture.receive(2, flushed_message(LeaderEpoch(0), 1));
     fixture.receive(2, flushed_message(epoch, 0));
     fixture.receive(9, flushed_message(epoch, 1));
-    assert_eq!(fixture.replica.marks().committed, Seq(0));
+    assert_eq!(fixture.replica.log_positions().committed, Seq(0));
     fixture.receive(2, flushed_message(epoch, 1));
-    assert_eq!(fixture.replica.marks().committed, Seq(1));
+    assert_eq!(fixture.replica.log_positions().committed, Seq(1));
 }
 
 #[test]
 fn old_epoch_frames_commit_only_with_current_epoch_frame() {
-    // A log with one flushed, uncommitted frame of epoch 1; this node then leads in epoch 2.
+    // Build a log with one flushed but uncommitted frame of epoch 1, then elect a replica with that log in epoch 2.
     let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
     old_leader.flush_all();
     old_leader.step(Input::Publish(build_publish(1, 1, None)));
@@ -219,10 +224,14 @@ fn old_epoch_frames_commit_only_with_current_epoch_frame() {
     let out = fixture.make_leader(2, &[1]);
     assert!(applied_through(&out).is_none());
     fixture.flush_to(2);
-    assert_eq!(fixture.replica.marks().committed, Seq(0), "all of epoch 1 is flushed, none of epoch 2");
+    assert_eq!(
+        fixture.replica.log_positions().committed,
+        Seq(0),
+        "all of epoch 1 is flushed, none of epoch 2"
+    );
     assert_eq!(applied_through(&fixture.flush_to(3)), Some(Seq(3)));
     assert_eq!(fixture.frames[0].header.log_epoch, LogEpoch(2));
-    assert!(fixture.frames[0].follows(old_leader.frames[1].header.chain_hash));
+    assert!(fixture.frames[0].directly_follows(old_leader.frames[1].header.chain_hash));
 }
 
 #[test]
@@ -242,15 +251,19 @@ fn acks_retry_with_original_offset_after_commit() {
     assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no twin");
 }
 
-/// Returns a publish that was partitioned by key, for a stream that now has eight partitions.
+/// Returns a publish whose producer chose the partition by key, assuming `assumed_partitions` partitions. The stream
+/// actually has eight partitions.
 fn keyed_publish(
     request: u64,
     producer: Option<(i64, i32)>,
-    assumed_partitions: u32,
-    continues_sequence: bool,
+    assumed_partition_count: u32,
+    may_continue_sequence: bool,
 ) -> Input {
-    let partitioning =
-        Some(KeyPartitioning { assumed_partitions, current_partitions: 8, continues_sequence });
+    let partitioning = Some(KeyPartitioning {
+        assumed_partitions: assumed_partition_count,
+        current_partitions: 8,
+        may_continue_sequence,
+    });
     Input::Publish(Publish { partitioning, ..build_publish(request, 1, producer) })
 }
 
@@ -303,8 +316,8 @@ fn producer_continues_sequence_in_new_partition() {
     );
 }
 
-/// A deposed leader may simply not have seen the batch, so a rejection from it would make the client publish a
-/// duplicate elsewhere.
+/// A deposed leader may not know that its successor has stored the batch. If the deposed leader rejected the batch, the
+/// client would publish a duplicate to another partition.
 #[test]
 fn rejects_batch_only_after_majority_confirms_leader() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
@@ -371,7 +384,7 @@ fn fenced_leader_stops_committing_and_returns_not_leader() {
     let out = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
     assert_eq!(rejections_in(&out), [PublishRejection::NotLeader]);
     assert!(acks_in(&fixture.flush_to(2)).is_empty(), "a fenced leader acknowledges nothing (fault 38)");
-    assert_eq!(fixture.replica.marks().committed, Seq(1));
+    assert_eq!(fixture.replica.log_positions().committed, Seq(1));
     assert_eq!(
         rejections_in(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
         [PublishRejection::NotLeader]
@@ -389,27 +402,27 @@ fn fenced_leader_stops_committing_and_returns_not_leader() {
 /// Without the truncation, a removed replica's uncommitted frames would stay on its disk permanently.
 #[test]
 fn removed_replica_truncates_uncommitted_frames() {
-    let removed_input = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
+    let make_removed_input = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
-    assert!(fixture.step(removed_input(1)).is_empty(), "it leads in that epoch");
-    let out = fixture.step(removed_input(2));
+    assert!(fixture.step(make_removed_input(1)).is_empty(), "it leads in that epoch");
+    let out = fixture.step(make_removed_input(2));
     assert!(out.iter().any(|effect| matches!(effect, Effect::Truncate { after: LogPoint::START })));
     assert_eq!(
-        (fixture.replica.marks(), fixture.replica.promised_epoch()),
-        (Marks::default(), LeaderEpoch(2))
+        (fixture.replica.log_positions(), fixture.replica.promised_epoch()),
+        (LogPositions::default(), LeaderEpoch(2))
     );
-    assert!(fixture.step(removed_input(2)).is_empty(), "there is nothing more");
+    assert!(fixture.step(make_removed_input(2)).is_empty(), "there is nothing more");
 
     // The replica has rejoined the set, or is a learner, but its node does not know that yet.
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
     fixture.step(Input::Fence { epoch: LeaderEpoch(4) });
-    assert!(fixture.step(removed_input(3)).is_empty());
+    assert!(fixture.step(make_removed_input(3)).is_empty());
     fixture.step(elected_input(4, 2, &[2, 3]));
     fixture.step(Input::Promised { epoch: LeaderEpoch(4) });
-    assert!(fixture.step(removed_input(4)).is_empty());
-    assert_eq!(fixture.replica.marks().flushed, Seq(1));
+    assert!(fixture.step(make_removed_input(4)).is_empty());
+    assert_eq!(fixture.replica.log_positions().flushed, Seq(1));
 }
 
 #[test]
@@ -464,8 +477,8 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     assert!(mirror.deliver_mirrored(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
 }
 
-/// A mirror leader drops frames that arrive between two of its epochs. A link that missed the epoch change then sends
-/// later frames, which must be ignored rather than treated as a gap.
+/// A mirror's leader drops frames that arrive while it is being re-elected. A link that is unaware of the new epoch
+/// goes on to send later frames. The leader must ignore those frames, and not treat them as a gap in its log.
 #[test]
 fn mirror_ignores_frames_requested_in_earlier_epoch() {
     let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
@@ -542,7 +555,7 @@ fn mirror_rejects_publishes_and_frames_of_other_shards() {
 #[test]
 fn damaged_replica_does_not_lead() {
     let mut fixture = Fixture::new(ShardKind::Origin);
-    fixture.replica.set_doubt(Seq(4));
+    fixture.replica.mark_in_doubt_from(Seq(4));
     let out = fixture.make_leader(1, &[1]);
     let reports_possible_loss = out.iter().any(|effect| {
         matches!(effect, Effect::RespondToFence(FenceResponse::Promised { doubt_from: Some(Seq(4)), .. }))
@@ -568,7 +581,7 @@ fn trusts_damaged_shard_that_never_had_a_leader() {
             old_leader.flush_all();
             fixture.replica.replay(&old_leader.frames[0]).unwrap();
         }
-        fixture.replica.set_doubt(Seq(stored_frames + 1));
+        fixture.replica.mark_in_doubt_from(Seq(stored_frames + 1));
         let out = fixture.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led });
         let clears_doubt = |effect: &Effect| matches!(effect, Effect::WriteDoubt { from: None });
         assert_eq!(
@@ -584,7 +597,7 @@ fn trusts_damaged_shard_that_never_had_a_leader() {
         );
     }
     let mut mirror = Fixture::new(ShardKind::Mirror);
-    mirror.replica.set_doubt(Seq(1));
+    mirror.replica.mark_in_doubt_from(Seq(1));
     mirror.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: true });
     assert_eq!(mirror.replica.doubt_from(), Some(Seq(1)), "another group may have had it written");
 }

@@ -1,5 +1,5 @@
-//! Tests that expired events free their disk space, that mirrors continue after them, and that both survive a restart,
-//! even without the index.
+//! Tests that the disk space of expired events is freed, and that mirrors continue past the deleted events. Both must
+//! still hold after a restart, even if the index is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,8 +16,8 @@ use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp
 
 const BATCH_COUNT: i32 = 300;
 const FAST_CLEANER: CleanerConfig = CleanerConfig {
-    interval: Duration::from_millis(10),
-    max_dead_age: Duration::ZERO,
+    lane_scan_interval: Duration::from_millis(10),
+    max_dead_data_age: Duration::ZERO,
     removal_grace_period: Duration::from_millis(10),
 };
 
@@ -26,7 +26,7 @@ fn test_lane() -> Lane {
 }
 
 /// Returns a retention that keeps the newest `bytes` of each lane.
-fn retain_bytes(bytes: u64) -> RetentionLookup {
+fn size_limit_retention(bytes: u64) -> RetentionLookup {
     Arc::new(move |_| Some(LaneRetention { retained_bytes: Some(bytes), ..LaneRetention::default() }))
 }
 
@@ -54,12 +54,12 @@ async fn clean_until(
 fn retained_lane_contents(process: &NodeProcess) -> (Offset, Offset, Vec<Frame>) {
     let reader = process.host.reader();
     let state = reader.lane(test_lane()).expect("an index").expect("a lane");
-    let (mut frames, mut next_offset): (Vec<Frame>, _) = (Vec::new(), state.start);
+    let (mut frames, mut next_offset): (Vec<Frame>, _) = (Vec::new(), state.start_offset);
     while next_offset < state.end {
         frames.extend(reader.lane_frames(test_lane(), next_offset, 1 << 20).expect("readable").frames);
         next_offset = frames.last().expect("a frame").header.next_offset();
     }
-    (state.start, state.end, frames)
+    (state.start_offset, state.end, frames)
 }
 
 /// Returns whether the process has all the given frames. It may have more, because expired frames are mirrored too
@@ -88,11 +88,12 @@ async fn catch_up_mirror(source: &NodeProcess, mirror: &NodeProcess) {
         if progress.applied >= source_applied_seq {
             return;
         }
-        let frames = source.host.reader().frames(shard, progress.appended.next(), 20_000).expect("readable");
+        let frames =
+            source.host.reader().frames(shard, progress.appended_seq.next(), 20_000).expect("readable");
         let last_seq = frames.last().expect("a frame").header.last_seq();
         assert!(mirror_shard.append_mirrored(progress.leader_epoch.expect("it leads"), frames).await);
-        let applied = progress_rx.wait_for(|progress| progress.applied >= last_seq);
-        tokio::time::timeout(Duration::from_secs(20), applied)
+        let wait_for_applied = progress_rx.wait_for(|progress| progress.applied >= last_seq);
+        tokio::time::timeout(Duration::from_secs(20), wait_for_applied)
             .await
             .expect("the mirror should apply the frames")
             .expect("a task");
@@ -117,10 +118,10 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
                 .expect("an ack");
         }
         let initial_bytes = process.host.stored_bytes();
-        let is_done = |process: &NodeProcess| {
+        let is_space_reclaimed = |process: &NodeProcess| {
             process.host.stored_bytes() < initial_bytes / 4 && are_expired_frames_dropped(process)
         };
-        clean_until(&process, retain_bytes(20_000), is_done).await;
+        clean_until(&process, size_limit_retention(20_000), is_space_reclaimed).await;
         let expected_contents = retained_lane_contents(&process);
         assert!(
             expected_contents.0 > Offset::ZERO && expected_contents.1 == Offset(2 * BATCH_COUNT as u64),
@@ -167,10 +168,10 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
                 let process = node.start().expect("the disk should work");
                 assert!(process.wait_ready().await);
                 let mut progress_rx = process.host.get(local_shard(0)).expect("open").watch_progress();
-                let fully_applied = progress_rx.wait_for(|progress| {
-                    progress.leader_epoch.is_some() && progress.applied == progress.appended
+                let wait_fully_applied = progress_rx.wait_for(|progress| {
+                    progress.leader_epoch.is_some() && progress.applied == progress.appended_seq
                 });
-                tokio::time::timeout(Duration::from_secs(20), fully_applied)
+                tokio::time::timeout(Duration::from_secs(20), wait_fully_applied)
                     .await
                     .expect("all frames should be applied")
                     .expect("a task");
@@ -183,8 +184,8 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
     }
 }
 
-/// A retry must be detected both by the original node after it rebuilds its index, and by a mirror that received only a
-/// checkpoint and then takes over the region.
+/// A retried publish must be detected as a duplicate in two places: on the original node after an index rebuild, and on
+/// a mirror that received only a checkpoint and then takes over the region.
 #[test]
 fn detects_retry_after_its_events_are_deleted() {
     const SENT_BATCHES: i32 = 80;
@@ -216,7 +217,7 @@ fn detects_retry_after_its_events_are_deleted() {
         let is_deleted = |process: &NodeProcess| {
             process.index.dropped_range(local_shard(0), original_ack.seq).expect("an index").is_some()
         };
-        clean_until(&process, retain_bytes(0), is_deleted).await;
+        clean_until(&process, size_limit_retention(0), is_deleted).await;
         let mirror_process = remote_node.start().expect("the disk should work");
         catch_up_mirror(&process, &mirror_process).await;
         process.host.flush_index().await;
@@ -254,9 +255,9 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
         let event = Event { timestamp: Timestamp(3_786_912_000_000), ..Event::default() };
         [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
         let batch = batch.build().expect("a small batch");
-        let future_publish =
+        let future_dated_publish =
             Publish { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
-        shard.publish(future_publish).await.expect("an ack");
+        shard.publish(future_dated_publish).await.expect("an ack");
         let lookup_count = Arc::new(AtomicU32::new(0));
         let lookup_counter = lookup_count.clone();
         let shrinking_retention: RetentionLookup = Arc::new(move |_| {
@@ -293,17 +294,17 @@ fn deleted_stream_leaves_no_events_on_disk() {
         let deleted_retention: RetentionLookup =
             Arc::new(|_| Some(LaneRetention { is_deleted: true, ..LaneRetention::default() }));
         let disk = node.disk.clone();
-        let has_events = move |name: String| {
+        let file_contains_events = move |name: String| {
             disk.contents(&name).is_some_and(|bytes| bytes.windows(200).any(|part| part == [b'.'; 200]))
         };
         let disk = node.disk.clone();
         let is_deleted =
-            move |_: &NodeProcess| !disk.list().expect("list files").into_iter().any(&has_events);
+            move |_: &NodeProcess| !disk.list().expect("list files").into_iter().any(&file_contains_events);
         let host = process.host.clone();
         assert!(!is_deleted(&process), "the events are on the disk");
         clean_until(&process, deleted_retention, is_deleted).await;
         assert_eq!(
-            host.reader().lane(test_lane()).expect("an index").map(|lane| lane.start),
+            host.reader().lane(test_lane()).expect("an index").map(|lane| lane.start_offset),
             Some(Offset(40))
         );
         let reader = host.reader();

@@ -32,14 +32,14 @@ const VOLUME_CONFIG: VolumeConfig =
 #[derive(Default)]
 struct ReadCounter {
     bytes_read: AtomicU64,
-    fail_opens: AtomicBool,
+    should_fail_opens: AtomicBool,
 }
 
 impl DiskObserver for ReadCounter {
     fn before_open(&self) -> std::io::Result<()> {
         const EMFILE: i32 = 24;
-        let fail_opens = self.fail_opens.load(Ordering::Relaxed);
-        if fail_opens { Err(std::io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
+        let should_fail_open = self.should_fail_opens.load(Ordering::Relaxed);
+        if should_fail_open { Err(std::io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
     }
 
     fn before_uncached_read(&self, bytes: usize) {
@@ -62,8 +62,14 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
-        DiskIdentity::format_with(&disk, ClusterUuid::default(), NodeId(1), DiskUuid::default(), [7; 16])
-            .unwrap();
+        DiskIdentity::format_with_secret(
+            &disk,
+            ClusterUuid::default(),
+            NodeId(1),
+            DiskUuid::default(),
+            [7; 16],
+        )
+        .unwrap();
         let read_counter = Arc::new(ReadCounter::default());
         let observed_disk = ObservedDisk::new(Arc::new(disk.clone()), read_counter.clone());
         let (volume, _) = Volume::open(Arc::new(observed_disk), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
@@ -135,8 +141,8 @@ impl Fixture {
 
     fn full_ranges(&self) -> Vec<LaneRange> {
         let (start, end) = (Offset::ZERO, Offset(u64::MAX));
-        let full_range = |lane: &Lane| LaneRange { lane: *lane, start, end, batches_only: false };
-        self.stored_frames.keys().map(full_range).collect()
+        let full_range_of = |lane: &Lane| LaneRange { lane: *lane, start, end, batches_only: false };
+        self.stored_frames.keys().map(full_range_of).collect()
     }
 
     /// Returns the digests, and the number of bytes read from the disk.
@@ -152,22 +158,23 @@ impl Fixture {
         (digests, self.read_counter.bytes_read.load(Ordering::Relaxed) - initial_bytes_read)
     }
 
-    /// Computes the reference digest over the frames whose first offset is in the range, up to the first damaged one.
+    /// Computes the expected digest of the frames whose first offset is in `range`, stopping before the frame at
+    /// `damaged`. Also returns the first offset of that frame, if it was reached.
     fn expected_digest(
         &self,
         range: &LaneRange,
         damaged: Option<FrameLocation>,
     ) -> (LaneDigest, Option<Offset>) {
         let mut hasher = blake3::Hasher::new();
-        let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
-        let mut damaged_at = None;
+        let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, first_damage: None };
+        let mut damaged_offset = None;
         for (frame, location) in self.stored_frames.get(&range.lane).into_iter().flatten() {
             let base_offset = frame.header.base_offset;
             if !(range.start..range.end).contains(&base_offset) {
                 continue;
             }
             if damaged == Some(*location) {
-                damaged_at = Some(base_offset);
+                damaged_offset = Some(base_offset);
                 break;
             }
             if range.batches_only {
@@ -180,7 +187,7 @@ impl Fixture {
             digest.bytes += frame.encoded_len() as u64;
         }
         digest.blake3 = *hasher.finalize().as_bytes();
-        (digest, damaged_at)
+        (digest, damaged_offset)
     }
 }
 
@@ -188,8 +195,8 @@ impl Fixture {
 fn each_digest_covers_only_its_own_frames() {
     for seed in 0..20 {
         let mut fixture = Fixture::new(seed);
-        let bytes = [10, 500, 9_000][seed as usize % 3];
-        fixture.write_random_frames(400, 1 + seed as u32, bytes);
+        let frame_payload_bytes = [10, 500, 9_000][seed as usize % 3];
+        fixture.write_random_frames(400, 1 + seed as u32, frame_payload_bytes);
         let mut ranges = fixture.full_ranges();
         // Use partial ranges for some lanes, and add a lane that has no data.
         for range in &mut ranges {
@@ -224,7 +231,7 @@ fn each_digest_covers_only_its_own_frames() {
         for (range, mut digest) in ranges.iter().zip(fixture.run_digests(&ranges).0) {
             let (expected, damaged_at) = fixture.expected_digest(range, Some(location));
             assert_eq!(
-                digest.damaged.take().map(|(damaged_offset, _)| damaged_offset),
+                digest.first_damage.take().map(|(damaged_offset, _)| damaged_offset),
                 damaged_at,
                 "seed {seed}: {range:?}"
             );
@@ -238,14 +245,14 @@ fn transient_read_error_is_not_reported_as_damage() {
     let mut fixture = Fixture::new(5);
     fixture.write_random_frames(60, 4, 100);
     let (reader, ranges) = (fixture.reader(), fixture.full_ranges());
-    fixture.read_counter.fail_opens.store(true, Ordering::Relaxed);
+    fixture.read_counter.should_fail_opens.store(true, Ordering::Relaxed);
     let mut digest_pass = DigestPass::new(reader.clone(), &ranges);
     while digest_pass.step() {}
     let digests = digest_pass.finish();
     assert!(digests.iter().all(|digest| digest.as_ref().is_err_and(ReadError::is_transient)), "{digests:?}");
     assert_eq!(reader.quarantine().first_damaged_per_shard(), [], "nothing is to be repaired");
-    fixture.read_counter.fail_opens.store(false, Ordering::Relaxed);
-    assert!(fixture.run_digests(&ranges).0.iter().all(|digest| digest.damaged.is_none()));
+    fixture.read_counter.should_fail_opens.store(false, Ordering::Relaxed);
+    assert!(fixture.run_digests(&ranges).0.iter().all(|digest| digest.first_damage.is_none()));
 }
 
 #[test]

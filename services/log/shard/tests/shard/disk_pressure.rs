@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
-use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDrop, LaneRetention, Publish, RetentionLookup};
+use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneRetention, Publish, RetentionLookup};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
 const FILE: u64 = 64 << 10;
-/// The disk reserve: six preallocated pieces of half a file each, plus one file's worth of space that is just left
-/// free.
+/// Size of the disk reserve. It consists of six preallocated files, each half the size of a volume file, and
+/// unallocated space the size of one volume file.
 const RESERVE_BYTES: u64 = 4 * FILE;
 /// A stream without a retention limit.
 const ARCHIVE_STREAM: StreamId = StreamId(2);
-const FAST_CLEANER: CleanerConfig = CleanerConfig {
-    interval: Duration::from_millis(10),
-    max_dead_age: Duration::from_secs(3600),
+const FAST_CLEANER_CONFIG: CleanerConfig = CleanerConfig {
+    lane_scan_interval: Duration::from_millis(10),
+    max_dead_data_age: Duration::from_secs(3600),
     removal_grace_period: Duration::from_millis(10),
 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ fn lane(stream: StreamId, partition: Partition) -> Lane {
 /// Returns a lane's start and end offsets.
 fn lane_bounds(process: &NodeProcess, lane: Lane) -> (Offset, Offset) {
     let state = process.host.reader().lane(lane).expect("an index").expect("a lane");
-    (state.start, state.end)
+    (state.start_offset, state.end)
 }
 
 /// Publishes a two-event batch to a lane, and waits until it is stored.
@@ -55,7 +55,8 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 async fn fill_disk(process: &NodeProcess, lane: Lane) -> i32 {
     let mut batch_index = 0;
     while !process.host.is_full() {
-        // A publish waits if there is no space. It may be stored later, and its retry is then a duplicate.
+        // A publish blocks while the disk is full, so stop waiting at that point. The abandoned batch may be stored
+        // later, and a retry of that batch is then a duplicate.
         tokio::select! {
             () = publish_and_wait(process, lane, batch_index) => batch_index += 1,
             () = wait_until("it is full", || process.host.is_full()) => {}
@@ -66,9 +67,9 @@ async fn fill_disk(process: &NodeProcess, lane: Lane) -> i32 {
 
 /// Returns a retention of one year for `STREAM`, and no limit for other streams.
 fn one_year_retention() -> RetentionLookup {
-    let year = Duration::from_secs(365 * 24 * 3600);
+    let one_year = Duration::from_secs(365 * 24 * 3600);
     Arc::new(move |stream| {
-        Some(LaneRetention { max_age: (stream == STREAM).then_some(year), ..LaneRetention::default() })
+        Some(LaneRetention { max_age: (stream == STREAM).then_some(one_year), ..LaneRetention::default() })
     })
 }
 
@@ -91,15 +92,15 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
             let early_dropped_events = early_dropped_events.clone();
             let on_report = move |report: meridian_shard::CleanupReport| {
                 assert!(
-                    report.early_drops.iter().all(|count_deleted_events| count_deleted_events.lane.stream
+                    report.early_drops.iter().all(|early_drop| early_drop.lane.stream
                         == STREAM
-                        && count_deleted_events.first_received_at <= count_deleted_events.last_received_at)
+                        && early_drop.first_event_received_at <= early_drop.last_received_at)
                 );
                 early_dropped_events
-                    .fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
+                    .fetch_add(report.early_drops.iter().map(EarlyDeletion::events).sum(), Ordering::Relaxed);
             };
             let policy = DiskFullPolicy::DropOldest(Arc::new(|_| None));
-            async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, on_report).await }
+            async move { host.run_cleaner(FAST_CLEANER_CONFIG, one_year_retention(), policy, on_report).await }
         });
         let lanes = [0, 1].map(|shard| lane(STREAM, partition_in_shard(shard)));
         let archive_lane = lane(ARCHIVE_STREAM, partition_in_shard(0));
@@ -149,11 +150,11 @@ fn does_not_drop_unmirrored_events_early() {
             let policy = DiskFullPolicy::DropOldest(Arc::new(move |_| {
                 Some(Seq(mirrored_seq.load(Ordering::Relaxed)))
             }));
-            async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, |_| {}).await }
+            async move { host.run_cleaner(FAST_CLEANER_CONFIG, one_year_retention(), policy, |_| {}).await }
         });
         let lane = lane(STREAM, partition_in_shard(0));
         let stored_batches = fill_disk(&process, lane).await;
-        tokio::time::sleep(10 * FAST_CLEANER.interval).await;
+        tokio::time::sleep(10 * FAST_CLEANER_CONFIG.lane_scan_interval).await;
         assert!(process.host.is_full());
         assert_eq!(lane_bounds(&process, lane).0, Offset::ZERO);
 
@@ -182,7 +183,8 @@ fn completely_full_disk_recovers_after_trim() {
             publish_and_wait(&process, lane, batch_index).await;
         }
         node.disk.set_capacity(node.disk.used_bytes());
-        // Unlike the gateway, keep publishing until the last file is full too.
+        // The gateway would stop publishing once the disk is reported full. This test keeps publishing until the last
+        // volume file is full too.
         let stored_batches = AtomicU64::new(600);
         let publish_future = async {
             loop {
@@ -192,16 +194,16 @@ fn completely_full_disk_recovers_after_trim() {
         };
         let wait_future = async {
             wait_until("it is full", || process.host.is_full()).await;
-            let batches_when_full = stored_batches.load(Ordering::Relaxed);
+            let batch_count_when_full = stored_batches.load(Ordering::Relaxed);
             let (host, retained_bytes) = (process.host.clone(), 20_000);
             let retention: RetentionLookup = Arc::new(move |_| {
                 Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() })
             });
             let cleaner_task = tokio::spawn(async move {
-                host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
+                host.run_cleaner(FAST_CLEANER_CONFIG, retention, DiskFullPolicy::Reject, |_| {}).await
             });
             wait_until("publishing resumes", || {
-                stored_batches.load(Ordering::Relaxed) > batches_when_full + 20
+                stored_batches.load(Ordering::Relaxed) > batch_count_when_full + 20
             })
             .await;
             wait_until("there is room again", || !process.host.is_full()).await;

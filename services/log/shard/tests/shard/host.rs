@@ -1,8 +1,8 @@
 //! Tests a node's shards with the real volume code on a simulated disk: acknowledged batches survive crashes at their
 //! original offsets.
 //!
-//! Covers faults 1, 7, 17, 31 and 37 across publish, apply and replay, and faults 4 and 6 as far as a single node can
-//! detect them.
+//! Of the faults numbered in docs/internals/invariants.md, these tests cover 1, 7, 17, 31 and 37 across publish, apply
+//! and replay, and 4 and 6 as far as a single node can detect them.
 
 mod damage_tests;
 
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use meridian_batch::stamped;
 use meridian_shard::{Ack, DigestPass, LaneDigest, LaneRange, OpenError, Publish, ReadError, Reader};
 use meridian_storage::index::Index;
-use meridian_storage::{ChainHash, Frame, FrameKind, PowerLoss, ReplayPoint};
+use meridian_storage::{ChainHash, Frame, FrameKind, PowerLossMode, ReplayPoint};
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -48,26 +48,26 @@ struct Simulation {
     origin_frames: Vec<Frame>,
     /// The last mirrored frame that was reported as durable.
     durable_mirror_seq: Seq,
-    coverage: Coverage,
+    coverage: CoverageCounts,
 }
 
 /// Counts the situations that the seeds exercised, to check the test's coverage.
 #[derive(Debug, Default)]
-struct Coverage {
+struct CoverageCounts {
     acknowledged_batches: u64,
     unacked_but_stored: u64,
     unacked_and_lost: u64,
     duplicate_acks: u64,
     replayed_frames: u64,
-    crashed_mid_workload: u64,
+    mid_workload_crashes: u64,
 }
 
 #[test]
 fn acknowledged_batches_survive_crashes_at_same_offsets() {
-    let mut coverage = Coverage::default();
-    let seeds = seeds(SEED_COUNT);
-    let seed_count = seeds.end - seeds.start;
-    for seed in seeds {
+    let mut coverage = CoverageCounts::default();
+    let seed_range = seeds(SEED_COUNT);
+    let seed_count = seed_range.end - seed_range.start;
+    for seed in seed_range {
         let mut sim = Simulation::new(seed, std::mem::take(&mut coverage));
         for _ in 0..CRASHES_PER_SEED {
             sim.run_process(true);
@@ -77,17 +77,20 @@ fn acknowledged_batches_survive_crashes_at_same_offsets() {
     }
     println!("{coverage:?}");
     if seed_count >= SEED_COUNT {
-        let frequent_counts =
+        let common_case_counts =
             [coverage.acknowledged_batches, coverage.duplicate_acks, coverage.replayed_frames];
-        assert!(frequent_counts.into_iter().all(|occurrences| occurrences > seed_count), "{coverage:?}");
-        let rare_counts =
-            [coverage.crashed_mid_workload, coverage.unacked_but_stored, coverage.unacked_and_lost];
-        assert!(rare_counts.into_iter().all(|occurrences| occurrences > seed_count / 10), "{coverage:?}");
+        assert!(common_case_counts.into_iter().all(|occurrences| occurrences > seed_count), "{coverage:?}");
+        let rare_case_counts =
+            [coverage.mid_workload_crashes, coverage.unacked_but_stored, coverage.unacked_and_lost];
+        assert!(
+            rare_case_counts.into_iter().all(|occurrences| occurrences > seed_count / 10),
+            "{coverage:?}"
+        );
     }
 }
 
 impl Simulation {
-    fn new(seed: u64, coverage: Coverage) -> Self {
+    fn new(seed: u64, coverage: CoverageCounts) -> Self {
         let batches_by_partition =
             (0..SHARD_COUNT).map(|shard_no| (partition_in_shard(shard_no), Vec::new())).collect();
         Self {
@@ -106,7 +109,7 @@ impl Simulation {
     fn run_process(&mut self, inject_faults: bool) {
         if inject_faults {
             let ops_until_crash = self.rng.random_range(1..60);
-            self.node.disk.crash_at(self.node.disk.op_count() + ops_until_crash);
+            self.node.disk.crash_at_operation(self.node.disk.op_count() + ops_until_crash);
         }
         let runtime = runtime();
         let process = runtime.block_on(async {
@@ -115,7 +118,7 @@ impl Simulation {
                 process.recovery.shards.values().map(|shard| shard.frames.len() as u64).sum::<u64>();
             assert!(process.recovery.damage.is_empty(), "seed {}: {:?}", self.seed, process.recovery.damage);
             if self.run_workload(&process).await.is_none() {
-                self.coverage.crashed_mid_workload += 1;
+                self.coverage.mid_workload_crashes += 1;
                 assert!(inject_faults, "seed {}: a disk that works", self.seed);
             }
             Some(process)
@@ -129,9 +132,9 @@ impl Simulation {
         }
         match self.rng.random_range(0..4) {
             0 => self.node.disk.kill(),
-            1 => self.node.disk.lose_power(PowerLoss::KeepNone),
-            2 => self.node.disk.lose_power(PowerLoss::KeepAll),
-            _ => self.node.disk.lose_power(PowerLoss::KeepRandom),
+            1 => self.node.disk.lose_power(PowerLossMode::KeepNone),
+            2 => self.node.disk.lose_power(PowerLossMode::KeepAll),
+            _ => self.node.disk.lose_power(PowerLossMode::KeepRandom),
         }
     }
 
@@ -185,19 +188,22 @@ impl Simulation {
                 .host
                 .local_shard(STREAM, self.batches_by_partition[partition_index].0)
                 .expect("the local shard should be open");
-            let first_unacked_index =
-                self.batches_by_partition[partition_index].1.iter().position(|sent| sent.ack.is_none());
+            let first_unacked_index = self.batches_by_partition[partition_index]
+                .1
+                .iter()
+                .position(|sent_batch| sent_batch.ack.is_none());
             let first_unacked_index =
                 first_unacked_index.unwrap_or(self.batches_by_partition[partition_index].1.len());
             // Retry only a producer's last five batches, because the shard deduplicates no older ones.
             for index in first_unacked_index.saturating_sub(5)..first_unacked_index {
-                let sent = &self.batches_by_partition[partition_index].1[index];
+                let sent_batch = &self.batches_by_partition[partition_index].1[index];
                 if self.batches_by_partition[partition_index].1.len() - index > 5 {
                     continue;
                 }
-                let retry_result = process.unless_disk_fails(shard.publish(sent.publish.clone())).await?;
+                let retry_result =
+                    process.unless_disk_fails(shard.publish(sent_batch.publish.clone())).await?;
                 let retry_result = retry_result.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
-                let expected_ack = sent.ack.map(|ack| Ack { is_duplicate: true, ..ack });
+                let expected_ack = sent_batch.ack.map(|ack| Ack { is_duplicate: true, ..ack });
                 assert_eq!(
                     Some(retry_result),
                     expected_ack,
@@ -207,8 +213,8 @@ impl Simulation {
                 self.coverage.duplicate_acks += 1;
             }
             for index in first_unacked_index..self.batches_by_partition[partition_index].1.len() {
-                let publish = self.batches_by_partition[partition_index].1[index].publish.clone();
-                let retry_result = process.unless_disk_fails(shard.publish(publish)).await?;
+                let publish_request = self.batches_by_partition[partition_index].1[index].publish.clone();
+                let retry_result = process.unless_disk_fails(shard.publish(publish_request)).await?;
                 let ack = retry_result.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
                 if ack.is_duplicate {
                     self.coverage.unacked_but_stored += 1;
@@ -227,7 +233,7 @@ impl Simulation {
         let mirror = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
         let mut progress_rx = mirror.watch_progress();
         process.unless_disk_fails(progress_rx.wait_for(|progress| progress.is_ready)).await?.expect("a task");
-        let appended_seq = mirror.progress().appended.0;
+        let appended_seq = mirror.progress().appended_seq.0;
         let start_index = appended_seq.saturating_sub(self.rng.random_range(0..3)) as usize;
         let end_index = (appended_seq as usize + self.rng.random_range(1..8)).min(self.origin_frames.len());
         if start_index >= end_index {
@@ -253,7 +259,7 @@ impl Simulation {
         let reader = process.host.reader();
         for (partition, sent) in &self.batches_by_partition {
             let lane = Lane { stream: STREAM, partition: *partition, origin: LOCAL_ORIGIN };
-            let stored_frames = self.unless_crashed(read_lane_from(&reader, lane, Offset::ZERO))?;
+            let stored_frames = self.unwrap_unless_crashed(read_lane_from(&reader, lane, Offset::ZERO))?;
             assert_eq!(stored_frames.len(), sent.len(), "seed {seed}: {lane} holds each batch once");
             let mut next_offset = Offset::ZERO;
             for (frame, sent) in stored_frames.iter().zip(sent) {
@@ -277,19 +283,19 @@ impl Simulation {
             if let Some(index) = stored_frames.len().checked_sub(1) {
                 let middle_header = &stored_frames[index / 2].header;
                 let later_frames =
-                    self.unless_crashed(read_lane_from(&reader, lane, middle_header.base_offset))?;
+                    self.unwrap_unless_crashed(read_lane_from(&reader, lane, middle_header.base_offset))?;
                 assert!(
                     later_frames == stored_frames[index / 2..],
                     "seed {seed}: {lane} from {}",
                     middle_header.base_offset
                 );
             }
-            let digest = self.unless_crashed(digest_of_lane(&reader, lane))?;
-            if digest.damaged.is_some() && self.node.disk.crashed() {
+            let digest = self.unwrap_unless_crashed(digest_of_lane(&reader, lane))?;
+            if digest.first_damage.is_some() && self.node.disk.crashed() {
                 return None;
             }
             let expected_ack = digest_of(&stored_frames);
-            assert_eq!((digest.blake3, digest.damaged), (expected_ack, None), "seed {seed}: {lane}");
+            assert_eq!((digest.blake3, digest.first_damage), (expected_ack, None), "seed {seed}: {lane}");
             assert_eq!(
                 (digest.events, digest.frames),
                 (next_offset.0, stored_frames.len() as u64),
@@ -298,23 +304,26 @@ impl Simulation {
         }
         for shard in process.host.all_shards() {
             let progress = shard.progress();
-            let log = self.unless_crashed(read_log(&reader, shard.id))?;
+            let log = self.unwrap_unless_crashed(read_log(&reader, shard.id))?;
             assert_eq!(log.len() as u64, progress.applied.0, "seed {seed}: {}", shard.id);
             let mut chain_hash = ChainHash::GENESIS;
             for (frame, seq) in log.iter().zip(1..) {
                 assert!(
-                    frame.header.seq == Seq(seq) && frame.follows(chain_hash),
+                    frame.header.seq == Seq(seq) && frame.directly_follows(chain_hash),
                     "seed {seed}: {} {seq}",
                     shard.id
                 );
                 chain_hash = frame.header.chain_hash;
                 assert_eq!(
-                    self.unless_crashed(reader.chain_hash_at(shard.id, Seq(seq)))?,
+                    self.unwrap_unless_crashed(reader.chain_hash_at(shard.id, Seq(seq)))?,
                     Some(chain_hash),
                     "seed {seed}"
                 );
             }
-            assert_eq!(self.unless_crashed(reader.chain_hash_at(shard.id, Seq(log.len() as u64 + 1)))?, None);
+            assert_eq!(
+                self.unwrap_unless_crashed(reader.chain_hash_at(shard.id, Seq(log.len() as u64 + 1)))?,
+                None
+            );
             let events: u64 = log.iter().map(|frame| u64::from(frame.header.events)).sum();
             assert_eq!(progress.totals.events, events, "seed {seed}: {}", shard.id);
             if shard.id == MIRROR_SHARD {
@@ -323,7 +332,7 @@ impl Simulation {
                     "seed {seed}: a copy is a prefix, byte for byte"
                 );
                 assert!(
-                    progress.appended >= self.durable_mirror_seq,
+                    progress.appended_seq >= self.durable_mirror_seq,
                     "seed {seed}: what was durable is there"
                 );
             } else {
@@ -334,7 +343,7 @@ impl Simulation {
     }
 
     /// Unwraps a read result. Returns `None` if the disk has crashed, and panics on any other error.
-    fn unless_crashed<T>(&self, result: Result<T, ReadError>) -> Option<T> {
+    fn unwrap_unless_crashed<T>(&self, result: Result<T, ReadError>) -> Option<T> {
         match result {
             Ok(result) => Some(result),
             Err(_) if self.node.disk.crashed() => None,
@@ -387,7 +396,8 @@ fn flushes_index_early_under_heavy_writes() {
         let process = node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         let host = process.host.clone();
-        // The configured flush interval is one hour.
+        // The configured flush interval is one hour, so any flush during this test is an early flush caused by the
+        // writes.
         let flusher_task = tokio::spawn(async move { host.run_index_flusher().await });
         let (partition, mut batches_written) = (partition_in_shard(0), 0);
         let shard = process.host.local_shard(STREAM, partition).expect("the local shard should be open");
@@ -417,13 +427,13 @@ fn flushes_index_early_under_heavy_writes() {
 #[test]
 fn closed_host_does_not_open_shards() {
     let mut node = SimNode::new(3);
-    let rt = runtime();
-    let process = rt.block_on(async {
+    let test_runtime = runtime();
+    let process = test_runtime.block_on(async {
         let process = node.start().expect("the disk should work");
         process.host.close().await;
         assert!(matches!(process.host.get_or_open(MIRROR_SHARD), Err(OpenError::Closed)));
         process
     });
-    drop(rt);
+    drop(test_runtime);
     node.shut_down(process);
 }

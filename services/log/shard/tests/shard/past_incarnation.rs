@@ -1,19 +1,19 @@
-//! Tests how a node handles the shards of its region's past incarnation (fault 22).
+//! Tests how a node handles the shards that its region wrote before the region was restored (fault 22).
 //!
-//! The node keeps applied frames, discards unapplied ones before they are visible, refetches frames that other regions
-//! have, and deduplicates retries.
+//! The node keeps applied frames, discards unapplied frames before they become visible, refetches frames that other
+//! regions have, and deduplicates retries.
 
 use std::time::Duration;
 
 use crate::node::{
     LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
 };
-use meridian_storage::{Frame, PowerLoss};
+use meridian_storage::{Frame, PowerLossMode};
 use meridian_types::{Incarnation, Origin, Seq, ShardId, ShardNo};
 
 const NEXT_ORIGIN: Origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
 
-/// Publishes batches `from..to`, each of two events, to shard 0.
+/// Publishes batches `first_batch..end_batch`, each of two events, to shard 0.
 async fn publish_batches(process: &NodeProcess, first_batch: i32, end_batch: i32) {
     let shard =
         process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
@@ -31,8 +31,8 @@ fn read_log(process: &NodeProcess, shard: ShardId) -> Vec<Frame> {
     log
 }
 
-/// Publishes six batches in the region's first incarnation and kills the node, which leaves only five durably recorded
-/// as applied. Returns the full log, as another region may have mirrored it.
+/// Publishes six batches in the region's first incarnation, then kills the node. Only five of the batches are durably
+/// recorded as applied. Returns the full log, because another region may have mirrored all of it.
 fn run_first_incarnation(node: &mut SimNode) -> Vec<Frame> {
     let runtime = runtime();
     let (process, full_log) = runtime.block_on(async {
@@ -65,7 +65,7 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
             let mut progress_rx = past_shard.watch_progress();
             progress_rx.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
             let progress = past_shard.progress();
-            assert_eq!((progress.appended, progress.applied), (Seq(6), Seq(6)), "life {boot}");
+            assert_eq!((progress.appended_seq, progress.applied), (Seq(6), Seq(6)), "life {boot}");
             assert!(read_log(&process, local_shard(0)) == full_log[..6], "life {boot}: the same bytes");
             if boot == 2 {
                 // Refetch from a region that has one more frame.
@@ -82,7 +82,7 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
         });
         drop(runtime);
         node.kill(process);
-        node.disk.lose_power(PowerLoss::KeepNone);
+        node.disk.lose_power(PowerLossMode::KeepNone);
     }
     let runtime = runtime();
     runtime.block_on(async {
@@ -105,12 +105,12 @@ fn persists_applied_position_when_idle() {
         publish_batches(&process, 0, 1).await;
         let mut progress_rx =
             process.host.get(local_shard(0)).expect("the local shard should be open").watch_progress();
-        progress_rx.wait_for(|progress| progress.persisted_applied == Seq(2)).await.expect("a task");
+        progress_rx.wait_for(|progress| progress.persisted_applied_seq == Seq(2)).await.expect("a task");
         process
     });
     drop(runtime);
     node.kill(process);
-    node.disk.lose_power(PowerLoss::KeepNone);
+    node.disk.lose_power(PowerLossMode::KeepNone);
     node.local_origin = NEXT_ORIGIN;
     let runtime = self::runtime();
     runtime.block_on(async {
@@ -141,8 +141,8 @@ fn acks_retries_from_past_incarnation_and_continues_sequence() {
         let current_shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         assert_eq!(current_shard.id, ShardId { origin: NEXT_ORIGIN, no: ShardNo(0) });
-        // The client sent six batches and received no acknowledgement. Five survived, and one was lost with the
-        // region.
+        // Retry six batches that the client sent without receiving an acknowledgement. Five survived in the past
+        // incarnation, and one was lost with the region.
         for batch_index in 0..6 {
             let ack = current_shard
                 .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 10))
@@ -157,7 +157,7 @@ fn acks_retries_from_past_incarnation_and_continues_sequence() {
             let offset = if in_past_incarnation { batch_index as u64 * 2 } else { 0 };
             assert_eq!(ack.base_offset.0, offset, "batch {batch_index}");
         }
-        // Retry the batches once more.
+        // Retry the batches again. All must now be acknowledged as duplicates.
         for batch_index in 1..6 {
             let retry_ack = current_shard
                 .publish(build_publish(partition_in_shard(0), batch_index * 2, 2, 10))

@@ -7,7 +7,8 @@ use crate::node::{STREAM, SimNode, build_publish, local_shard, partition_in_shar
 use meridian_shard::{Election, Placement, ReplicaSet, SingleNodePlacement};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 
-/// Elects this node in a set of two whose other member never responds, so that nothing commits.
+/// A placement that elects this node as leader of a two-node replica set. The other node never responds, so no frame
+/// commits.
 struct NoQuorumPlacement(SingleNodePlacement);
 
 impl Placement for NoQuorumPlacement {
@@ -42,13 +43,13 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
         let shard = process.host.get(local_shard(0)).expect("the local shard should be open");
         let mut progress_rx = shard.watch_progress();
         let leader_progress =
-            progress_rx.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended == Seq(4)).await;
+            progress_rx.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended_seq == Seq(4)).await;
         let promised_epoch = leader_progress.expect("a task").promised_epoch;
         let locate_frame_3 = || process.index.location(local_shard(0), Seq(3)).expect("an index");
         let old_location = locate_frame_3();
         assert!(shard.notify_removed(promised_epoch.next()).await);
         let progress_after_removal =
-            progress_rx.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended == Seq(3)).await;
+            progress_rx.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended_seq == Seq(3)).await;
         assert_eq!(progress_after_removal.expect("a task").applied, Seq(3));
         let wait_for_rewrite = async {
             while locate_frame_3() == old_location {

@@ -9,14 +9,14 @@ use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, par
 use meridian_shard::{CleanerConfig, DiskFullPolicy, LaneRetention, RetentionLookup};
 use meridian_types::{Cursor, Lane, Offset, Seq};
 
-const FAST_CLEANER: CleanerConfig = CleanerConfig {
-    interval: Duration::from_millis(10),
-    max_dead_age: Duration::ZERO,
+const FAST_CLEANER_CONFIG: CleanerConfig = CleanerConfig {
+    lane_scan_interval: Duration::from_millis(10),
+    max_dead_data_age: Duration::ZERO,
     removal_grace_period: Duration::from_millis(10),
 };
 
-/// Runs the cleaner until the lane starts at `expected_start`, and for ten more passes.
-async fn clean_until(process: &NodeProcess, retention: LaneRetention, expected_start: Offset) {
+/// Runs the cleaner until the lane's start offset is `expected_start`, then lets the cleaner run ten more passes.
+async fn clean_until_lane_start(process: &NodeProcess, retention: LaneRetention, expected_start: Offset) {
     let (lane, host) = (
         Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN },
         process.host.clone(),
@@ -26,11 +26,11 @@ async fn clean_until(process: &NodeProcess, retention: LaneRetention, expected_s
     let pass_counter = pass_count.clone();
     let on_report = move |_| _ = pass_counter.fetch_add(1, Ordering::Relaxed);
     let cleaner_task = tokio::spawn(async move {
-        host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, on_report).await
+        host.run_cleaner(FAST_CLEANER_CONFIG, retention, DiskFullPolicy::Reject, on_report).await
     });
     let mut reached_at_pass = None;
     for _ in 0..2_000 {
-        let start_offset = process.host.reader().lane(lane).expect("an index").expect("a lane").start;
+        let start_offset = process.host.reader().lane(lane).expect("an index").expect("a lane").start_offset;
         assert!(start_offset <= expected_start, "{start_offset} is gone, and {expected_start} was to stay");
         let pass_count = pass_count.load(Ordering::Relaxed);
         if start_offset == expected_start && pass_count >= *reached_at_pass.get_or_insert(pass_count) + 10 {
@@ -66,20 +66,20 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
             .retention_holds()
             .set_policy(Arc::new(move |_| Some(Seq(shared_mirrored_seq.load(Ordering::Relaxed)))), 1 << 20);
         let zero_retention = LaneRetention { max_age: Some(Duration::ZERO), ..LaneRetention::default() };
-        clean_until(&process, zero_retention.clone(), Offset(20)).await;
+        clean_until_lane_start(&process, zero_retention.clone(), Offset(20)).await;
         assert!(reader.retention_holds().held_bytes() > 90 * 200);
         mirrored_seq.store(31, Ordering::Relaxed);
-        clean_until(&process, zero_retention.clone(), Offset(60)).await;
+        clean_until_lane_start(&process, zero_retention.clone(), Offset(60)).await;
         let mut trim_cursor = Cursor::start(STREAM);
         trim_cursor.set(LOCAL_ORIGIN, partition_in_shard(0), Offset(100));
-        clean_until(
+        clean_until_lane_start(
             &process,
             LaneRetention { trimmed_to: Some(trim_cursor), ..zero_retention.clone() },
             Offset(100),
         )
         .await;
         mirrored_seq.store(u64::MAX, Ordering::Relaxed);
-        clean_until(&process, zero_retention, Offset(200)).await;
+        clean_until_lane_start(&process, zero_retention, Offset(200)).await;
         process
     });
     drop(runtime);

@@ -17,14 +17,14 @@ pub(super) enum IoMode {
 /// Largest round (one write and fsync) that counts as small, meaning that the fsync dominates its time.
 const MAX_SMALL_WRITE_BYTES: usize = 64 * 1024;
 /// The fixed cost of an fsync, expressed as the number of bytes that take as long to write.
-const SYNC_COST_BYTES: f64 = 64.0 * 1024.0;
+const FSYNC_EQUIVALENT_BYTES: f64 = 64.0 * 1024.0;
 /// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
-const SAMPLE_COUNT: usize = 8;
-/// Minimum number of writes between trials of the slower I/O mode. The interval grows with how much slower that mode
-/// is.
+const SAMPLES_PER_MODE: usize = 8;
+/// Minimum number of writes between trials of the slower I/O mode. The slower that mode is, the longer the actual
+/// interval.
 const PROBE_INTERVAL_WRITES: f64 = 64.0;
-/// The selector switches if the other mode's cost is below this fraction of the current one's.
-const SWITCH_COST_RATIO: f64 = 0.9;
+/// The I/O mode is switched when the other mode's cost falls below this fraction of the current mode's cost.
+const MODE_SWITCH_COST_RATIO: f64 = 0.9;
 /// A change of I/O mode is logged only after the new mode has been preferred for this many consecutive writes, because
 /// the choice flaps if both modes are similar.
 const MIN_STABLE_WRITES: u32 = 512;
@@ -32,25 +32,25 @@ const MIN_STABLE_WRITES: u32 = 512;
 /// Selects the faster I/O mode, separately for small and large writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IoModeSelector {
-    small_writes: ModeComparison,
-    large_writes: ModeComparison,
+    small_write_comparison: IoModeComparison,
+    large_write_comparison: IoModeComparison,
 }
 
-/// Reports that a new mode has been consistently faster.
+/// A report that a different I/O mode (direct or buffered) has become consistently faster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct IoModeChange {
     pub is_for_large_writes: bool,
     pub mode: IoMode,
-    /// Throughput of the new mode in MB/s, for writes of the same size as the last one.
-    pub rate: f64,
-    pub other_rate: f64,
+    /// Throughput of the new I/O mode in MB/s, for writes of the same size as the most recent write.
+    pub mb_per_sec: f64,
+    pub other_mb_per_sec: f64,
 }
 
 #[derive(Clone, Debug)]
-struct ModeComparison {
+struct IoModeComparison {
     preferred_mode: IoMode,
     direct_costs: CostSamples,
-    buffered_costs: CostSamples,
+    buffered_write_costs: CostSamples,
     /// Number of writes since the non-preferred I/O mode was last tried.
     writes_since_probe: u32,
     /// Number of writes since the preferred I/O mode changed.
@@ -58,12 +58,12 @@ struct ModeComparison {
     reported_mode: Option<IoMode>,
 }
 
-impl Default for ModeComparison {
+impl Default for IoModeComparison {
     fn default() -> Self {
         Self {
             preferred_mode: IoMode::Direct,
             direct_costs: CostSamples::default(),
-            buffered_costs: CostSamples::default(),
+            buffered_write_costs: CostSamples::default(),
             writes_since_probe: 0,
             writes_since_switch: 0,
             reported_mode: None,
@@ -74,40 +74,44 @@ impl Default for ModeComparison {
 /// The cost of the most recent writes in one I/O mode, in seconds per byte.
 #[derive(Clone, Debug, Default)]
 struct CostSamples {
-    samples: [f64; SAMPLE_COUNT],
+    samples: [f64; SAMPLES_PER_MODE],
     sample_count: usize,
 }
 
 impl IoModeSelector {
     /// Returns the I/O mode to use for a write of `bytes`.
-    pub fn choose(&mut self, bytes: usize) -> IoMode {
-        self.comparison_for(bytes).choose()
+    pub fn choose_mode(&mut self, bytes: usize) -> IoMode {
+        self.comparison_for_write_size(bytes).choose_mode()
     }
 
     /// Records how long a write and its fsync took. Returns a change of I/O mode to log, if any.
     pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<IoModeChange> {
-        let weighted_bytes = bytes as f64 + SYNC_COST_BYTES;
-        let comparison = self.comparison_for(bytes);
+        let weighted_bytes = bytes as f64 + FSYNC_EQUIVALENT_BYTES;
+        let comparison = self.comparison_for_write_size(bytes);
         comparison.cost_mut(mode).add(elapsed.as_secs_f64() / weighted_bytes);
         if !comparison.update_preferred_mode() {
             return None;
         }
         let mb_per_sec = |mode| {
             bytes as f64
-                / (comparison.cost(mode).trimmed_mean() * weighted_bytes).max(f64::MIN_POSITIVE)
+                / (comparison.cost_samples(mode).trimmed_mean() * weighted_bytes).max(f64::MIN_POSITIVE)
                 / 1e6
         };
         let mode = comparison.preferred_mode;
         Some(IoModeChange {
             is_for_large_writes: bytes > MAX_SMALL_WRITE_BYTES,
             mode,
-            rate: mb_per_sec(mode),
-            other_rate: mb_per_sec(mode.other()),
+            mb_per_sec: mb_per_sec(mode),
+            other_mb_per_sec: mb_per_sec(mode.other()),
         })
     }
 
-    fn comparison_for(&mut self, bytes: usize) -> &mut ModeComparison {
-        if bytes > MAX_SMALL_WRITE_BYTES { &mut self.large_writes } else { &mut self.small_writes }
+    fn comparison_for_write_size(&mut self, bytes: usize) -> &mut IoModeComparison {
+        if bytes > MAX_SMALL_WRITE_BYTES {
+            &mut self.large_write_comparison
+        } else {
+            &mut self.small_write_comparison
+        }
     }
 }
 
@@ -128,11 +132,11 @@ impl IoMode {
     }
 }
 
-impl ModeComparison {
-    fn choose(&mut self) -> IoMode {
+impl IoModeComparison {
+    fn choose_mode(&mut self) -> IoMode {
         self.writes_since_probe += 1;
         let (preferred_cost, other_cost) =
-            (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
+            (self.cost_samples(self.preferred_mode), self.cost_samples(self.preferred_mode.other()));
         let probe_interval = if other_cost.has_enough_samples() && preferred_cost.has_enough_samples() {
             PROBE_INTERVAL_WRITES * (other_cost.trimmed_mean() / preferred_cost.trimmed_mean()).max(1.0)
         } else {
@@ -145,14 +149,15 @@ impl ModeComparison {
         self.preferred_mode.other()
     }
 
-    /// Updates the preferred mode. Returns whether there is a change to report.
+    /// Switches the preferred I/O mode if the other mode is clearly cheaper. Returns `true` if the preferred mode has
+    /// lasted for `MIN_STABLE_WRITES` writes and is not the mode that was last reported.
     fn update_preferred_mode(&mut self) -> bool {
         let (preferred_cost, other_cost) =
-            (self.cost(self.preferred_mode), self.cost(self.preferred_mode.other()));
+            (self.cost_samples(self.preferred_mode), self.cost_samples(self.preferred_mode.other()));
         if !preferred_cost.has_enough_samples() || !other_cost.has_enough_samples() {
             return false;
         }
-        if other_cost.trimmed_mean() < preferred_cost.trimmed_mean() * SWITCH_COST_RATIO {
+        if other_cost.trimmed_mean() < preferred_cost.trimmed_mean() * MODE_SWITCH_COST_RATIO {
             self.preferred_mode = self.preferred_mode.other();
             (self.writes_since_probe, self.writes_since_switch) = (0, 0);
             return false;
@@ -162,35 +167,35 @@ impl ModeComparison {
             && self.reported_mode.replace(self.preferred_mode) != Some(self.preferred_mode)
     }
 
-    fn cost(&self, mode: IoMode) -> &CostSamples {
+    fn cost_samples(&self, mode: IoMode) -> &CostSamples {
         match mode {
             IoMode::Direct => &self.direct_costs,
-            IoMode::Buffered => &self.buffered_costs,
+            IoMode::Buffered => &self.buffered_write_costs,
         }
     }
 
     fn cost_mut(&mut self, mode: IoMode) -> &mut CostSamples {
         match mode {
             IoMode::Direct => &mut self.direct_costs,
-            IoMode::Buffered => &mut self.buffered_costs,
+            IoMode::Buffered => &mut self.buffered_write_costs,
         }
     }
 }
 
 impl CostSamples {
     fn add(&mut self, secs_per_byte: f64) {
-        self.samples[self.sample_count % SAMPLE_COUNT] = secs_per_byte;
+        self.samples[self.sample_count % SAMPLES_PER_MODE] = secs_per_byte;
         self.sample_count += 1;
     }
 
     fn has_enough_samples(&self) -> bool {
-        self.sample_count >= SAMPLE_COUNT
+        self.sample_count >= SAMPLES_PER_MODE
     }
 
     /// Returns the mean without the slowest sample, which is probably due to unrelated disk activity.
     fn trimmed_mean(&self) -> f64 {
         let slowest_sample = self.samples.iter().copied().fold(0.0, f64::max);
-        (self.samples.iter().sum::<f64>() - slowest_sample) / (SAMPLE_COUNT - 1) as f64
+        (self.samples.iter().sum::<f64>() - slowest_sample) / (SAMPLES_PER_MODE - 1) as f64
     }
 }
 
@@ -206,15 +211,17 @@ mod tests {
 
     impl ModelDisk {
         fn write_time(&self, mode: IoMode, bytes: usize) -> Duration {
-            let rate = if mode == IoMode::Direct { self.direct_mb_per_sec } else { self.buffered_mb_per_sec };
-            Duration::from_secs_f64(50e-6 + bytes as f64 / rate / 1e6)
+            let mb_per_sec =
+                if mode == IoMode::Direct { self.direct_mb_per_sec } else { self.buffered_mb_per_sec };
+            Duration::from_secs_f64(50e-6 + bytes as f64 / mb_per_sec / 1e6)
         }
 
-        /// Simulates `rounds` writes in the selected modes. Returns the total time and the number of direct writes.
+        /// Simulates `rounds` writes, each in the I/O mode that `selector` chooses. Returns the total time and the
+        /// number of direct writes.
         fn write(&self, selector: &mut IoModeSelector, bytes: usize, rounds: u32) -> (Duration, u32) {
             let (mut total_time, mut direct_writes) = (Duration::ZERO, 0);
             for round in 0..rounds {
-                let mode = selector.choose(bytes);
+                let mode = selector.choose_mode(bytes);
                 let elapsed = self.write_time(mode, bytes);
                 // Simulate an occasional stall from unrelated disk activity.
                 let stall_time = if round % 50 == 7 { Duration::from_millis(80) } else { Duration::ZERO };
@@ -268,7 +275,7 @@ mod tests {
         let mut changes = Vec::new();
         for bytes in [1 << 20, 4096] {
             for _ in 0..1_000 {
-                let mode = selector.choose(bytes);
+                let mode = selector.choose_mode(bytes);
                 // On this disk, direct I/O is faster for small writes.
                 let elapsed = match (bytes, mode) {
                     (4096, IoMode::Direct) => Duration::from_micros(50),
@@ -282,7 +289,7 @@ mod tests {
         assert!(
             changes[0].is_for_large_writes
                 && changes[0].mode == IoMode::Buffered
-                && changes[0].rate > 2.0 * changes[0].other_rate
+                && changes[0].mb_per_sec > 2.0 * changes[0].other_mb_per_sec
         );
         assert!(!changes[1].is_for_large_writes && changes[1].mode == IoMode::Direct);
     }

@@ -17,11 +17,11 @@ pub use data_dir::DirectoryMovedError;
 pub use observed::{DiskObserver, ObservedDisk};
 pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
-pub use sim::{PowerLoss, SimDisk};
+pub use sim::{PowerLossMode, SimDisk};
 
 use crate::aligned::AlignedBuf;
 
-const ZERO_CHUNK_BYTES: u64 = 1024 * 1024;
+const ZEROING_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Returns whether an error means that the disk is full or a quota is exceeded. Such an error is not a disk failure,
 /// and ends once space is freed.
@@ -126,14 +126,14 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// Same as [`DiskFile::write_at`].
-    fn zero(&self, byte_offset: u64, len: u64) -> io::Result<()> {
+    fn zero_range(&self, byte_offset: u64, len: u64) -> io::Result<()> {
         write_zeros(byte_offset, len, |zero_buffer, byte_offset| self.write_at(zero_buffer, byte_offset))
     }
 
     /// Makes the written data durable (fdatasync).
     ///
     /// # Errors
-    /// Any I/O error, after which it is unknown what is durable. A successful retry proves nothing.
+    /// Any I/O error. After an error, earlier writes may be lost even if a retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
 
     /// Returns the file's length in bytes.
@@ -152,10 +152,10 @@ pub trait DiskFile: Send + Sync {
 }
 
 fn write_zeros(byte_offset: u64, len: u64, write: impl Fn(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
-    let zero_buffer = AlignedBuf::zeroed(len.min(ZERO_CHUNK_BYTES) as usize);
+    let zero_buffer = AlignedBuf::zeroed(len.min(ZEROING_CHUNK_BYTES) as usize);
     let mut bytes_written = 0;
     while bytes_written < len {
-        let chunk_len = (len - bytes_written).min(ZERO_CHUNK_BYTES);
+        let chunk_len = (len - bytes_written).min(ZEROING_CHUNK_BYTES);
         write(&zero_buffer.bytes()[..chunk_len as usize], byte_offset + bytes_written)?;
         bytes_written += chunk_len;
     }

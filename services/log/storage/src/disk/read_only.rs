@@ -22,7 +22,7 @@ impl ReadOnlyDisk {
     /// Opens an existing directory.
     ///
     /// # Errors
-    /// Any I/O error.
+    /// Fails if the directory cannot be opened.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         Ok(Self { data_dir: Arc::new(DataDir::open(dir.as_ref().to_path_buf())?) })
     }

@@ -75,7 +75,7 @@ impl RealDisk {
         let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
         let direct_writer = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
             match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
-                Ok(file) => Some(DirectWriter { file, is_unsupported: AtomicBool::new(false) }),
+                Ok(file) => Some(DirectWriter { file, has_rejected_direct_write: AtomicBool::new(false) }),
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
                 Err(error) => return Err(error),
             }
@@ -199,14 +199,14 @@ impl WriteTimer {
     fn record_sync(&self) {
         let Some((mode, bytes, started)) = self.unsynced_write.lock().take() else { return };
         let mode_change = self.mode_selector.lock().record_write(mode, bytes, started.elapsed());
-        if let Some(IoModeChange { is_for_large_writes, mode, rate, other_rate }) = mode_change {
+        if let Some(IoModeChange { is_for_large_writes, mode, mb_per_sec, other_mb_per_sec }) = mode_change {
             let (rounds, way) = (if is_for_large_writes { "large" } else { "small" }, mode.name());
-            let (rate, other_rate) = (rate.round(), other_rate.round());
+            let (mb_per_sec, other_mb_per_sec) = (mb_per_sec.round(), other_mb_per_sec.round());
             tracing::info!(
                 rounds,
                 way,
-                rate,
-                other_rate,
+                mb_per_sec,
+                other_mb_per_sec,
                 "switched to the faster I/O mode for this disk (rates in MB/s)"
             );
         }
@@ -217,12 +217,12 @@ impl WriteTimer {
 struct DirectWriter {
     file: File,
     /// Set once the OS has rejected a direct write because the device's blocks are larger than `BLOCK_BYTES`.
-    is_unsupported: AtomicBool,
+    has_rejected_direct_write: AtomicBool,
 }
 
 impl DirectWriter {
     fn can_write(&self, bytes: &[u8], byte_offset: u64) -> bool {
-        is_aligned(bytes, byte_offset) && !self.is_unsupported.load(Ordering::Relaxed)
+        is_aligned(bytes, byte_offset) && !self.has_rejected_direct_write.load(Ordering::Relaxed)
     }
 
     /// Writes with direct I/O. Returns `None` if that is not possible, and the caller must then write all the bytes
@@ -233,7 +233,7 @@ impl DirectWriter {
         }
         match self.file.write_all_at(bytes, byte_offset) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                self.is_unsupported.store(true, Ordering::Relaxed);
+                self.has_rejected_direct_write.store(true, Ordering::Relaxed);
                 tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK_BYTES}-byte blocks; using less \
                  efficient buffered I/O");
                 None
@@ -253,7 +253,8 @@ pub(super) fn read_uncached(
 ) -> io::Result<()> {
     match read_direct(data_dir, path, buf, byte_offset) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-            // O_DIRECT is unsupported (tmpfs, some network file systems), so evict the clean pages instead.
+            // The file system does not support O_DIRECT, as with tmpfs and some network file systems. Evict the
+            // range's clean pages from the page cache instead, and then read normally.
             let (from, len) = (byte_offset as i64, buf.len() as i64);
             posix_fadvise(file, from, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
             file.read_exact_at(buf, byte_offset)
@@ -278,17 +279,17 @@ fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], byte_offset: u64
     Ok(())
 }
 
-/// Returns whether direct I/O is safe, which is true of local file systems. Elsewhere a direct write may complete after
-/// its process has died, and overwrite the next process's data.
+/// Returns whether direct I/O is safe on this type of file system. Local file systems are safe. On others, a direct
+/// write may complete after its process has died, and overwrite the next process's data.
 fn is_direct_io_safe(fs_type: FsType) -> bool {
-    const ZFS: FsType = FsType(0x2fc1_2fc1);
+    const ZFS_SUPER_MAGIC: FsType = FsType(0x2fc1_2fc1);
     [
         // Also matches ext2 and ext3.
         statfs::EXT4_SUPER_MAGIC,
         statfs::XFS_SUPER_MAGIC,
         statfs::BTRFS_SUPER_MAGIC,
         statfs::F2FS_SUPER_MAGIC,
-        ZFS,
+        ZFS_SUPER_MAGIC,
         statfs::OVERLAYFS_SUPER_MAGIC,
         statfs::TMPFS_MAGIC,
         // FUSE is safe because the kernel waits for the daemon to finish a write, even if the writing process dies.
@@ -352,7 +353,7 @@ impl DiskFile for RealFile {
             .filter(|usable_direct_writer| usable_direct_writer.can_write(bytes, byte_offset));
         let mut io_mode = IoMode::Direct;
         if let (Some(timer), Some(_)) = (&self.write_timer, usable_direct_writer) {
-            io_mode = timer.mode_selector.lock().choose(bytes.len());
+            io_mode = timer.mode_selector.lock().choose_mode(bytes.len());
             *timer.unsynced_write.lock() = Some((io_mode, bytes.len(), Instant::now()));
         }
         let usable_direct_writer = usable_direct_writer
@@ -365,7 +366,7 @@ impl DiskFile for RealFile {
         self.preallocate(FallocateFlags::empty(), 0, len)
     }
 
-    fn zero(&self, byte_offset: u64, len: u64) -> io::Result<()> {
+    fn zero_range(&self, byte_offset: u64, len: u64) -> io::Result<()> {
         if len == 0 {
             return Ok(());
         }

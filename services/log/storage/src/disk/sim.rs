@@ -4,7 +4,7 @@
 //! - Writes go to a page cache. [`DiskFile::sync_data`] makes them durable, and [`Disk::sync_dir`] does so for names.
 //! - [`SimDisk::lose_power`] keeps any subset of the unsynced sectors and name changes.
 //! - [`SimDisk::kill`] ends the process. The page cache survives, unsynced.
-//! - [`SimDisk::crash_at`] places either event in the middle of the n-th operation.
+//! - [`SimDisk::crash_at_operation`] places either event in the middle of the n-th operation.
 //! - A failed fsync ([`SimDisk::fail_sync`]) leaves pages that are readable but not on disk, as on Linux.
 //! - A failed write ([`SimDisk::fail_write`]) leaves any prefix of its bytes, as direct I/O can.
 //! - Tests can set a capacity ([`SimDisk::set_capacity`]) or a quota ([`SimDisk::set_quota`]), flip bits
@@ -25,12 +25,13 @@ const SECTOR_BYTES: usize = 512;
 
 /// How much unsynced data survives a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PowerLoss {
+pub enum PowerLossMode {
     /// All unsynced data is lost.
     KeepNone,
     /// All unsynced data survives, because the disk wrote out its cache in time.
     KeepAll,
-    /// Each sector and name change survives at random, with a new probability for each power loss.
+    /// Each unsynced sector write and file name change survives at random. The survival probability is drawn anew for
+    /// each power loss.
     KeepRandom,
 }
 
@@ -43,22 +44,22 @@ pub struct SimDisk {
 struct SimDiskState {
     rng: Rng,
     /// Incremented at each restart, which invalidates the file handles of the previous process.
-    generation: u64,
+    process_generation: u64,
     file_ids_by_name: BTreeMap<String, u64>,
     durable_file_ids: BTreeMap<String, u64>,
-    name_changes: Vec<NameChange>,
+    name_changes: Vec<DirectoryChange>,
     files: BTreeMap<u64, FileContent>,
     next_file_id: u64,
     capacity_bytes: u64,
     quota_bytes: u64,
     op_count: u64,
     crash_at_op: Option<u64>,
-    crashed: bool,
+    has_crashed: bool,
     syncs_until_failure: Option<u64>,
     writes_until_failure: Option<u64>,
 }
 
-enum NameChange {
+enum DirectoryChange {
     Set(String, u64),
     Rename(String, String, u64),
     Remove(String),
@@ -82,7 +83,7 @@ impl SimDisk {
     pub fn new(seed: u64) -> Self {
         let state = SimDiskState {
             rng: Rng::seed_from_u64(seed),
-            generation: 0,
+            process_generation: 0,
             file_ids_by_name: BTreeMap::new(),
             durable_file_ids: BTreeMap::new(),
             name_changes: Vec::new(),
@@ -92,7 +93,7 @@ impl SimDisk {
             quota_bytes: u64::MAX,
             op_count: 0,
             crash_at_op: None,
-            crashed: false,
+            has_crashed: false,
             syncs_until_failure: None,
             writes_until_failure: None,
         };
@@ -100,13 +101,13 @@ impl SimDisk {
     }
 
     /// Simulates a power loss and a reboot. All files must be reopened.
-    pub fn lose_power(&self, loss: PowerLoss) {
+    pub fn lose_power(&self, loss: PowerLossMode) {
         let mut state = self.state.lock();
         let state = &mut *state;
         let keep_probability = match loss {
-            PowerLoss::KeepNone => 0.0,
-            PowerLoss::KeepAll => 1.0,
-            PowerLoss::KeepRandom => [0.0, 0.05, 0.5, 0.95, 1.0][state.rng.random_range(0..5)],
+            PowerLossMode::KeepNone => 0.0,
+            PowerLossMode::KeepAll => 1.0,
+            PowerLossMode::KeepRandom => [0.0, 0.05, 0.5, 0.95, 1.0][state.rng.random_range(0..5)],
         };
         for content in state.files.values_mut() {
             content.persist_random_sectors(&mut state.rng, keep_probability);
@@ -137,13 +138,13 @@ impl SimDisk {
 
     /// Crashes during operation `op`, as counted by [`SimDisk::ops`]. That operation is partly done, and all later ones
     /// fail until [`SimDisk::lose_power`] or [`SimDisk::kill`].
-    pub fn crash_at(&self, op: u64) {
+    pub fn crash_at_operation(&self, op: u64) {
         self.state.lock().crash_at_op = Some(op);
     }
 
-    /// Whether the simulated crash scheduled with [`SimDisk::crash_at`] has happened.
+    /// Whether the simulated crash scheduled with [`SimDisk::crash_at_operation`] has happened.
     pub fn crashed(&self) -> bool {
-        self.state.lock().crashed
+        self.state.lock().has_crashed
     }
 
     /// Makes a data sync fail with EIO after `after_successes` successful ones. The unsynced pages stay readable and
@@ -152,7 +153,8 @@ impl SimDisk {
         self.state.lock().syncs_until_failure = Some(after_successes);
     }
 
-    /// Makes a write fail with EIO after `after_successes` successful ones. A random prefix of its data is written.
+    /// Lets the next `after_successes` writes succeed, and makes the following write fail with EIO. The failing write
+    /// still stores a random prefix of its data.
     pub fn fail_write(&self, after_successes: u64) {
         self.state.lock().writes_until_failure = Some(after_successes);
     }
@@ -189,7 +191,7 @@ impl SimDisk {
     }
 
     /// Zeroes a range both on the disk and in the cache, to simulate a write that the disk confirmed but dropped.
-    pub fn zero(&self, name: &str, byte_offset: u64, len: u64) {
+    pub fn zero_range(&self, name: &str, byte_offset: u64, len: u64) {
         let mut state = self.state.lock();
         if let Some(content) = state.content_mut(name) {
             for bytes in [&mut content.cached_bytes, &mut content.durable_bytes] {
@@ -212,7 +214,7 @@ impl SimDisk {
     }
 
     fn new_handle(&self, state: &SimDiskState, file_id: u64) -> Arc<dyn DiskFile> {
-        Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.generation, file_id })
+        Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.process_generation, file_id })
     }
 }
 
@@ -228,9 +230,9 @@ impl fmt::Debug for SimDisk {
 
 impl SimDiskState {
     fn restart(&mut self) {
-        self.generation += 1;
+        self.process_generation += 1;
         self.crash_at_op = None;
-        self.crashed = false;
+        self.has_crashed = false;
         self.syncs_until_failure = None;
         self.writes_until_failure = None;
     }
@@ -249,15 +251,15 @@ impl SimDiskState {
     }
 
     fn check_alive(&self) -> io::Result<()> {
-        if self.crashed { Err(io::Error::other("simulated crash")) } else { Ok(()) }
+        if self.has_crashed { Err(io::Error::other("simulated crash")) } else { Ok(()) }
     }
 
     /// Counts an operation. Returns `Ok(true)` if the crash hits this operation, which must then be only partly done.
     fn begin_op(&mut self) -> io::Result<bool> {
         self.check_alive()?;
         self.op_count += 1;
-        self.crashed = self.crash_at_op.is_some_and(|crash_op| self.op_count >= crash_op);
-        Ok(self.crashed)
+        self.has_crashed = self.crash_at_op.is_some_and(|crash_op| self.op_count >= crash_op);
+        Ok(self.has_crashed)
     }
 
     /// Counts an atomic disk operation. If the simulated crash happens during the operation, the operation takes effect
@@ -266,14 +268,14 @@ impl SimDiskState {
         if self.begin_op()? && self.rng.random_bool(0.5) { self.check_alive() } else { Ok(()) }
     }
 
-    fn change_name(&mut self, change: NameChange) -> io::Result<()> {
+    fn apply_name_change(&mut self, change: DirectoryChange) -> io::Result<()> {
         change.apply(&mut self.file_ids_by_name);
         self.name_changes.push(change);
         self.check_alive()
     }
 }
 
-impl NameChange {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
             Self::Set(name, file) => {
@@ -363,7 +365,7 @@ impl Disk for SimDisk {
         let file = state.next_file_id;
         state.next_file_id += 1;
         state.files.insert(file, FileContent::default());
-        state.change_name(NameChange::Set(name.to_owned(), file))?;
+        state.apply_name_change(DirectoryChange::Set(name.to_owned(), file))?;
         Ok(self.new_handle(&state, file))
     }
 
@@ -377,7 +379,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.begin_atomic_op()?;
         let file = *state.file_ids_by_name.get(from).ok_or(io::ErrorKind::NotFound)?;
-        state.change_name(NameChange::Rename(from.to_owned(), to.to_owned(), file))
+        state.apply_name_change(DirectoryChange::Rename(from.to_owned(), to.to_owned(), file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -386,7 +388,7 @@ impl Disk for SimDisk {
         if !state.file_ids_by_name.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        state.change_name(NameChange::Remove(name.to_owned()))
+        state.apply_name_change(DirectoryChange::Remove(name.to_owned()))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -417,13 +419,13 @@ impl SimFile {
     ) -> io::Result<T> {
         let mut state = self.state.lock();
         state.check_alive()?;
-        if state.generation != self.generation {
+        if state.process_generation != self.generation {
             return Err(io::Error::other(
                 "cannot use the file handle: the simulated process that opened it has exited",
             ));
         }
-        // Remove the content during the call, so that it and the rest of the state can both be borrowed mutably. An
-        // unlinked file lives on while it is open, as on Unix.
+        // Take the content out of the state while `action` runs, so that both can be borrowed mutably. An unlinked
+        // file's content remains available while the file is open, as on Unix.
         let mut content = state.files.remove(&self.file_id).unwrap_or_default();
         let result = action(&mut state, &mut content);
         state.files.insert(self.file_id, content);
@@ -437,7 +439,8 @@ fn read_range(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<(
     Ok(())
 }
 
-/// Counts down, and returns whether this operation is the one that must fail.
+/// Counts one operation against `countdown`, the number of operations left before an injected failure. Returns whether
+/// this operation must fail.
 fn should_fail(countdown: &mut Option<u64>) -> bool {
     *countdown = match *countdown {
         Some(0) => {
@@ -475,13 +478,13 @@ impl DiskFile for SimFile {
             let used_bytes = state.used_bytes() + content.cached_bytes.len() as u64;
             let free_bytes = state.capacity_bytes.min(state.quota_bytes).saturating_sub(used_bytes);
             if state.begin_op()? {
-                let partial_len = state.rng.random_range(0..=bytes.len());
-                content.write(byte_offset, &bytes[..partial_len]);
+                let partial_write_len = state.rng.random_range(0..=bytes.len());
+                content.write(byte_offset, &bytes[..partial_write_len]);
                 return state.check_alive();
             }
             if should_fail(&mut state.writes_until_failure) {
-                let partial_len = state.rng.random_range(0..=bytes.len());
-                content.write(byte_offset, &bytes[..partial_len]);
+                let partial_write_len = state.rng.random_range(0..=bytes.len());
+                content.write(byte_offset, &bytes[..partial_write_len]);
                 return Err(io::Error::other("simulated EIO"));
             }
             if growth_bytes > free_bytes {

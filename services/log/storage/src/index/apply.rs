@@ -13,7 +13,9 @@ use super::row_cache::RowCache;
 use super::rows::{IndexRow, LaneFrame, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, TimeRow};
 use super::state_rows::StateRowUpdates;
 use super::transactions::{TransactionStep, TransactionUpdates};
-use super::{AppliedMark, IndexError, KeyValue, KvBatch, LaneState, ProducerState, RecentBatch, Usage, keys};
+use super::{
+    AppliedMark, IndexError, KeyValueStore, KvBatch, LaneState, ProducerState, RecentBatch, UsageRow, keys,
+};
 use crate::{ChainHash, FrameHeader, FrameKind, FrameLocation};
 
 /// The parts of a committed, flushed frame that the index needs.
@@ -45,7 +47,7 @@ pub struct ProducerBatch {
 /// Accumulates the index changes of consecutive frames, so that an index entry that many frames change is read and
 /// written only once.
 pub(super) struct FrameApplier<'a> {
-    kv: &'a dyn KeyValue,
+    kv: &'a dyn KeyValueStore,
     cache: &'a mut RowCache,
     shard: ShardId,
     applied_mark: AppliedMark,
@@ -53,7 +55,7 @@ pub(super) struct FrameApplier<'a> {
     locations: Vec<FrameLocation>,
     lanes: BTreeMap<Lane, LaneUpdate>,
     producers: BTreeMap<(Lane, ProducerId), ProducerState>,
-    usage: BTreeMap<(TenantId, StreamId), Usage>,
+    usage: BTreeMap<(TenantId, StreamId), UsageRow>,
     state_rows: StateRowUpdates,
     transactions: TransactionUpdates,
     batch: KvBatch,
@@ -69,7 +71,11 @@ struct LaneUpdate {
 impl<'a> FrameApplier<'a> {
     /// Starts applying frames after the shard's last applied frame. Index entries found in `cache` are not read from
     /// the store.
-    pub fn new(kv: &'a dyn KeyValue, cache: &'a mut RowCache, shard: ShardId) -> Result<Self, IndexError> {
+    pub fn new(
+        kv: &'a dyn KeyValueStore,
+        cache: &'a mut RowCache,
+        shard: ShardId,
+    ) -> Result<Self, IndexError> {
         let initial_mark = AppliedMark {
             seq: Seq::ZERO,
             log_epoch: Default::default(),
@@ -104,13 +110,13 @@ impl<'a> FrameApplier<'a> {
         if seq != expected_seq {
             return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: seq });
         }
-        if !header.follows(self.applied_mark.chain_hash) {
+        if !header.follows_chain_hash(self.applied_mark.chain_hash) {
             return Err(IndexError::ChainMismatch { shard, seq });
         }
         self.locations.push(frame.location);
         if header.kind == FrameKind::Events {
             self.add_to_lane(frame)?;
-            self.add_to_producer(frame)?;
+            self.update_producer_state(frame)?;
             self.add_to_usage(header)?;
             if let Some(step) = frame.transaction {
                 let batch_position = (header.lane(), header.base_offset, header.hlc);
@@ -132,7 +138,7 @@ impl<'a> FrameApplier<'a> {
             let state = self.cache.lane(self.kv, lane)?.unwrap_or(LaneState {
                 shard: self.shard,
                 tenant: header.tenant,
-                start: Offset::ZERO,
+                start_offset: Offset::ZERO,
                 end: Offset::ZERO,
                 last_hlc: Hlc::ZERO,
                 last_timestamp: Timestamp(0),
@@ -155,9 +161,14 @@ impl<'a> FrameApplier<'a> {
             _ => return Err(IndexError::InvalidEventCount { lane, seq, events }),
         };
         frames.push(LaneFrame { events, seq, location: frame.location });
-        // Only a batch with a new maximum timestamp can be the result of a time lookup.
+        // Index a batch by time only if it raises the lane's maximum timestamp. A time lookup returns the first batch
+        // at or after a given time, so it never returns any other batch.
         if state.total_events == 0 || frame.max_timestamp > state.max_timestamp {
-            self.batch.put(TimeRow::FAMILY, keys::time(lane, frame.max_timestamp), TimeRow(base).encode());
+            self.batch.put(
+                TimeRow::COLUMN_FAMILY,
+                keys::time_key(lane, frame.max_timestamp),
+                TimeRow(base).encode(),
+            );
             state.max_timestamp = frame.max_timestamp;
         }
         state.end = end_offset;
@@ -168,14 +179,14 @@ impl<'a> FrameApplier<'a> {
         Ok(())
     }
 
-    fn add_to_producer(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
+    fn update_producer_state(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
         let Some(batch) = frame.producer.filter(|batch| batch.id.is_some()) else { return Ok(()) };
         let producer_key = (frame.header.lane(), batch.id);
-        let state = match self.producers.remove(&producer_key) {
-            Some(state) => Some(state),
+        let producer_state = match self.producers.remove(&producer_key) {
+            Some(producer_state) => Some(producer_state),
             None => self.cache.producer(self.kv, producer_key)?,
         };
-        let mut state = state.unwrap_or_else(|| ProducerState::new(batch.epoch));
+        let mut producer_state = producer_state.unwrap_or_else(|| ProducerState::new(batch.epoch));
         let recent_batch = RecentBatch {
             first_sequence: batch.first_sequence,
             last_sequence: batch.last_sequence,
@@ -183,8 +194,8 @@ impl<'a> FrameApplier<'a> {
             seq: frame.header.seq,
             hlc: frame.header.hlc,
         };
-        state.add(batch.epoch, recent_batch);
-        self.producers.insert(producer_key, state);
+        producer_state.add(batch.epoch, recent_batch);
+        self.producers.insert(producer_key, producer_state);
         Ok(())
     }
 
@@ -195,7 +206,7 @@ impl<'a> FrameApplier<'a> {
             None => self.cache.usage(self.kv, (tenant, stream, self.shard))?.unwrap_or_default(),
         };
         usage.events = usage.events.saturating_add(u64::from(header.events));
-        usage.bytes = usage.bytes.saturating_add(u64::from(header.payload_len));
+        usage.payload_bytes = usage.payload_bytes.saturating_add(u64::from(header.payload_len));
         self.usage.insert((tenant, stream), usage);
         Ok(())
     }
@@ -222,8 +233,8 @@ impl<'a> FrameApplier<'a> {
         let mut seq = first_seq;
         for locations in locations.chunks(MAX_FRAMES_PER_ROW) {
             batch.put(
-                LocationsRow::FAMILY,
-                keys::location(shard, seq),
+                LocationsRow::COLUMN_FAMILY,
+                keys::frame_location(shard, seq),
                 LocationsRow::new(locations).encode(),
             );
             seq = Seq(seq.0 + locations.len() as u64);
@@ -232,18 +243,18 @@ impl<'a> FrameApplier<'a> {
             let mut base_offset = *first_seq;
             for frames in frames.chunks(MAX_FRAMES_PER_ROW) {
                 let row = OffsetsRow { shard_no: shard.no, frames: frames.to_vec() };
-                batch.put(OffsetsRow::FAMILY, keys::offset(*lane, base_offset), row.encode());
+                batch.put(OffsetsRow::COLUMN_FAMILY, keys::offset(*lane, base_offset), row.encode());
                 base_offset = base_offset.plus(frames.iter().map(|frame| u64::from(frame.events)).sum());
             }
-            batch.put(LaneRow::FAMILY, keys::lane(*lane), LaneRow::from_state(*lane, state).encode());
+            batch.put(LaneRow::COLUMN_FAMILY, keys::lane(*lane), LaneRow::from_state(*lane, state).encode());
         }
         for ((lane, id), state) in &producers {
-            batch.put(ProducerState::FAMILY, keys::producer(*lane, *id), state.encode());
+            batch.put(ProducerState::COLUMN_FAMILY, keys::producer(*lane, *id), state.encode());
         }
         for ((tenant, stream), usage) in &usage {
-            batch.put(Usage::FAMILY, keys::usage(*tenant, *stream, shard), usage.encode());
+            batch.put(UsageRow::COLUMN_FAMILY, keys::usage_key(*tenant, *stream, shard), usage.encode());
         }
-        batch.put(AppliedMark::FAMILY, keys::shard(shard), applied_mark.encode());
+        batch.put(AppliedMark::COLUMN_FAMILY, keys::shard(shard), applied_mark.encode());
         if let Err(error) = kv.write(batch) {
             // Clear the cache, because the failed write may or may not have taken effect.
             cache.clear();

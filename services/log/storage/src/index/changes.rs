@@ -8,7 +8,8 @@ use std::ops::Range;
 use meridian_types::{Lane, ShardId};
 use parking_lot::Mutex;
 
-/// Recently changed lanes per watched shard, and the last skipped byte range per lane.
+/// Tracks which lanes of each watched shard have recently changed. Also records each lane's last byte range that this
+/// replica never received because the events were already deleted.
 #[derive(Debug, Default)]
 pub struct LaneChanges {
     changed_lanes: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
@@ -32,9 +33,9 @@ impl LaneChanges {
         self.skipped_ranges.lock().get(&lane).cloned()
     }
 
-    /// Marks lanes as changed. Call this after updating the lanes in the index, because the watcher then reads them
-    /// from there.
-    pub(super) fn record_changed(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
+    /// Marks lanes as changed. Call this after updating the lanes in the index, because the watcher then reads the
+    /// changed lanes from the index.
+    pub(super) fn record_changed_lanes(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
         if let Some(changed) = self.changed_lanes.lock().get_mut(&shard) {
             changed.extend(lanes);
         }
@@ -64,13 +65,13 @@ mod tests {
     #[test]
     fn reports_changes_once_for_watched_shards() {
         let (changes, shard) = (LaneChanges::default(), ShardId::default());
-        changes.record_changed(shard, [lane(1)]);
+        changes.record_changed_lanes(shard, [lane(1)]);
         assert_eq!(changes.take_changed(shard), None);
-        changes.record_changed(shard, [lane(2), lane(3), lane(2)]);
+        changes.record_changed_lanes(shard, [lane(2), lane(3), lane(2)]);
         assert_eq!(changes.take_changed(shard), Some([lane(2), lane(3)].into()));
         assert_eq!(changes.take_changed(shard), Some([].into()));
         changes.unwatch(shard);
-        changes.record_changed(shard, [lane(4)]);
+        changes.record_changed_lanes(shard, [lane(4)]);
         assert_eq!(changes.take_changed(shard), None);
     }
 

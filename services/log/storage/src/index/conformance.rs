@@ -1,13 +1,13 @@
-//! Conformance suite for [`KeyValue`] implementations, and a differential test between two of them.
+//! Conformance suite for [`KeyValueStore`] implementations, and a differential test between two of them.
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use super::{Direction, Family, KeyRange, KeyValue, KeyValuePair, KvBatch};
+use super::{Direction, Family, KeyRange, KeyValuePair, KeyValueStore, KvBatch};
 
 /// A key-value store under test that can simulate a crash.
 pub(super) trait TestStore: Sized {
-    fn kv(&self) -> &dyn KeyValue;
+    fn kv(&self) -> &dyn KeyValueStore;
     /// Discards unflushed writes and reopens the store.
     #[must_use]
     fn crash(self) -> Self;
@@ -24,23 +24,23 @@ pub(super) fn run_suite<S: TestStore>(new_store: impl Fn() -> S) {
     empty_flush_succeeds(new_store());
 }
 
-fn put(kv: &dyn KeyValue, family: Family, key: &[u8], value: &[u8]) {
+fn put(kv: &dyn KeyValueStore, family: Family, key: &[u8], value: &[u8]) {
     let mut batch = KvBatch::default();
     batch.put(family, key, value);
     kv.write(batch).expect("a write");
 }
 
-fn delete(kv: &dyn KeyValue, family: Family, key: &[u8]) {
+fn delete(kv: &dyn KeyValueStore, family: Family, key: &[u8]) {
     let mut batch = KvBatch::default();
     batch.delete(family, key);
     kv.write(batch).expect("a write");
 }
 
-fn get(kv: &dyn KeyValue, family: Family, key: &[u8]) -> Option<Vec<u8>> {
+fn get(kv: &dyn KeyValueStore, family: Family, key: &[u8]) -> Option<Vec<u8>> {
     kv.get(family, key).expect("a read")
 }
 
-fn scan_all(kv: &dyn KeyValue, family: Family) -> Vec<KeyValuePair> {
+fn scan_all(kv: &dyn KeyValueStore, family: Family) -> Vec<KeyValuePair> {
     kv.scan(family, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan")
 }
 
@@ -91,19 +91,22 @@ fn scans_range_in_both_directions(store: impl TestStore) {
         let pairs = kv.scan(Family::Offsets, range, direction, limit).expect("a scan");
         pairs.into_iter().map(|(key, _)| key).collect()
     };
-    let prefix_b = KeyRange::prefix(b"b");
-    assert_eq!(scan_keys(&prefix_b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
-    assert_eq!(scan_keys(&prefix_b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
-    assert_eq!(scan_keys(&prefix_b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
-    assert_eq!(scan_keys(&prefix_b, Direction::Reverse, 1), [b"b\xff"]);
-    assert!(scan_keys(&prefix_b, Direction::Reverse, 0).is_empty());
-    assert_eq!(scan_keys(&KeyRange::prefix_from(b"b", b"ba"), Direction::Forward, 9), [&b"ba"[..], b"b\xff"]);
+    let keys_starting_with_b = KeyRange::prefix(b"b");
+    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
+    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
+    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
+    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Reverse, 1), [b"b\xff"]);
+    assert!(scan_keys(&keys_starting_with_b, Direction::Reverse, 0).is_empty());
+    assert_eq!(
+        scan_keys(&KeyRange::with_prefix_starting_at(b"b", b"ba"), Direction::Forward, 9),
+        [&b"ba"[..], b"b\xff"]
+    );
     assert_eq!(scan_keys(&KeyRange::prefix_through(b"b", b"b"), Direction::Reverse, 9), [b"b"]);
     assert_eq!(scan_keys(&KeyRange::prefix_through(b"b", b"bz"), Direction::Reverse, 1), [b"ba"]);
     assert_eq!(scan_keys(&KeyRange::prefix(b"\xff"), Direction::Reverse, 9), [b"\xff\xff"]);
     assert!(scan_keys(&KeyRange::prefix(b"d"), Direction::Reverse, 9).is_empty());
     assert!(
-        scan_keys(&KeyRange::prefix_from(b"b", b"x"), Direction::Forward, 9).is_empty(),
+        scan_keys(&KeyRange::with_prefix_starting_at(b"b", b"x"), Direction::Forward, 9).is_empty(),
         "it ends before it begins"
     );
     assert_eq!(scan_keys(&KeyRange::all(), Direction::Forward, usize::MAX), keys);
@@ -111,7 +114,7 @@ fn scans_range_in_both_directions(store: impl TestStore) {
 
 fn crash_rolls_back_to_last_flush(store: impl TestStore) {
     let store = store.crash();
-    let write_value = |kv: &dyn KeyValue, value: &[u8]| {
+    let write_value = |kv: &dyn KeyValueStore, value: &[u8]| {
         let mut batch = KvBatch::default();
         for &family in Family::ALL {
             batch.put(family, *b"key", value);
@@ -170,12 +173,12 @@ fn steps_strategy() -> impl Strategy<Value = Vec<StoreOperation>> {
     let any_key = || prop::collection::vec(prop::sample::select(&[0u8, 1, 0x7f, 0xff][..]), 0..3);
     let any_value = || prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..40));
     let any_change =
-        (any_family(), any_key().prop_filter("RocksDB's keys", |any_key| !any_key.is_empty()), any_value());
+        (any_family(), any_key().prop_filter("RocksDB's keys", |key| !key.is_empty()), any_value());
     let any_step = prop_oneof![
         8 => prop::collection::vec(any_change, 0..6).prop_map(StoreOperation::Write),
-        4 => (any_family(), any_key()).prop_map(|(any_family, any_key)| StoreOperation::Get(any_family, any_key)),
+        4 => (any_family(), any_key()).prop_map(|(family, key)| StoreOperation::Get(family, key)),
         6 => (any_family(), any_key(), prop::option::of(any_key()), any::<bool>(), 0usize..5)
-            .prop_map(|(any_family, from, to, forward, limit)| StoreOperation::Scan(any_family, from, to, forward, limit)),
+            .prop_map(|(family, from, to, forward, limit)| StoreOperation::Scan(family, from, to, forward, limit)),
         2 => Just(StoreOperation::Flush),
         1 => Just(StoreOperation::Crash),
     ];

@@ -5,39 +5,39 @@ use std::collections::BTreeMap;
 use meridian_types::Timestamp;
 
 use super::keys::{self, Family};
-use super::{Direction, IndexError, KeyRange, KeyValue, RowError};
+use super::{Direction, IndexError, KeyRange, KeyValueStore, RowError};
 
 /// The amount of data in a volume file that is no longer needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadBytes {
-    /// Total size of the dead frames.
+    /// Total size of the file's dead frames: those that are no longer needed but still take up space.
     pub bytes: u64,
     /// Time at which the file first had dead bytes.
-    pub first_dead_at: Timestamp,
+    pub first_dead_bytes_at: Timestamp,
 }
 
-/// Dead bytes, keyed by file number.
+/// The bytes in each volume file that are no longer needed, keyed by file number.
 pub(super) type DeadBytesByFile = BTreeMap<u64, DeadBytes>;
 
 impl DeadBytes {
-    /// Loads the counts of all files from the index.
-    pub(super) fn read_all(kv: &dyn KeyValue) -> Result<DeadBytesByFile, IndexError> {
+    /// Loads the dead-byte count of every volume file from the index.
+    pub(super) fn read_all(kv: &dyn KeyValueStore) -> Result<DeadBytesByFile, IndexError> {
         let key_range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES_KIND, &[]));
-        let pairs = kv.scan(Family::Cursors, &key_range, Direction::Forward, usize::MAX)?;
+        let key_value_pairs = kv.scan(Family::Cursors, &key_range, Direction::Forward, usize::MAX)?;
         let parse_row = |(key, value): (Vec<u8>, Vec<u8>)| {
             let parse_u64 = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
             let try_parse = || {
                 let (file, bytes, since) =
                     (parse_u64(key.get(1..)?)?, parse_u64(value.get(..8)?)?, parse_u64(value.get(8..)?)?);
-                Some((file, DeadBytes { bytes, first_dead_at: Timestamp(since) }))
+                Some((file, DeadBytes { bytes, first_dead_bytes_at: Timestamp(since) }))
             };
             let error = RowError::Value("cannot decode the count of deleted bytes in a volume file");
             try_parse().ok_or(IndexError::InvalidRow { family: Family::Cursors, key: key.clone(), error })
         };
-        pairs.into_iter().map(parse_row).collect()
+        key_value_pairs.into_iter().map(parse_row).collect()
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
-        [self.bytes.to_be_bytes(), self.first_dead_at.0.to_be_bytes()].concat()
+        [self.bytes.to_be_bytes(), self.first_dead_bytes_at.0.to_be_bytes()].concat()
     }
 }

@@ -40,7 +40,8 @@ pub enum IndexError {
     )]
     OutOfOrder {
         shard: ShardId,
-        /// The seq after the applied mark or the previous frame.
+        /// The seq that the frame should have: one more than the seq of the previous frame, or than the shard's last
+        /// applied seq.
         expected: Seq,
         /// The frame's actual seq.
         got: Seq,
@@ -56,7 +57,7 @@ pub enum IndexError {
     WrongShard {
         /// The shard whose frames are being applied.
         shard: ShardId,
-        /// The shard of the frame.
+        /// The shard that the frame actually belongs to.
         got: ShardId,
         seq: Seq,
     },
@@ -86,7 +87,8 @@ pub enum IndexError {
         got: ShardId,
         seq: Seq,
     },
-    /// A relocated frame is not applied, or differs from the applied frame.
+    /// The location of a frame cannot be updated, because the index has no applied frame at `seq`, or has a different
+    /// one.
     #[error("cannot update the location of frame {seq} of shard {shard}: the frame does not match the index")]
     NotApplied { shard: ShardId, seq: Seq },
     /// An `Events` frame has no events, or would overflow the offset range.

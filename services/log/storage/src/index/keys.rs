@@ -56,14 +56,13 @@ use meridian_types::{
 use super::row_error::RowError;
 
 /// The newest index format version that this build supports. A higher one is rejected before any write.
-pub const LATEST_FORMAT: u32 = 4;
+pub const LATEST_INDEX_FORMAT: u32 = 4;
 
-/// The index format version once frames have been compacted away or consumer group state is stored, if there are no
-/// transactions.
-pub const COMPACTION_FORMAT: u32 = 3;
+/// The format version of an index that has compacted frames or consumer group state, but no transactions.
+pub const COMPACTION_FORMAT_VERSION: u32 = 3;
 
-/// The index format version until frames are compacted away or consumer group state is stored. The previous release can
-/// read this version.
+/// The format version of a new index, which the previous release can read. The index keeps this version until
+/// compaction removes frames or consumer group state is stored.
 pub const BASE_FORMAT: u32 = 2;
 
 /// First key byte of state rows in the `cursors` column family.
@@ -109,13 +108,13 @@ macro_rules! families {
 }
 
 families! {
-    /// Holds the format number. RocksDB requires a family with this name.
+    /// The column family that holds the index's format number. RocksDB requires a column family named `default`.
     Default = "default",
     /// Frame locations by seq.
     Places = "places",
-    /// Frames by lane offset.
+    /// The index for finding a frame by its lane and offset.
     Offsets = "offsets",
-    /// The time index: for each timestamp, the first batch of a lane that reached it.
+    /// The time index: maps a lane and a timestamp to the lane's first batch with an event at or after that time.
     Times = "times",
     /// Offsets and totals of each lane.
     Lanes = "lanes",
@@ -151,14 +150,14 @@ pub fn shard(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
 }
 
 /// Encodes the key of a frame's location in the `places` column family: `shard ‖ seq`.
-pub fn location(id: ShardId, seq: Seq) -> [u8; SHARD_KEY_BYTES + 8] {
+pub fn frame_location(id: ShardId, seq: Seq) -> [u8; SHARD_KEY_BYTES + 8] {
     let mut key = [0; SHARD_KEY_BYTES + 8];
     key[..SHARD_KEY_BYTES].copy_from_slice(&shard(id));
     key[SHARD_KEY_BYTES..].copy_from_slice(&seq.0.to_be_bytes());
     key
 }
 
-/// Encodes a `lanes` key, which is also the prefix of the lane's keys in other families.
+/// Encodes a key of the `lanes` column family. The key is also the prefix of the lane's keys in other column families.
 pub fn lane(lane: Lane) -> [u8; LANE_KEY_BYTES] {
     let mut key = [0; LANE_KEY_BYTES];
     key[..8].copy_from_slice(&lane.stream.0.to_be_bytes());
@@ -172,13 +171,13 @@ pub fn stream(stream: StreamId) -> [u8; 8] {
     stream.0.to_be_bytes()
 }
 
-/// Encodes an `offsets` key: `lane ‖ base offset`.
+/// Encodes a key of the index's `offsets` table: the lane, followed by the base offset.
 pub fn offset(lane: Lane, base_offset: Offset) -> [u8; LANE_KEY_BYTES + 8] {
     lane_scoped_key(lane, base_offset.0)
 }
 
-/// Encodes a `times` key: `lane ‖ timestamp`.
-pub fn time(lane: Lane, timestamp: Timestamp) -> [u8; LANE_KEY_BYTES + 8] {
+/// Encodes a key of the index's `times` family: the lane followed by the timestamp.
+pub fn time_key(lane: Lane, timestamp: Timestamp) -> [u8; LANE_KEY_BYTES + 8] {
     lane_scoped_key(lane, timestamp.0)
 }
 
@@ -196,7 +195,7 @@ pub fn usage_prefix(tenant: TenantId, stream: StreamId) -> [u8; 12] {
 }
 
 /// Encodes a `usage` key: `tenant ‖ stream ‖ shard`.
-pub fn usage(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_KEY_BYTES] {
+pub fn usage_key(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_KEY_BYTES] {
     let mut key = [0; 12 + SHARD_KEY_BYTES];
     key[..12].copy_from_slice(&usage_prefix(tenant, stream));
     key[12..].copy_from_slice(&shard(id));
@@ -211,23 +210,25 @@ pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
     key
 }
 
-/// Encodes the `cursors` key of a lane's open transactions: `6 ‖ lane`.
-pub fn open_transactions(lane_id: Lane) -> Vec<u8> {
+/// Encodes the key under which a lane's open transactions are stored in `cursors`: the kind byte 6, followed by the
+/// lane.
+pub fn open_transactions_key(lane_id: Lane) -> Vec<u8> {
     cursor(OPEN_TRANSACTIONS_KIND, &lane(lane_id))
 }
 
-/// Encodes the key prefix of a lane's aborted transactions: `7 ‖ lane`.
-pub fn aborted_prefix(lane_id: Lane) -> Vec<u8> {
+/// Encodes the key prefix of a lane's aborted transactions: the byte `ABORTED_TRANSACTION_KIND`, then the lane.
+pub fn aborted_transaction_prefix(lane_id: Lane) -> Vec<u8> {
     cursor(ABORTED_TRANSACTION_KIND, &lane(lane_id))
 }
 
-/// Encodes the `cursors` key of an aborted transaction: `7 ‖ lane ‖ offset ‖ producer id`.
-pub fn aborted_transaction(lane_id: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
-    [&aborted_prefix(lane_id)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
+/// Encodes an aborted transaction's key in the `cursors` column family: `ABORTED_TRANSACTION_KIND ‖ lane ‖ end offset ‖
+/// producer id`.
+pub fn aborted_transaction_key(lane_id: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
+    [&aborted_transaction_prefix(lane_id)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
 }
 
 /// Parses the end offset and producer from an aborted transaction's key.
-pub fn parse_aborted(key: &[u8]) -> Result<(Offset, ProducerId), RowError> {
+pub fn parse_aborted_transaction_key(key: &[u8]) -> Result<(Offset, ProducerId), RowError> {
     let (end, id) =
         key.get(1 + LANE_KEY_BYTES..).and_then(|rest| rest.split_at_checked(8)).ok_or(RowError::Key)?;
     Ok((Offset(parse_u64(end)?), ProducerId(parse_u64(id)?.cast_signed())))
@@ -240,8 +241,8 @@ pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
     Ok(ShardId { origin, no: ShardNo(u16::from_be_bytes([e, f])) })
 }
 
-/// Parses a `shard ‖ seq` key.
-pub fn parse_location(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
+/// Parses a key that consists of a shard ID followed by a seq.
+pub fn parse_location_key(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
     let (id, seq) = key.split_at_checked(SHARD_KEY_BYTES).ok_or(RowError::Key)?;
     Ok((parse_shard(id)?, Seq(parse_u64(seq)?)))
 }
@@ -258,7 +259,7 @@ pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
 }
 
 /// Parses a `lane ‖ number` key, where the number is a base offset, timestamp or producer id.
-pub fn parse_lane_scoped(key: &[u8]) -> Result<(Lane, u64), RowError> {
+pub fn parse_lane_and_number(key: &[u8]) -> Result<(Lane, u64), RowError> {
     let (lane, number) = key.split_at_checked(LANE_KEY_BYTES).ok_or(RowError::Key)?;
     Ok((parse_lane(lane)?, parse_u64(number)?))
 }
@@ -282,7 +283,7 @@ impl StoredFormat {
     pub fn parse(value: Option<&[u8]>) -> Self {
         let Some(value) = value else { return Self::Absent };
         match value.try_into().map(u32::from_le_bytes) {
-            Ok(BASE_FORMAT..=LATEST_FORMAT) => Self::Current,
+            Ok(BASE_FORMAT..=LATEST_INDEX_FORMAT) => Self::Current,
             Ok(1..BASE_FORMAT) => Self::Older,
             Ok(0) | Err(_) => Self::Invalid,
             Ok(found) => Self::Newer(found),
@@ -331,18 +332,18 @@ mod tests {
         assert_eq!(family_names, expected_names);
         assert_eq!(FORMAT_KEY, b"format");
         assert_eq!(hex(&shard(SHARD)), "010203040506");
-        assert_eq!(hex(&location(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");
+        assert_eq!(hex(&frame_location(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");
         assert_eq!(hex(&lane(LANE)), "11121314151617182122232401020304");
         assert_eq!(hex(&stream(LANE.stream)), "1112131415161718");
         assert_eq!(hex(&offset(LANE, Offset(0xb1))), "1112131415161718212223240102030400000000000000b1");
-        assert_eq!(hex(&time(LANE, Timestamp(0xc1))), "1112131415161718212223240102030400000000000000c1");
+        assert_eq!(hex(&time_key(LANE, Timestamp(0xc1))), "1112131415161718212223240102030400000000000000c1");
         assert_eq!(
             hex(&producer(LANE, ProducerId(0xd1))),
             "1112131415161718212223240102030400000000000000d1"
         );
         assert_eq!(hex(&cursor(2, b"name")), "026e616d65");
         assert_eq!(
-            hex(&usage(TenantId(0x3132_3334), StreamId(0x41), SHARD)),
+            hex(&usage_key(TenantId(0x3132_3334), StreamId(0x41), SHARD)),
             "313233340000000000000041010203040506"
         );
     }
@@ -359,7 +360,7 @@ mod tests {
         assert_eq!(StoredFormat::parse(Some(&[1])), StoredFormat::Invalid);
     }
 
-    fn shards() -> impl Strategy<Value = ShardId> {
+    fn arbitrary_shard() -> impl Strategy<Value = ShardId> {
         (any::<u32>(), any::<u16>())
             .prop_map(|(origin, no)| ShardId { origin: Origin::from_u32(origin), no: ShardNo(no) })
     }
@@ -374,25 +375,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shard_keys_preserve_order(a in (shards(), any::<u64>()), b in (shards(), any::<u64>())) {
-            let key = |(id, seq): (ShardId, u64)| location(id, Seq(seq));
-            prop_assert_eq!(key(a).cmp(&key(b)), a.cmp(&b));
-            prop_assert_eq!(parse_location(&key(a)), Ok((a.0, Seq(a.1))));
+        fn shard_keys_preserve_order(a in (arbitrary_shard(), any::<u64>()), b in (arbitrary_shard(), any::<u64>())) {
+            let encode_key = |(id, seq): (ShardId, u64)| frame_location(id, Seq(seq));
+            prop_assert_eq!(encode_key(a).cmp(&encode_key(b)), a.cmp(&b));
+            prop_assert_eq!(parse_location_key(&encode_key(a)), Ok((a.0, Seq(a.1))));
         }
 
         #[test]
         fn lane_keys_preserve_order(a in (lanes(), any::<u64>()), b in (lanes(), any::<u64>())) {
-            let key = |(id, number): (Lane, u64)| offset(id, Offset(number));
-            prop_assert_eq!(key(a).cmp(&key(b)), a.cmp(&b));
-            prop_assert_eq!(parse_lane_scoped(&key(a)), Ok(a));
+            let encode_key = |(id, number): (Lane, u64)| offset(id, Offset(number));
+            prop_assert_eq!(encode_key(a).cmp(&encode_key(b)), a.cmp(&b));
+            prop_assert_eq!(parse_lane_and_number(&encode_key(a)), Ok(a));
         }
 
         #[test]
         fn rejects_keys_of_wrong_length(key in prop::collection::vec(any::<u8>(), 0..40)) {
             prop_assert_eq!(parse_shard(&key).is_ok(), key.len() == SHARD_KEY_BYTES);
-            prop_assert_eq!(parse_location(&key).is_ok(), key.len() == SHARD_KEY_BYTES + 8);
+            prop_assert_eq!(parse_location_key(&key).is_ok(), key.len() == SHARD_KEY_BYTES + 8);
             prop_assert_eq!(parse_lane(&key).is_ok(), key.len() == LANE_KEY_BYTES);
-            prop_assert_eq!(parse_lane_scoped(&key).is_ok(), key.len() == LANE_KEY_BYTES + 8);
+            prop_assert_eq!(parse_lane_and_number(&key).is_ok(), key.len() == LANE_KEY_BYTES + 8);
         }
     }
 }

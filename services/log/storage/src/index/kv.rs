@@ -12,7 +12,7 @@ pub type KeyValuePair = (Vec<u8>, Vec<u8>);
 /// After [`write`](Self::write) returns, every read sees the whole batch. The batch survives a crash once a later
 /// [`flush`](Self::flush) has returned. An implementation may persist batches sooner, but only as a prefix of the write
 /// order, across all families.
-pub trait KeyValue: Send + Sync + 'static {
+pub trait KeyValueStore: Send + Sync + 'static {
     /// Applies the batch atomically. If a key is changed twice, the later change wins.
     fn write(&self, batch: KvBatch) -> Result<(), KvError>;
 
@@ -27,7 +27,7 @@ pub trait KeyValue: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<KeyValuePair>, KvError>;
 
-    /// Makes all writes durable, atomically across families, and blocks until done.
+    /// Makes all writes durable, atomically across column families, and blocks until done.
     fn flush(&self) -> Result<(), KvError>;
 }
 
@@ -40,7 +40,7 @@ pub enum Direction {
     Reverse,
 }
 
-/// One change of a batch.
+/// One put or delete in a `KvBatch`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvChange {
     /// Sets a key.
@@ -88,7 +88,7 @@ impl KeyRange {
     }
 
     /// Returns the keys that start with `prefix`, from `key` onwards.
-    pub fn prefix_from(prefix: &[u8], key: &[u8]) -> Self {
+    pub fn with_prefix_starting_at(prefix: &[u8], key: &[u8]) -> Self {
         Self { start_key: key.to_vec(), end_key: prefix_end(prefix) }
     }
 
@@ -108,9 +108,9 @@ impl KeyRange {
 
 /// Returns the smallest key above all keys with `prefix`, or `None` if there is none.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let increment_index = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut end_key = prefix[..=increment_index].to_vec();
-    end_key[increment_index] += 1;
+    let index_to_increment = prefix.iter().rposition(|&byte| byte != 0xff)?;
+    let mut end_key = prefix[..=index_to_increment].to_vec();
+    end_key[index_to_increment] += 1;
     Some(end_key)
 }
 
@@ -122,7 +122,7 @@ pub enum KvError {
         "the index in {dir} is in use by another process: stop that process, or use another data directory"
     )]
     InUse { dir: String },
-    /// Written by a newer version. Nothing was changed.
+    /// The index was written by a newer release, and has been left unchanged.
     #[error(
         "the index in {dir} has format {found}, but this release supports up to {supported}: run the \
          newer release; nothing was changed"

@@ -1,4 +1,4 @@
-//! An in-memory [`KeyValue`] store for simulations and tests.
+//! An in-memory [`KeyValueStore`] store for simulations and tests.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,9 +6,9 @@ use std::ops::Bound;
 use parking_lot::Mutex;
 
 use super::keys::Family;
-use super::{Direction, KeyRange, KeyValue, KeyValuePair, KvBatch, KvChange, KvError};
+use super::{Direction, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError};
 
-/// An in-memory [`KeyValue`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
+/// An in-memory [`KeyValueStore`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]
 pub struct MemoryKeyValue(Mutex<MemoryStoreState>);
 
@@ -46,7 +46,7 @@ fn apply_change(rows: &mut RowsByFamily, change: KvChange) {
     }
 }
 
-impl KeyValue for MemoryKeyValue {
+impl KeyValueStore for MemoryKeyValue {
     fn write(&self, batch: KvBatch) -> Result<(), KvError> {
         let mut state = self.0.lock();
         for change in batch.changes {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     impl TestStore for Arc<MemoryKeyValue> {
-        fn kv(&self) -> &dyn KeyValue {
+        fn kv(&self) -> &dyn KeyValueStore {
             &**self
         }
 

@@ -1,4 +1,4 @@
-//! Implements [`KeyValue`] on RocksDB.
+//! Implements [`KeyValueStore`] on RocksDB.
 //!
 //! The write-ahead log is disabled, because the volume is the log. Atomic flush is enabled, so the disk always holds a
 //! prefix of the batches across all column families, and a shard's applied position always matches its indexed data.
@@ -15,11 +15,11 @@ use rocksdb::{
 };
 use rustix::process::{Pid, setpriority_process};
 
-use super::keys::{FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
+use super::keys::{FORMAT_KEY, Family, LATEST_INDEX_FORMAT, StoredFormat};
 use super::kv::Operation;
-use super::{Direction, KeyRange, KeyValue, KeyValuePair, KvBatch, KvChange, KvError};
+use super::{Direction, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError};
 use crate::disk::DirectoryMovedError;
-use crate::priority::BACKGROUND_NICE;
+use crate::priority::BACKGROUND_NICE_VALUE;
 
 /// Resource limits of the index. Together with a few hundred KiB per open file, they bound its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,6 @@ pub struct RocksConfig {
 }
 
 impl Default for RocksConfig {
-    /// 32 MiB of cache, 32 MiB of memtables, 2 threads, 256 files.
     fn default() -> Self {
         Self {
             block_cache_bytes: 32 << 20,
@@ -46,7 +45,7 @@ impl Default for RocksConfig {
     }
 }
 
-/// A [`KeyValue`] store backed by a RocksDB directory.
+/// A [`KeyValueStore`] store backed by a RocksDB directory.
 pub struct RocksKeyValue {
     db: DB,
     compaction_enabled: Mutex<bool>,
@@ -56,7 +55,7 @@ impl RocksKeyValue {
     /// Opens or creates the store in `dir`. A newer format is rejected before anything is changed.
     pub fn open(dir: &Path, config: &RocksConfig) -> Result<Self, KvError> {
         check_format(dir)?;
-        let open_error = |error| to_kv_error(Operation::Open, dir, error);
+        let to_open_error = |error| to_kv_error(Operation::Open, dir, error);
         let block_cache = Cache::new_lru_cache(config.block_cache_bytes);
         let write_buffers = WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false);
         let compaction_enabled = has_room_to_compact(dir, true);
@@ -68,9 +67,9 @@ impl RocksKeyValue {
                 Ok(ColumnFamilyDescriptor::new(family.name(), options))
             })
             .collect::<Result<Vec<_>, _>>()
-            .map_err(open_error)?;
-        let options = database_options(config, &write_buffers).map_err(open_error)?;
-        let db = DB::open_cf_descriptors(&options, dir, family_descriptors).map_err(open_error)?;
+            .map_err(to_open_error)?;
+        let options = database_options(config, &write_buffers).map_err(to_open_error)?;
+        let db = DB::open_cf_descriptors(&options, dir, family_descriptors).map_err(to_open_error)?;
         lower_compaction_priority();
         for family in Family::ALL {
             if db.cf_handle(family.name()).is_none() {
@@ -95,19 +94,19 @@ impl RocksKeyValue {
     /// index reject all writes.
     fn throttle_compactions(&self) {
         let mut compaction_enabled = self.compaction_enabled.lock();
-        let has_room = has_room_to_compact(self.db.path(), *compaction_enabled);
-        if has_room == *compaction_enabled {
+        let has_compaction_space = has_room_to_compact(self.db.path(), *compaction_enabled);
+        if has_compaction_space == *compaction_enabled {
             return;
         }
-        let disable_compactions = if has_room { "false" } else { "true" };
+        let disable_compactions = if has_compaction_space { "false" } else { "true" };
         let set_option = |family: &Family| {
             let family = self.family(*family).ok()?;
             self.db.set_options_cf(family, &[("disable_auto_compactions", disable_compactions)]).ok()
         };
         if Family::ALL.iter().all(|family| set_option(family).is_some()) {
-            *compaction_enabled = has_room;
+            *compaction_enabled = has_compaction_space;
             tracing::info!(
-                held_back = !has_room,
+                held_back = !has_compaction_space,
                 "free disk space changed, so index compaction is now paused (if held_back=true) or \
                  running again (if held_back=false)"
             );
@@ -115,9 +114,9 @@ impl RocksKeyValue {
     }
 
     fn family(&self, family: Family) -> Result<&ColumnFamily, KvError> {
-        let missing_family_error =
+        let make_missing_family_error =
             || KvError::Damaged { detail: format!("no column family {}", family.name()) };
-        self.db.cf_handle(family.name()).ok_or_else(missing_family_error)
+        self.db.cf_handle(family.name()).ok_or_else(make_missing_family_error)
     }
 
     fn to_kv_error(&self, operation: Operation, error: rocksdb::Error) -> KvError {
@@ -125,7 +124,7 @@ impl RocksKeyValue {
     }
 }
 
-impl KeyValue for RocksKeyValue {
+impl KeyValueStore for RocksKeyValue {
     fn write(&self, batch: KvBatch) -> Result<(), KvError> {
         let mut write_batch = WriteBatch::default();
         for change in batch.changes {
@@ -196,8 +195,8 @@ const MAX_COMPACTION_BYTES: u64 = 1600 << 20;
 /// Disk space that an index compaction must leave free, because the volume keeps growing between two space checks.
 const VOLUME_HEADROOM_BYTES: u64 = 512 << 20;
 
-/// Returns whether the largest possible compaction fits on the disk. Resuming paused compactions requires 25% more
-/// space.
+/// Returns whether the largest possible compaction fits on the disk. While compactions are paused, 25% more space is
+/// required, so that they do not resume only to be paused again.
 fn has_room_to_compact(dir: &Path, is_compaction_enabled: bool) -> bool {
     let sst_files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sst_files =
@@ -205,7 +204,7 @@ fn has_room_to_compact(dir: &Path, is_compaction_enabled: bool) -> bool {
     let sst_bytes: u64 = sst_files.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
     // A directory that does not exist yet has nothing to compact.
     statvfs(dir).map_or(true, |disk| {
-        compaction_fits(
+        has_space_for_compaction(
             disk.blocks_available().saturating_mul(disk.fragment_size()),
             sst_bytes,
             is_compaction_enabled,
@@ -213,7 +212,7 @@ fn has_room_to_compact(dir: &Path, is_compaction_enabled: bool) -> bool {
     })
 }
 
-fn compaction_fits(available_bytes: u64, index_bytes: u64, is_compaction_enabled: bool) -> bool {
+fn has_space_for_compaction(available_bytes: u64, index_bytes: u64, is_compaction_enabled: bool) -> bool {
     let needed_bytes = index_bytes.min(MAX_COMPACTION_BYTES) + VOLUME_HEADROOM_BYTES;
     available_bytes >= if is_compaction_enabled { needed_bytes } else { needed_bytes + needed_bytes / 4 }
 }
@@ -231,14 +230,16 @@ fn check_format(dir: &Path) -> Result<(), KvError> {
         let detail = format!("{} contains a record of an unknown type", log.display());
         return Err(KvError::Damaged { detail });
     }
-    let open_error = |error| to_kv_error(Operation::Open, dir, error);
-    let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(open_error)?;
-    let format_value = db.get(FORMAT_KEY).map_err(open_error)?;
+    let to_open_error = |error| to_kv_error(Operation::Open, dir, error);
+    let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(to_open_error)?;
+    let format_value = db.get(FORMAT_KEY).map_err(to_open_error)?;
     match StoredFormat::parse(format_value.as_deref()) {
         StoredFormat::Absent | StoredFormat::Older | StoredFormat::Current => Ok(()),
-        StoredFormat::Newer(found) => {
-            Err(KvError::NewerFormat { dir: dir.display().to_string(), found, supported: LATEST_FORMAT })
-        }
+        StoredFormat::Newer(found) => Err(KvError::NewerFormat {
+            dir: dir.display().to_string(),
+            found,
+            supported: LATEST_INDEX_FORMAT,
+        }),
         StoredFormat::Invalid => {
             Err(KvError::Damaged { detail: "the stored format version is not a number".to_owned() })
         }
@@ -247,11 +248,12 @@ fn check_format(dir: &Path) -> Result<(), KvError> {
 
 const COMPACTION_THREAD_NAME: &str = "rocksdb:low";
 
-/// Lowers the priority of the compaction threads below that of latency-sensitive work.
+/// Lowers the priority of the compaction threads below that of latency-sensitive work. If this fails, the threads keep
+/// normal priority.
 ///
-/// RocksDB's own setting uses the lowest priority, which could starve compactions and eventually stall writes. Flush
-/// threads keep their priority, because writes wait for them sooner. The threads are process-wide and exist once a
-/// database is open. On failure they keep normal priority.
+/// RocksDB's own setting is not used, because it selects the lowest priority, which could starve compactions and
+/// eventually stall writes. Flush threads keep their priority, because a slow flush stalls writes sooner than a slow
+/// compaction. The compaction threads are process-wide, and exist only once a database is open.
 fn lower_compaction_priority() {
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else { return };
     for thread in threads.flatten() {
@@ -260,7 +262,7 @@ fn lower_compaction_priority() {
         let (Ok(name), Some(id)) = (name, id.and_then(Pid::from_raw)) else { continue };
         if name.trim_end() == COMPACTION_THREAD_NAME {
             // On Linux, priorities are per thread.
-            let _ = setpriority_process(Some(id), BACKGROUND_NICE);
+            let _ = setpriority_process(Some(id), BACKGROUND_NICE_VALUE);
         }
     }
 }
@@ -301,8 +303,8 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     let mut options = Options::default().get_options_from_string(&insert_hint_option)?;
     options.set_block_based_table_factory(&table_options);
     options.set_compression_type(DBCompressionType::Lz4);
-    // Let each column family use a quarter of the memtable budget, because the `places` and `offsets` families grow
-    // much faster than the others.
+    // Allow any one column family up to a quarter of the memtable budget, rather than an equal share, because the
+    // `places` and `offsets` families grow much faster than the others.
     options.set_write_buffer_size((config.memtable_bytes / 4).max(64 << 10));
     options.set_arena_block_size(64 << 10);
     Ok(options)
@@ -344,22 +346,25 @@ mod tests {
     impl TempStore {
         fn new() -> Self {
             let dir = Arc::new(tempfile::tempdir().expect("create temp dir"));
-            Self { kv: Some(open_small(dir.path()).expect("create index")), dir }
+            Self { kv: Some(open_with_small_memtable(dir.path()).expect("create index")), dir }
         }
     }
 
-    fn open_small(dir: &Path) -> Result<RocksKeyValue, KvError> {
+    fn open_with_small_memtable(dir: &Path) -> Result<RocksKeyValue, KvError> {
         RocksKeyValue::open(dir, &RocksConfig { memtable_bytes: 4 << 20, ..RocksConfig::default() })
     }
 
     impl TestStore for TempStore {
-        fn kv(&self) -> &dyn KeyValue {
+        fn kv(&self) -> &dyn KeyValueStore {
             self.kv.as_ref().expect("open")
         }
 
         fn crash(mut self) -> Self {
             drop(self.kv.take());
-            Self { kv: Some(open_small(self.dir.path()).expect("reopen index after crash")), dir: self.dir }
+            Self {
+                kv: Some(open_with_small_memtable(self.dir.path()).expect("reopen index after crash")),
+                dir: self.dir,
+            }
         }
     }
 
@@ -369,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn matches_memory_store() {
+    fn behaves_like_in_memory_store() {
         conformance::compare_stores(TempStore::new, Arc::<MemoryKeyValue>::default);
     }
 
@@ -377,23 +382,24 @@ mod tests {
     fn automatic_flush_persists_prefix_of_batches() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let config = RocksConfig { memtable_bytes: 512 << 10, ..RocksConfig::default() };
-        let kv = RocksKeyValue::open(dir.path(), &config).expect("create index");
+        let kv_store = RocksKeyValue::open(dir.path(), &config).expect("create index");
         // Each batch writes to two families. Several MiB of batches trigger repeated automatic flushes.
         let batch_count = 20_000u32;
         for number in 0..batch_count {
             let mut batch = KvBatch::default();
             batch.put(Family::Places, number.to_be_bytes(), [number as u8; 200]);
             batch.put(Family::Marks, b"mark", number.to_le_bytes());
-            kv.write(batch).expect("a write");
+            kv_store.write(batch).expect("a write");
         }
-        drop(kv);
-        let kv = RocksKeyValue::open(dir.path(), &config).expect("reopen index after crash");
-        let last_batch_number = kv
+        drop(kv_store);
+        let kv_store = RocksKeyValue::open(dir.path(), &config).expect("reopen index after crash");
+        let last_batch_number = kv_store
             .get(Family::Marks, b"mark")
             .expect("a read")
             .expect("RocksDB should have flushed automatically");
         let last_batch_number = u32::from_le_bytes(last_batch_number.try_into().expect("four bytes"));
-        let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
+        let rows =
+            kv_store.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
         let expected_pairs: Vec<KeyValuePair> = (0..=last_batch_number)
             .map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200]))
             .collect();
@@ -403,22 +409,22 @@ mod tests {
     #[test]
     fn second_open_fails_with_in_use() {
         let store = TempStore::new();
-        assert!(matches!(open_small(store.dir.path()), Err(KvError::InUse { .. })));
+        assert!(matches!(open_with_small_memtable(store.dir.path()), Err(KvError::InUse { .. })));
     }
 
     #[test]
     fn rejects_newer_format_without_writing() {
         let store = TempStore::new();
         let mut batch = KvBatch::default();
-        batch.put(Family::Default, FORMAT_KEY, (LATEST_FORMAT + 1).to_le_bytes());
+        batch.put(Family::Default, FORMAT_KEY, (LATEST_INDEX_FORMAT + 1).to_le_bytes());
         store.kv().write(batch).expect("a write");
         store.kv().flush().expect("a flush");
         let TempStore { kv, dir } = store;
         drop(kv);
         let contents_before = read_dir_contents(dir.path());
-        let error = open_small(dir.path()).err();
+        let error = open_with_small_memtable(dir.path()).err();
         assert!(
-            matches!(error, Some(KvError::NewerFormat { found, supported: LATEST_FORMAT, .. }) if found == LATEST_FORMAT + 1),
+            matches!(error, Some(KvError::NewerFormat { found, supported: LATEST_INDEX_FORMAT, .. }) if found == LATEST_INDEX_FORMAT + 1),
             "{error:?}"
         );
         assert!(contents_before == read_dir_contents(dir.path()), "the directory was modified");
@@ -430,7 +436,7 @@ mod tests {
         let dir = Arc::clone(&store.dir);
         let kv = Arc::new(store.kv.expect("open"));
         drop(Index::open(kv).expect("create index"));
-        let reopened_store = open_small(dir.path()).expect("opens again");
+        let reopened_store = open_with_small_memtable(dir.path()).expect("opens again");
         let stored_format = reopened_store.get(Family::Default, FORMAT_KEY).expect("a read");
         assert_eq!(StoredFormat::parse(stored_format.as_deref()), StoredFormat::Current);
     }
@@ -439,7 +445,7 @@ mod tests {
     fn reports_moved_directory() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let (original_dir, moved_dir) = (dir.path().join("index"), dir.path().join("elsewhere"));
-        let kv = open_small(&original_dir).expect("open");
+        let kv = open_with_small_memtable(&original_dir).expect("open");
         let mut batch = KvBatch::default();
         batch.put(Family::Marks, *b"key", *b"value");
         kv.write(batch).expect("a write");
@@ -465,7 +471,7 @@ mod tests {
             bytes[40] ^= 1;
             std::fs::write(&path, bytes).expect("a table");
         }
-        let result = open_small(dir.path()).map_err(IndexError::from).and_then(|kv| {
+        let result = open_with_small_memtable(dir.path()).map_err(IndexError::from).and_then(|kv| {
             kv.scan(Family::Marks, &KeyRange::all(), Direction::Forward, usize::MAX).map_err(IndexError::from)
         });
         assert!(matches!(result, Err(IndexError::Kv(KvError::Damaged { .. }))), "{result:?}");
@@ -487,11 +493,17 @@ mod tests {
     #[test]
     fn compaction_requires_free_space() {
         const GIB: u64 = 1 << 30;
-        assert!(compaction_fits(GIB, 100 << 20, true));
-        assert!(!compaction_fits(GIB / 2, 100 << 20, true), "the volume may take that meanwhile");
-        assert!(!compaction_fits(GIB, GIB, true) && compaction_fits(3 * GIB, 100 * GIB, true));
-        // Hysteresis prevents flapping at the limit.
-        assert!(!compaction_fits(600 << 20, 80 << 20, false) && compaction_fits(600 << 20, 80 << 20, true));
+        assert!(has_space_for_compaction(GIB, 100 << 20, true));
+        assert!(!has_space_for_compaction(GIB / 2, 100 << 20, true), "the volume may take that meanwhile");
+        assert!(
+            !has_space_for_compaction(GIB, GIB, true) && has_space_for_compaction(3 * GIB, 100 * GIB, true)
+        );
+        // Near the free-space limit, compaction keeps its current state (paused or running), so that it does not
+        // switch on and off repeatedly.
+        assert!(
+            !has_space_for_compaction(600 << 20, 80 << 20, false)
+                && has_space_for_compaction(600 << 20, 80 << 20, true)
+        );
     }
 
     #[test]
@@ -515,7 +527,7 @@ mod tests {
             name.ends_with(COMPACTION_THREAD_NAME)
                 .then(|| fields.split_whitespace().nth(16).map(str::to_owned))?
         };
-        let nice_values = || -> Vec<String> {
+        let read_nice_values = || -> Vec<String> {
             let threads = std::fs::read_dir("/proc/self/task").expect("threads").flatten();
             let thread_stats =
                 threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
@@ -523,13 +535,14 @@ mod tests {
         };
         // Poll, because another test may have started the shared threads without yet lowering their priority.
         let start = std::time::Instant::now();
-        let all_lowered =
-            |nice_values: &[String]| nice_values.iter().all(|nice| *nice == BACKGROUND_NICE.to_string());
-        while !all_lowered(&nice_values()) && start.elapsed().as_secs() < 10 {
+        let all_at_background_priority = |nice_values: &[String]| {
+            nice_values.iter().all(|nice| *nice == BACKGROUND_NICE_VALUE.to_string())
+        };
+        while !all_at_background_priority(&read_nice_values()) && start.elapsed().as_secs() < 10 {
             std::thread::yield_now();
         }
-        let nice_values = nice_values();
-        assert!(all_lowered(&nice_values), "{nice_values:?}");
+        let nice_values = read_nice_values();
+        assert!(all_at_background_priority(&nice_values), "{nice_values:?}");
         assert!(!nice_values.is_empty(), "RocksDB's threads have another name");
     }
 }

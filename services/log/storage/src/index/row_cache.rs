@@ -6,46 +6,50 @@ use std::hash::Hash;
 use meridian_types::{Lane, ProducerId, ShardId, StreamId, TenantId};
 
 use super::rows::{IndexRow, LaneRow, read_row};
-use super::{AppliedMark, IndexError, KeyValue, LaneState, ProducerState, Usage, keys};
+use super::{AppliedMark, IndexError, KeyValueStore, LaneState, ProducerState, UsageRow, keys};
 
 /// Maximum number of entries in each of the cache's maps. A map that exceeds the limit is cleared.
 const MAX_CACHED_ROWS: usize = 128;
 
-/// A cache of the most recently written index rows. It never goes stale, because any other code that writes those rows
-/// clears the cache.
+/// A cache of the most recently written index rows. The cache never goes stale, because code that writes such rows
+/// without updating the cache must clear it.
 #[derive(Default)]
 pub(super) struct RowCache {
     applied_marks: HashMap<ShardId, AppliedMark>,
     lanes: HashMap<Lane, LaneState>,
     producers: HashMap<(Lane, ProducerId), ProducerState>,
-    usage: HashMap<(TenantId, StreamId, ShardId), Usage>,
+    usage: HashMap<(TenantId, StreamId, ShardId), UsageRow>,
 }
 
 impl RowCache {
-    pub fn applied_mark(&self, kv: &dyn KeyValue, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
-        cached_or_read(&self.applied_marks, &shard, || read(kv, &keys::shard(shard)))
+    pub fn applied_mark(
+        &self,
+        kv: &dyn KeyValueStore,
+        shard: ShardId,
+    ) -> Result<Option<AppliedMark>, IndexError> {
+        read_through_cache(&self.applied_marks, &shard, || read(kv, &keys::shard(shard)))
     }
 
-    pub fn lane(&self, kv: &dyn KeyValue, lane: Lane) -> Result<Option<LaneState>, IndexError> {
-        cached_or_read(&self.lanes, &lane, || {
+    pub fn lane(&self, kv: &dyn KeyValueStore, lane: Lane) -> Result<Option<LaneState>, IndexError> {
+        read_through_cache(&self.lanes, &lane, || {
             Ok(read::<LaneRow>(kv, &keys::lane(lane))?.map(|row| row.into_state(lane)))
         })
     }
 
     pub fn producer(
         &self,
-        kv: &dyn KeyValue,
+        kv: &dyn KeyValueStore,
         key: (Lane, ProducerId),
     ) -> Result<Option<ProducerState>, IndexError> {
-        cached_or_read(&self.producers, &key, || read(kv, &keys::producer(key.0, key.1)))
+        read_through_cache(&self.producers, &key, || read(kv, &keys::producer(key.0, key.1)))
     }
 
     pub fn usage(
         &self,
-        kv: &dyn KeyValue,
+        kv: &dyn KeyValueStore,
         key: (TenantId, StreamId, ShardId),
-    ) -> Result<Option<Usage>, IndexError> {
-        cached_or_read(&self.usage, &key, || read(kv, &keys::usage(key.0, key.1, key.2)))
+    ) -> Result<Option<UsageRow>, IndexError> {
+        read_through_cache(&self.usage, &key, || read(kv, &keys::usage_key(key.0, key.1, key.2)))
     }
 
     /// Caches rows that were just written.
@@ -54,7 +58,7 @@ impl RowCache {
         mark: (ShardId, AppliedMark),
         lanes: impl IntoIterator<Item = (Lane, LaneState)>,
         producers: impl IntoIterator<Item = ((Lane, ProducerId), ProducerState)>,
-        usage: impl IntoIterator<Item = ((TenantId, StreamId, ShardId), Usage)>,
+        usage: impl IntoIterator<Item = ((TenantId, StreamId, ShardId), UsageRow)>,
     ) {
         insert_all(&mut self.applied_marks, [mark]);
         insert_all(&mut self.lanes, lanes);
@@ -62,13 +66,13 @@ impl RowCache {
         insert_all(&mut self.usage, usage);
     }
 
-    /// Clears the cache, for when it may no longer match the store.
+    /// Clears the cache. Call this whenever the cached rows may no longer match the store.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 }
 
-fn cached_or_read<K: Eq + Hash, V: Clone>(
+fn read_through_cache<K: Eq + Hash, V: Clone>(
     cache: &HashMap<K, V>,
     key: &K,
     read_from_store: impl FnOnce() -> Result<Option<V>, IndexError>,
@@ -76,7 +80,7 @@ fn cached_or_read<K: Eq + Hash, V: Clone>(
     cache.get(key).map_or_else(read_from_store, |value| Ok(Some(value.clone())))
 }
 
-fn read<R: IndexRow>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
+fn read<R: IndexRow>(kv: &dyn KeyValueStore, key: &[u8]) -> Result<Option<R>, IndexError> {
     read_row(kv, key)
 }
 

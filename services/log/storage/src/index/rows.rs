@@ -6,7 +6,7 @@ use meridian_types::{
 
 use super::keys::{self, Family};
 use super::row_error::RowError;
-use super::{Direction, IndexError, KeyRange, KeyValue};
+use super::{Direction, IndexError, KeyRange, KeyValueStore};
 use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
 use crate::{ChainHash, FrameLocation};
 
@@ -26,10 +26,10 @@ pub struct LaneState {
     pub shard: ShardId,
     pub tenant: TenantId,
     /// The first retained offset.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The offset that the next event gets.
     pub end: Offset,
-    /// The hlc of the last batch.
+    /// The HLC timestamp of the lane's last batch.
     pub last_hlc: Hlc,
     /// The highest timestamp in the last batch.
     pub last_timestamp: Timestamp,
@@ -45,10 +45,10 @@ pub struct LaneState {
 
 /// The amount of data that a tenant has stored in a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct UsageRow {
     pub events: u64,
     /// Payload bytes.
-    pub bytes: u64,
+    pub payload_bytes: u64,
 }
 
 /// Maximum number of frames in one index row of the `places` or `offsets` column family. Rows are kept small because a
@@ -111,12 +111,12 @@ pub(super) struct LaneRow {
 impl LaneRow {
     pub fn from_state(lane: Lane, state: &LaneState) -> Self {
         debug_assert_eq!(lane.origin, state.shard.origin, "a lane lives in a shard of its origin");
-        let LaneState { tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = *state;
+        let LaneState { tenant, start_offset, end, last_hlc, last_timestamp, max_timestamp, .. } = *state;
         let LaneState { shard, total_bytes, total_events, dropped_bytes, .. } = *state;
         Self {
             shard_no: shard.no,
             tenant,
-            start,
+            start: start_offset,
             end,
             last_hlc,
             last_timestamp,
@@ -128,13 +128,15 @@ impl LaneRow {
     }
 
     pub fn into_state(self, lane: Lane) -> LaneState {
-        let Self { shard_no, tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = self;
+        let Self {
+            shard_no, tenant, start: start_offset, end, last_hlc, last_timestamp, max_timestamp, ..
+        } = self;
         let Self { bytes: total_bytes, events: total_events, dropped_bytes, .. } = self;
         let shard = ShardId { origin: lane.origin, no: shard_no };
         LaneState {
             shard,
             tenant,
-            start,
+            start_offset,
             end,
             last_hlc,
             last_timestamp,
@@ -149,7 +151,7 @@ impl LaneRow {
 /// A value in a column family, encoded as a version byte followed by its fields.
 pub(super) trait IndexRow: Sized {
     /// The column family that stores this row type.
-    const FAMILY: Family;
+    const COLUMN_FAMILY: Family;
     /// The row version that this build writes.
     const VERSION: u8 = 1;
 
@@ -182,36 +184,42 @@ pub(super) trait IndexRow: Sized {
 }
 
 /// Reads and decodes the row at `key`.
-pub(super) fn read_row<R: IndexRow>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
-    let Some(value) = kv.get(R::FAMILY, key)? else { return Ok(None) };
+pub(super) fn read_row<R: IndexRow>(kv: &dyn KeyValueStore, key: &[u8]) -> Result<Option<R>, IndexError> {
+    let Some(value) = kv.get(R::COLUMN_FAMILY, key)? else { return Ok(None) };
     let row = R::decode(&value);
-    row.map(Some).map_err(|error| IndexError::InvalidRow { family: R::FAMILY, key: key.to_vec(), error })
+    row.map(Some).map_err(|error| IndexError::InvalidRow {
+        family: R::COLUMN_FAMILY,
+        key: key.to_vec(),
+        error,
+    })
 }
 
 /// Scans a range, decoding each value and parsing each key with `parse`.
 pub(super) fn read_rows<R: IndexRow, K>(
-    kv: &dyn KeyValue,
+    kv: &dyn KeyValueStore,
     range: &KeyRange,
     direction: Direction,
     limit: usize,
     parse_key: impl Fn(&[u8]) -> Result<K, RowError>,
 ) -> Result<Vec<(K, R)>, IndexError> {
-    let pairs = kv.scan(R::FAMILY, range, direction, limit)?;
-    let row = |(key, value): (Vec<u8>, Vec<u8>)| match (parse_key(&key), R::decode(&value)) {
+    let key_value_pairs = kv.scan(R::COLUMN_FAMILY, range, direction, limit)?;
+    let decode_row = |(key, value): (Vec<u8>, Vec<u8>)| match (parse_key(&key), R::decode(&value)) {
         (Ok(parsed), Ok(row)) => Ok((parsed, row)),
-        (Err(error), _) | (_, Err(error)) => Err(IndexError::InvalidRow { family: R::FAMILY, key, error }),
+        (Err(error), _) | (_, Err(error)) => {
+            Err(IndexError::InvalidRow { family: R::COLUMN_FAMILY, key, error })
+        }
     };
-    pairs.into_iter().map(row).collect()
+    key_value_pairs.into_iter().map(decode_row).collect()
 }
 
 /// Returns the last location row that starts at or before `seq`, with its first seq.
 pub(super) fn find_locations_row(
-    kv: &dyn KeyValue,
+    kv: &dyn KeyValueStore,
     shard: ShardId,
     seq: Seq,
 ) -> Result<Option<(Seq, LocationsRow)>, IndexError> {
-    let range = KeyRange::prefix_through(&keys::shard(shard), &keys::location(shard, seq));
-    let floor_row = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_location)?.pop();
+    let range = KeyRange::prefix_through(&keys::shard(shard), &keys::frame_location(shard, seq));
+    let floor_row = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_location_key)?.pop();
     Ok(floor_row.map(|((_, first), row)| (first, row)))
 }
 
@@ -229,15 +237,15 @@ impl FieldReader<'_> {
         Ok(self.read_array::<1>()?[0])
     }
 
-    fn u16(&mut self) -> Result<u16, RowError> {
+    fn read_u16(&mut self) -> Result<u16, RowError> {
         self.read_array().map(u16::from_le_bytes)
     }
 
-    pub fn u32(&mut self) -> Result<u32, RowError> {
+    pub fn read_u32(&mut self) -> Result<u32, RowError> {
         self.read_array().map(u32::from_le_bytes)
     }
 
-    pub fn u64(&mut self) -> Result<u64, RowError> {
+    pub fn read_u64(&mut self) -> Result<u64, RowError> {
         self.read_array().map(u64::from_le_bytes)
     }
 
@@ -257,7 +265,11 @@ fn encode_location(location: &FrameLocation, out: &mut Vec<u8>) {
 }
 
 fn decode_location(fields: &mut FieldReader<'_>) -> Result<FrameLocation, RowError> {
-    Ok(FrameLocation { file_number: fields.u64()?, byte_offset: fields.u64()?, len: fields.u32()? })
+    Ok(FrameLocation {
+        file_number: fields.read_u64()?,
+        byte_offset: fields.read_u64()?,
+        len: fields.read_u32()?,
+    })
 }
 
 fn encode_count(count: usize, out: &mut Vec<u8>) {
@@ -266,7 +278,7 @@ fn encode_count(count: usize, out: &mut Vec<u8>) {
 }
 
 fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
-    match usize::from(fields.u16()?) {
+    match usize::from(fields.read_u16()?) {
         0 => Err(RowError::Value("a row of no frames")),
         count if count > MAX_FRAMES_PER_ROW => {
             Err(RowError::Value("the frame count exceeds the maximum for one index row"))
@@ -276,14 +288,14 @@ fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
 }
 
 fn decode_event_count(fields: &mut FieldReader<'_>) -> Result<u32, RowError> {
-    match fields.u32()? {
+    match fields.read_u32()? {
         0 => Err(RowError::Value("a frame of no events")),
         events => Ok(events),
     }
 }
 
 impl IndexRow for LocationsRow {
-    const FAMILY: Family = Family::Places;
+    const COLUMN_FAMILY: Family = Family::Places;
     const VERSION: u8 = 2;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -292,8 +304,8 @@ impl IndexRow for LocationsRow {
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        let count = decode_count(fields)?;
-        let locations = (0..count).map(|_| decode_location(fields)).collect::<Result<_, _>>()?;
+        let batch_count = decode_count(fields)?;
+        let locations = (0..batch_count).map(|_| decode_location(fields)).collect::<Result<_, _>>()?;
         Ok(Self { locations, checkpoint_end: None })
     }
 
@@ -301,7 +313,7 @@ impl IndexRow for LocationsRow {
         match version {
             1 => Ok(Self { locations: vec![decode_location(fields)?], checkpoint_end: None }),
             3 => Ok(Self {
-                checkpoint_end: Some(Seq(fields.u64()?)),
+                checkpoint_end: Some(Seq(fields.read_u64()?)),
                 locations: vec![decode_location(fields)?],
             }),
             _ => Err(RowError::Version(version)),
@@ -322,7 +334,7 @@ impl IndexRow for LocationsRow {
 }
 
 impl IndexRow for OffsetsRow {
-    const FAMILY: Family = Family::Offsets;
+    const COLUMN_FAMILY: Family = Family::Offsets;
     const VERSION: u8 = 2;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -336,41 +348,45 @@ impl IndexRow for OffsetsRow {
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        let shard_no = ShardNo(fields.u16()?);
-        let count = decode_count(fields)?;
+        let shard_no = ShardNo(fields.read_u16()?);
+        let batch_count = decode_count(fields)?;
         let frame = |_| {
             let events = decode_event_count(fields)?;
-            Ok(LaneFrame { events, seq: Seq(fields.u64()?), location: decode_location(fields)? })
+            Ok(LaneFrame { events, seq: Seq(fields.read_u64()?), location: decode_location(fields)? })
         };
-        Ok(Self { shard_no, frames: (0..count).map(frame).collect::<Result<_, RowError>>()? })
+        Ok(Self { shard_no, frames: (0..batch_count).map(frame).collect::<Result<_, RowError>>()? })
     }
 
     fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         if version != 1 {
             return Err(RowError::Version(version));
         }
-        let (events, shard_no) = (decode_event_count(fields)?, ShardNo(fields.u16()?));
+        let (events, shard_no) = (decode_event_count(fields)?, ShardNo(fields.read_u16()?));
         Ok(Self {
             shard_no,
-            frames: vec![LaneFrame { events, seq: Seq(fields.u64()?), location: decode_location(fields)? }],
+            frames: vec![LaneFrame {
+                events,
+                seq: Seq(fields.read_u64()?),
+                location: decode_location(fields)?,
+            }],
         })
     }
 }
 
 impl IndexRow for TimeRow {
-    const FAMILY: Family = Family::Times;
+    const COLUMN_FAMILY: Family = Family::Times;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0.0.to_le_bytes());
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        fields.u64().map(Offset).map(Self)
+        fields.read_u64().map(Offset).map(Self)
     }
 }
 
 impl IndexRow for LaneRow {
-    const FAMILY: Family = Family::Lanes;
+    const COLUMN_FAMILY: Family = Family::Lanes;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.shard_no.0.to_le_bytes());
@@ -393,18 +409,18 @@ impl IndexRow for LaneRow {
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let row = Self {
-            shard_no: ShardNo(fields.u16()?),
-            tenant: TenantId(fields.u32()?),
-            start: Offset(fields.u64()?),
-            end: Offset(fields.u64()?),
-            last_hlc: Hlc(fields.u64()?),
-            last_timestamp: Timestamp(fields.u64()?),
-            max_timestamp: Timestamp(fields.u64()?),
-            bytes: fields.u64()?,
-            events: fields.u64()?,
+            shard_no: ShardNo(fields.read_u16()?),
+            tenant: TenantId(fields.read_u32()?),
+            start: Offset(fields.read_u64()?),
+            end: Offset(fields.read_u64()?),
+            last_hlc: Hlc(fields.read_u64()?),
+            last_timestamp: Timestamp(fields.read_u64()?),
+            max_timestamp: Timestamp(fields.read_u64()?),
+            bytes: fields.read_u64()?,
+            events: fields.read_u64()?,
             // `dropped_bytes` is stored only if it is not zero.
             dropped_bytes: match fields.0.len() {
-                8 => fields.u64()?,
+                8 => fields.read_u64()?,
                 _ => 0,
             },
         };
@@ -416,7 +432,7 @@ impl IndexRow for LaneRow {
 }
 
 impl IndexRow for ProducerState {
-    const FAMILY: Family = Family::Producers;
+    const COLUMN_FAMILY: Family = Family::Producers;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         debug_assert!(self.batches.len() <= MAX_RECENT_BATCHES, "old batches are dropped before");
@@ -433,18 +449,18 @@ impl IndexRow for ProducerState {
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let epoch = ProducerEpoch(fields.i16()?);
-        let count = usize::from(fields.u8()?);
-        if count > MAX_RECENT_BATCHES {
+        let batch_count = usize::from(fields.u8()?);
+        if batch_count > MAX_RECENT_BATCHES {
             return Err(RowError::Value("the producer's count of recent batches exceeds the maximum"));
         }
-        let batches = (0..count)
+        let batches = (0..batch_count)
             .map(|_| {
                 Ok(RecentBatch {
                     first_sequence: fields.i32()?,
                     last_sequence: fields.i32()?,
-                    base_offset: Offset(fields.u64()?),
-                    seq: Seq(fields.u64()?),
-                    hlc: Hlc(fields.u64()?),
+                    base_offset: Offset(fields.read_u64()?),
+                    seq: Seq(fields.read_u64()?),
+                    hlc: Hlc(fields.read_u64()?),
                 })
             })
             .collect::<Result<_, RowError>>()?;
@@ -452,21 +468,21 @@ impl IndexRow for ProducerState {
     }
 }
 
-impl IndexRow for Usage {
-    const FAMILY: Family = Family::Usage;
+impl IndexRow for UsageRow {
+    const COLUMN_FAMILY: Family = Family::Usage;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.events.to_le_bytes());
-        out.extend_from_slice(&self.bytes.to_le_bytes());
+        out.extend_from_slice(&self.payload_bytes.to_le_bytes());
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        Ok(Self { events: fields.u64()?, bytes: fields.u64()? })
+        Ok(Self { events: fields.read_u64()?, payload_bytes: fields.read_u64()? })
     }
 }
 
 impl IndexRow for AppliedMark {
-    const FAMILY: Family = Family::Marks;
+    const COLUMN_FAMILY: Family = Family::Marks;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.seq.0.to_le_bytes());
@@ -477,9 +493,9 @@ impl IndexRow for AppliedMark {
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self {
-            seq: Seq(fields.u64()?),
-            log_epoch: LogEpoch(fields.u32()?),
-            hlc: Hlc(fields.u64()?),
+            seq: Seq(fields.read_u64()?),
+            log_epoch: LogEpoch(fields.read_u32()?),
+            hlc: Hlc(fields.read_u64()?),
             chain_hash: ChainHash(fields.read_array()?),
         })
     }
@@ -546,15 +562,15 @@ mod tests {
     /// Pins the on-disk value encoding. Changing a value requires a new version and a reader for the old one.
     #[test]
     fn value_encoding_is_stable() {
-        let location = "1100000000000000 2200000000000000 33000000";
-        assert_golden(LocationsRow::new(&[LOCATION]), &format!("02 0100 {location}"));
+        let location_hex = "1100000000000000 2200000000000000 33000000";
+        assert_golden(LocationsRow::new(&[LOCATION]), &format!("02 0100 {location_hex}"));
         assert_golden(
             LocationsRow::new(&[LOCATION; MAX_FRAMES_PER_ROW]),
-            &format!("02 4000 {}", location.repeat(MAX_FRAMES_PER_ROW)),
+            &format!("02 4000 {}", location_hex.repeat(MAX_FRAMES_PER_ROW)),
         );
         assert_golden(
             OffsetsRow { shard_no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
-            &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location}").repeat(2)),
+            &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location_hex}").repeat(2)),
         );
         assert_golden(TimeRow(Offset(0x88)), "01 8800000000000000");
         assert_golden(
@@ -573,7 +589,7 @@ mod tests {
                 "01000000 feffffff 0300000000000000 0400000000000000 0500000000000000".repeat(5)
             ),
         );
-        assert_golden(Usage { events: 1, bytes: 2 }, "01 0100000000000000 0200000000000000");
+        assert_golden(UsageRow { events: 1, payload_bytes: 2 }, "01 0100000000000000 0200000000000000");
         assert_golden(
             sample_applied_mark(),
             "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc",
@@ -615,8 +631,8 @@ mod tests {
             row[1..3].copy_from_slice(&count.to_le_bytes());
             assert!(matches!(LocationsRow::decode(&row), Err(RowError::Value(_))));
         }
-        let inverted_lane = LaneRow { end: Offset(3), ..lane() };
-        assert!(matches!(LaneRow::decode(&inverted_lane.encode()), Err(RowError::Value(_))));
+        let lane_ending_before_start = LaneRow { end: Offset(3), ..lane() };
+        assert!(matches!(LaneRow::decode(&lane_ending_before_start.encode()), Err(RowError::Value(_))));
         let mut too_many_batches = producer(MAX_RECENT_BATCHES).encode();
         too_many_batches[3] += 1;
         assert!(matches!(ProducerState::decode(&too_many_batches), Err(RowError::Value(_))));
@@ -628,11 +644,11 @@ mod tests {
         fn arbitrary_bytes_fail_or_round_trip(value in prop::collection::vec(any::<u8>(), 0..200)) {
             fn round_trips<R: IndexRow>(value: &[u8]) -> bool {
                 // An older version is re-encoded as the current one.
-                let is_older = value.first().is_some_and(|version| *version < R::VERSION);
-                R::decode(value).map_or(true, |row| row.encode() == value || is_older)
+                let is_older_version = value.first().is_some_and(|version| *version < R::VERSION);
+                R::decode(value).map_or(true, |row| row.encode() == value || is_older_version)
             }
             prop_assert!(round_trips::<LocationsRow>(&value) && round_trips::<OffsetsRow>(&value) && round_trips::<TimeRow>(&value));
-            prop_assert!(round_trips::<LaneRow>(&value) && round_trips::<ProducerState>(&value) && round_trips::<Usage>(&value));
+            prop_assert!(round_trips::<LaneRow>(&value) && round_trips::<ProducerState>(&value) && round_trips::<UsageRow>(&value));
             prop_assert!(round_trips::<AppliedMark>(&value));
         }
     }

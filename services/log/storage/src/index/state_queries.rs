@@ -4,7 +4,7 @@ use bytes::Bytes;
 use meridian_types::ShardId;
 
 use super::keys::Family;
-use super::state_rows::{SEQ_BYTES, row_key, split_value};
+use super::state_rows::{SEQ_BYTES, row_key, split_seq_and_value};
 use super::{Direction, Index, IndexError, KeyRange};
 use crate::Frame;
 use crate::state_row::StateRow;
@@ -25,20 +25,21 @@ impl Index {
         let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
         let key_range = match after_key {
             // Appending a zero byte gives the smallest key after `after_key`.
-            Some(after_key) => {
-                KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after_key)[..], &[0]].concat())
-            }
+            Some(after_key) => KeyRange::with_prefix_starting_at(
+                &key_prefix,
+                &[&row_key(shard, after_key)[..], &[0]].concat(),
+            ),
             None => KeyRange::prefix(&key_prefix),
         };
-        let pairs = self.kv.scan(Family::Cursors, &key_range, Direction::Forward, limit)?;
+        let stored_entries = self.kv.scan(Family::Cursors, &key_range, Direction::Forward, limit)?;
         let to_row = |(full_key, value): (Vec<u8>, Vec<u8>)| {
-            split_value(&full_key, &value)?;
+            split_seq_and_value(&full_key, &value)?;
             Ok(StateRow {
                 key: Bytes::from(full_key).slice(shard_prefix_len..),
                 value: Bytes::from(value).slice(SEQ_BYTES..),
             })
         };
-        pairs.into_iter().map(to_row).collect()
+        stored_entries.into_iter().map(to_row).collect()
     }
 
     /// Returns whether any state row that `frame` wrote has not been overwritten since. Also true if the payload cannot
@@ -49,7 +50,7 @@ impl Index {
         for row in rows {
             let full_key = row_key(shard, &row.key);
             if let Some(value) = self.kv.get(Family::Cursors, &full_key)?
-                && split_value(&full_key, &value)?.0 == frame.header.seq
+                && split_seq_and_value(&full_key, &value)?.0 == frame.header.seq
             {
                 return Ok(true);
             }
@@ -103,13 +104,13 @@ mod tests {
     fn build_log(frames: &[&[StateRow]]) -> Vec<Frame> {
         let mut log: Vec<Frame> = Vec::new();
         for (seq, rows) in (1..).zip(frames) {
-            let prev_chain = log.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
-            log.push(frame(Seq(seq), prev_chain, StateRow::encode_all(rows)));
+            let prev_chain_hash = log.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
+            log.push(frame(Seq(seq), prev_chain_hash, StateRow::encode_all(rows)));
         }
         log
     }
 
-    fn location(frame: &Frame) -> FrameLocation {
+    fn fake_location_of(frame: &Frame) -> FrameLocation {
         FrameLocation { file_number: frame.header.seq.0, byte_offset: 4096, len: 100 }
     }
 
@@ -117,7 +118,7 @@ mod tests {
         let to_effects = |frame: &Frame| FrameEffects {
             transaction: None,
             header: frame.header,
-            location: location(frame),
+            location: fake_location_of(frame),
             producer: None,
             max_timestamp: Timestamp(0),
             state_rows: Some(frame.payload.clone()),
@@ -164,7 +165,11 @@ mod tests {
         let replica_index = new_index();
         apply(&replica_index, &log[..1]);
         replica_index
-            .skip_dropped_run(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1]))
+            .skip_dropped_run(
+                SHARD,
+                &DroppedRun::new(&log[1].header, Timestamp(0)),
+                fake_location_of(&log[1]),
+            )
             .unwrap();
         assert_eq!(stored_rows(&replica_index).len(), 3, "the replica skipped the deletion");
         apply(&replica_index, &log[2..]);

@@ -10,7 +10,7 @@ use meridian_types::{Seq, ShardId};
 
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
-use super::{Direction, IndexError, KeyRange, KeyValue, KvBatch, RowError};
+use super::{Direction, IndexError, KeyRange, KeyValueStore, KvBatch, RowError};
 use crate::FrameLocation;
 use crate::state_row::StateRow;
 
@@ -19,24 +19,24 @@ pub(super) const SEQ_BYTES: usize = 8;
 /// Number of rows scanned at a time during a purge.
 const PURGE_BATCH_ROWS: usize = 1024;
 
-/// The state rows that the frames being applied write. Maps each key to the seq of the last frame that wrote it, and
-/// its value.
+/// The state row changes made by the frames that are being applied. For each key, holds the latest value and the seq of
+/// the frame that wrote that value.
 #[derive(Default)]
 pub(super) struct StateRowUpdates {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
     /// The bytes of state rows that have been overwritten, keyed by the seq of the frame that first wrote them.
     overwritten_bytes: BTreeMap<Seq, u64>,
     /// State rows that were last written by a frame at or before this seq are deleted.
-    purge_through: Seq,
+    purge_through_seq: Seq,
 }
 
 impl StateRowUpdates {
-    /// Adds a frame's rows. A payload that this version cannot decode is ignored.
+    /// Adds the state rows in a frame's payload. A payload that this release cannot decode is ignored.
     pub fn add(&mut self, seq: Seq, payload: &Bytes) {
         for row in StateRow::decode_all(payload).into_iter().flatten() {
             // A frame can purge only the rows of earlier frames.
-            self.purge_through =
-                self.purge_through.max(row.purges_through().unwrap_or_default().min(seq.prev()));
+            self.purge_through_seq =
+                self.purge_through_seq.max(row.purges_through().unwrap_or_default().min(seq.prev()));
             let StateRow { key, value } = row;
             let key_len = key.len();
             if let Some((old_seq, old_value)) = self.rows.insert(key, (seq, value)) {
@@ -45,30 +45,30 @@ impl StateRowUpdates {
         }
     }
 
-    /// Adds the rows to `batch` and returns the bytes that were superseded in each volume file. `locations` are those
-    /// of the frames being applied, starting at `first_seq`.
+    /// Adds the state rows to `batch` and returns, for each volume file, the bytes of older rows that they supersede.
+    /// `locations` holds the locations of the frames being applied, starting at `first_seq`.
     pub fn write(
         self,
-        kv: &dyn KeyValue,
+        kv: &dyn KeyValueStore,
         shard: ShardId,
         (first_seq, locations): (Seq, &[FrameLocation]),
         batch: &mut KvBatch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { mut rows, mut overwritten_bytes, purge_through } = self;
-        if purge_through > Seq::ZERO {
+        let Self { mut rows, mut overwritten_bytes, purge_through_seq } = self;
+        if purge_through_seq > Seq::ZERO {
             rows.retain(|key, (seq, value)| {
-                let is_retained = *seq > purge_through;
+                let is_retained = *seq > purge_through_seq;
                 if !is_retained {
                     *overwritten_bytes.entry(*seq).or_default() += (key.len() + value.len()) as u64;
                 }
                 is_retained
             });
-            purge(kv, shard, purge_through, &rows, (&mut overwritten_bytes, &mut *batch))?;
+            purge(kv, shard, purge_through_seq, &rows, (&mut overwritten_bytes, &mut *batch))?;
         }
         for (key, (seq, value)) in rows {
             let full_key = row_key(shard, &key);
             if let Some(old_value) = kv.get(Family::Cursors, &full_key)? {
-                let (old_seq, old_value) = split_value(&full_key, &old_value)?;
+                let (old_seq, old_value) = split_seq_and_value(&full_key, &old_value)?;
                 *overwritten_bytes.entry(old_seq).or_default() += (key.len() + old_value.len()) as u64;
             }
             batch.put(Family::Cursors, full_key, [&seq.0.to_le_bytes()[..], &value].concat());
@@ -91,9 +91,10 @@ impl StateRowUpdates {
     }
 }
 
-/// Deletes the state rows of frames up to `through_seq`, except for those in `new_rows`.
+/// Deletes the state rows that were last written at or before `through_seq`, except for the rows whose keys are in
+/// `new_rows`.
 fn purge(
-    kv: &dyn KeyValue,
+    kv: &dyn KeyValueStore,
     shard: ShardId,
     through_seq: Seq,
     new_rows: &BTreeMap<Bytes, (Seq, Bytes)>,
@@ -102,28 +103,32 @@ fn purge(
     let prefix = row_key(shard, &[]);
     let mut range = KeyRange::prefix(&prefix);
     loop {
-        let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, PURGE_BATCH_ROWS)?;
-        for (full_key, value) in &pairs {
-            let ((seq, value), key) = (split_value(full_key, value)?, &full_key[prefix.len()..]);
+        let stored_entries = kv.scan(Family::Cursors, &range, Direction::Forward, PURGE_BATCH_ROWS)?;
+        for (full_key, value) in &stored_entries {
+            let ((seq, value), key) = (split_seq_and_value(full_key, value)?, &full_key[prefix.len()..]);
             if seq <= through_seq && !new_rows.contains_key(key) {
                 *overwritten.entry(seq).or_default() += (key.len() + value.len()) as u64;
                 batch.delete(Family::Cursors, full_key.clone());
             }
         }
-        let Some((last_key, _)) = pairs.last().filter(|_| pairs.len() == PURGE_BATCH_ROWS) else {
+        let Some((last_key, _)) = stored_entries.last().filter(|_| stored_entries.len() == PURGE_BATCH_ROWS)
+        else {
             return Ok(());
         };
-        range = KeyRange::prefix_from(&prefix, &[&last_key[..], &[0]].concat());
+        range = KeyRange::with_prefix_starting_at(&prefix, &[&last_key[..], &[0]].concat());
     }
 }
 
-/// Returns the store key of a state row.
+/// Returns the key under which the index's key-value store holds the state row `key` of `shard`.
 pub(super) fn row_key(shard: ShardId, key: &[u8]) -> Vec<u8> {
     keys::cursor(keys::STATE_ROW_KIND, &[&keys::shard(shard)[..], key].concat())
 }
 
 /// Splits a stored state row into the seq of the frame that wrote it, and its value.
-pub(super) fn split_value<'a>(full_key: &[u8], value: &'a [u8]) -> Result<(Seq, &'a [u8]), IndexError> {
+pub(super) fn split_seq_and_value<'a>(
+    full_key: &[u8],
+    value: &'a [u8],
+) -> Result<(Seq, &'a [u8]), IndexError> {
     let (seq, value) = value.split_first_chunk::<SEQ_BYTES>().ok_or_else(|| IndexError::InvalidRow {
         family: Family::Cursors,
         key: full_key.to_vec(),

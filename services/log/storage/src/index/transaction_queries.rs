@@ -23,21 +23,22 @@ impl Index {
         from: Offset,
         to: Offset,
     ) -> Result<TransactionStatuses, IndexError> {
-        // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
+        // Read the open transactions before the aborted ones. A transaction that is aborted in between then appears in
+        // both lists instead of neither.
         let mut statuses = TransactionStatuses {
             open_transactions: read_open_transactions(&*self.kv, lane)?.open_transactions,
             aborted_transactions: Vec::new(),
         };
-        let mut range = KeyRange::prefix_from(
-            &keys::aborted_prefix(lane),
-            &keys::aborted_transaction(lane, from, ProducerId(0)),
+        let mut range = KeyRange::with_prefix_starting_at(
+            &keys::aborted_transaction_prefix(lane),
+            &keys::aborted_transaction_key(lane, from, ProducerId(0)),
         );
         loop {
             let rows = self.scan_rows::<AbortedTransactionRow, _>(
                 &range,
                 Direction::Forward,
                 SCAN_BATCH_ROWS,
-                keys::parse_aborted,
+                keys::parse_aborted_transaction_key,
             )?;
             let is_last_page = rows.len() < SCAN_BATCH_ROWS;
             for ((end, producer), row) in rows {
@@ -45,7 +46,7 @@ impl Index {
                 if row.stable_offset >= to {
                     return Ok(statuses);
                 }
-                range.start_key = [&keys::aborted_transaction(lane, end, producer)[..], &[0]].concat();
+                range.start_key = [&keys::aborted_transaction_key(lane, end, producer)[..], &[0]].concat();
             }
             if is_last_page {
                 return Ok(statuses);
@@ -80,7 +81,7 @@ impl Index {
             .collect())
     }
 
-    /// Records the outcome of the lane's open transactions as unknown. Called when this replica skips deleted frames at
+    /// Marks the outcome of the lane's open transactions as unknown. Called when this replica skips deleted frames at
     /// `offset`, because those frames may have held the commit or abort markers.
     pub(super) fn mark_open_as_unknown(
         &self,
@@ -95,7 +96,7 @@ impl Index {
         while !row.open_transactions.is_empty() {
             row.abort(0, (lane, offset), true, batch);
         }
-        batch.put(OpenTransactionsRow::FAMILY, keys::open_transactions(lane), row.encode());
+        batch.put(OpenTransactionsRow::COLUMN_FAMILY, keys::open_transactions_key(lane), row.encode());
         Ok(())
     }
 
@@ -110,18 +111,18 @@ impl Index {
             return Ok(());
         }
         let range = KeyRange {
-            start_key: keys::aborted_prefix(lane),
-            end_key: Some(keys::aborted_transaction(lane, start, ProducerId(0))),
+            start_key: keys::aborted_transaction_prefix(lane),
+            end_key: Some(keys::aborted_transaction_key(lane, start, ProducerId(0))),
         };
         for (key, _) in
             read_rows::<AbortedTransactionRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
                 Ok(key.to_vec())
             })?
         {
-            batch.delete(AbortedTransactionRow::FAMILY, key);
+            batch.delete(AbortedTransactionRow::COLUMN_FAMILY, key);
         }
         if start == end {
-            batch.delete(OpenTransactionsRow::FAMILY, keys::open_transactions(lane));
+            batch.delete(OpenTransactionsRow::COLUMN_FAMILY, keys::open_transactions_key(lane));
         }
         Ok(())
     }
@@ -140,12 +141,12 @@ mod tests {
 
     fn new_index() -> Index {
         let index = Index::open(Arc::new(MemoryKeyValue::default())).unwrap();
-        index.upgrade_format(keys::LATEST_FORMAT).unwrap();
+        index.upgrade_format(keys::LATEST_INDEX_FORMAT).unwrap();
         index
     }
 
     /// Applies `steps` at consecutive offsets, starting at `from`.
-    fn apply(index: &Index, from: u64, steps: &[TransactionStep]) {
+    fn apply_transaction_steps(index: &Index, from: u64, steps: &[TransactionStep]) {
         let (mut updates, mut batch) = (TransactionUpdates::default(), KvBatch::default());
         for (offset, step) in (from..).zip(steps) {
             updates
@@ -181,7 +182,7 @@ mod tests {
                 outcome.map_or(events_step(*producer), |is_committed| end_step(*producer, number, is_committed))
             };
             let (steps, index): (Vec<_>, _) = ((1..).zip(&inputs).map(to_step).collect(), new_index());
-            (0..).step_by(run).zip(steps.chunks(run)).for_each(|(from, steps)| apply(&index, from, steps));
+            (0..).step_by(run).zip(steps.chunks(run)).for_each(|(from, steps)| apply_transaction_steps(&index, from, steps));
             let all_statuses = index.transaction_statuses(Lane::default(), Offset(0), Offset(inputs.len() as u64)).unwrap();
             let mut first_open_offset = None;
             for (offset, (producer, _)) in inputs.iter().enumerate().filter(|(_, (_, outcome))| outcome.is_none()) {
@@ -198,12 +199,16 @@ mod tests {
     #[test]
     fn duplicate_marker_does_not_end_next_transaction() {
         let index = new_index();
-        apply(&index, 0, &[events_step(1), end_step(1, 1, true), events_step(1), end_step(1, 1, true)]);
+        apply_transaction_steps(
+            &index,
+            0,
+            &[events_step(1), end_step(1, 1, true), events_step(1), end_step(1, 1, true)],
+        );
         assert_eq!(
             [status(&index, 1, 0), status(&index, 1, 2)],
             [TransactionStatus::Committed, TransactionStatus::Open]
         );
-        apply(&index, 4, &[end_step(1, 0, false), events_step(1), end_step(1, 0, false)]);
+        apply_transaction_steps(&index, 4, &[end_step(1, 0, false), events_step(1), end_step(1, 0, false)]);
         assert_eq!(
             [status(&index, 1, 2), status(&index, 1, 5)],
             [TransactionStatus::Aborted; 2],
@@ -214,11 +219,11 @@ mod tests {
     #[test]
     fn transaction_open_at_gap_has_unknown_outcome() {
         let (index, mut batch) = (new_index(), KvBatch::default());
-        apply(&index, 0, &[events_step(1), events_step(2)]);
+        apply_transaction_steps(&index, 0, &[events_step(1), events_step(2)]);
         assert_eq!(index.open_transactions().unwrap().len(), 2);
         index.mark_open_as_unknown(Lane::default(), Offset(2), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
-        apply(&index, 10, &[events_step(1), end_step(1, 5, true)]);
+        apply_transaction_steps(&index, 10, &[events_step(1), end_step(1, 5, true)]);
         assert_eq!(
             [status(&index, 1, 0), status(&index, 2, 1), status(&index, 1, 10)],
             [TransactionStatus::Unknown, TransactionStatus::Unknown, TransactionStatus::Committed]
@@ -228,7 +233,7 @@ mod tests {
     #[test]
     fn fully_trimmed_lane_leaves_no_rows() {
         let (index, mut batch) = (new_index(), KvBatch::default());
-        apply(&index, 0, &[events_step(1), end_step(1, 1, false), events_step(2)]);
+        apply_transaction_steps(&index, 0, &[events_step(1), end_step(1, 1, false), events_step(2)]);
         index.trim_transactions(Lane::default(), (Offset(3), Offset(3)), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
         assert_eq!(index.kv.scan(Family::Cursors, &KeyRange::all(), Direction::Forward, 1).unwrap(), []);
@@ -243,10 +248,10 @@ mod tests {
             first_offset: Offset(3),
             started_at: Hlc(4),
         };
-        let le_bytes = |le_bytes: u64| le_bytes.to_le_bytes().to_vec();
+        let le_bytes = |value: u64| value.to_le_bytes().to_vec();
         let row = OpenTransactionsRow {
             open_transactions: vec![open_transaction],
-            recent_markers: vec![(ProducerId(5), 6)],
+            recent_transaction_markers: vec![(ProducerId(5), 6)],
         };
         let expected_bytes = [
             vec![1, 1, 0, 0, 0],

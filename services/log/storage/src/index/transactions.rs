@@ -10,10 +10,10 @@ use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId};
 
 use super::keys::{self, Family};
 use super::rows::{FieldReader, IndexRow, read_row};
-use super::{IndexError, KeyValue, KvBatch, RowError};
+use super::{IndexError, KeyValueStore, KvBatch, RowError};
 
 /// Number of commit or abort markers remembered per lane, to detect duplicates.
-const MAX_RECENT_MARKERS: usize = 64;
+const MAX_RECENT_TRANSACTION_MARKERS: usize = 64;
 
 /// The role of a batch in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,8 @@ pub enum TransactionStep {
     /// The batch is the marker that ends a transaction.
     End {
         producer: ProducerId,
-        /// The producer's transaction number. 0 ends whichever of its transactions is open.
+        /// The number of the producer's transaction that the marker ends. 0 means whichever transaction the producer
+        /// has open.
         transaction_number: i32,
         /// `false` if the transaction is aborted.
         is_committed: bool,
@@ -60,11 +61,12 @@ pub struct OpenTransaction {
 pub(super) struct OpenTransactionsRow {
     /// Open transactions, ordered by first offset.
     pub(super) open_transactions: Vec<OpenTransaction>,
-    /// Producer and transaction number of the latest markers.
-    pub(super) recent_markers: Vec<(ProducerId, i32)>,
+    /// The producer id and transaction number of each recent commit or abort marker.
+    pub(super) recent_transaction_markers: Vec<(ProducerId, i32)>,
 }
 
-/// A transaction that ended without a commit. The key holds its producer and end offset.
+/// A transaction that ended without a commit. The transaction's producer and end offset are stored in the row's index
+/// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AbortedTransactionRow {
     pub(super) first_offset: Offset,
@@ -86,22 +88,23 @@ impl OpenTransactionsRow {
         let OpenTransaction { producer, first_offset, .. } = self.open_transactions.remove(index);
         let stable_offset = self.open_transactions.first().map_or(offset, |open| open.first_offset);
         batch.put(
-            AbortedTransactionRow::FAMILY,
-            keys::aborted_transaction(lane, offset, producer),
+            AbortedTransactionRow::COLUMN_FAMILY,
+            keys::aborted_transaction_key(lane, offset, producer),
             AbortedTransactionRow { first_offset, stable_offset, is_outcome_unknown }.encode(),
         );
     }
 }
 
-/// The per-lane transaction rows that a run of frames changes.
+/// Each lane's index row of open transactions, as updated by the frames that are being applied.
 #[derive(Default)]
 pub(super) struct TransactionUpdates(BTreeMap<Lane, OpenTransactionsRow>);
 
 impl TransactionUpdates {
-    /// Applies the transactional step of the batch at the given lane, offset and time.
+    /// Updates a lane's transactions for one batch. `step` is the batch's effect on its transaction, and the tuple
+    /// gives the batch's lane, offset and time.
     pub fn add(
         &mut self,
-        kv: &dyn KeyValue,
+        kv: &dyn KeyValueStore,
         (lane, offset, started_at): (Lane, Offset, Hlc),
         step: TransactionStep,
         batch: &mut KvBatch,
@@ -125,19 +128,17 @@ impl TransactionUpdates {
                 }
             }
             TransactionStep::End { producer, transaction_number, .. }
-                if row.recent_markers.contains(&(producer, transaction_number)) => {}
+                if row.recent_transaction_markers.contains(&(producer, transaction_number)) => {}
             TransactionStep::End { producer, transaction_number, is_committed } => {
                 if transaction_number != 0 {
-                    row.recent_markers.push((producer, transaction_number));
-                    row.recent_markers.drain(..row.recent_markers.len().saturating_sub(MAX_RECENT_MARKERS));
+                    row.recent_transaction_markers.push((producer, transaction_number));
+                    row.recent_transaction_markers.drain(
+                        ..row.recent_transaction_markers.len().saturating_sub(MAX_RECENT_TRANSACTION_MARKERS),
+                    );
                 }
                 match find_open_transaction(row, producer) {
-                    Some(find_open_transaction) if is_committed => {
-                        drop(row.open_transactions.remove(find_open_transaction))
-                    }
-                    Some(find_open_transaction) => {
-                        row.abort(find_open_transaction, (lane, offset), false, batch)
-                    }
+                    Some(position) if is_committed => drop(row.open_transactions.remove(position)),
+                    Some(position) => row.abort(position, (lane, offset), false, batch),
                     None => {}
                 }
             }
@@ -148,16 +149,16 @@ impl TransactionUpdates {
     /// Adds the changed rows to `batch`.
     pub fn write(self, batch: &mut KvBatch) {
         for (lane, row) in self.0 {
-            batch.put(OpenTransactionsRow::FAMILY, keys::open_transactions(lane), row.encode());
+            batch.put(OpenTransactionsRow::COLUMN_FAMILY, keys::open_transactions_key(lane), row.encode());
         }
     }
 }
 
 pub(super) fn read_open_transactions(
-    kv: &dyn KeyValue,
+    kv: &dyn KeyValueStore,
     lane: Lane,
 ) -> Result<OpenTransactionsRow, IndexError> {
-    Ok(read_row(kv, &keys::open_transactions(lane))?.unwrap_or_default())
+    Ok(read_row(kv, &keys::open_transactions_key(lane))?.unwrap_or_default())
 }
 
 /// The open and aborted transactions that affect a range of a lane.
@@ -190,7 +191,7 @@ impl TransactionStatuses {
 }
 
 impl IndexRow for OpenTransactionsRow {
-    const FAMILY: Family = Family::Cursors;
+    const COLUMN_FAMILY: Family = Family::Cursors;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&(self.open_transactions.len() as u32).to_le_bytes());
@@ -200,8 +201,8 @@ impl IndexRow for OpenTransactionsRow {
             out.extend_from_slice(&open.first_offset.0.to_le_bytes());
             out.extend_from_slice(&open.started_at.0.to_le_bytes());
         }
-        out.push(self.recent_markers.len() as u8);
-        for (producer, number) in &self.recent_markers {
+        out.push(self.recent_transaction_markers.len() as u8);
+        for (producer, number) in &self.recent_transaction_markers {
             out.extend_from_slice(&producer.0.to_le_bytes());
             out.extend_from_slice(&number.to_le_bytes());
         }
@@ -209,24 +210,26 @@ impl IndexRow for OpenTransactionsRow {
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let mut row = Self::default();
-        for _ in 0..fields.u32()? {
-            let (producer, epoch) = (ProducerId(fields.u64()?.cast_signed()), ProducerEpoch(fields.i16()?));
+        for _ in 0..fields.read_u32()? {
+            let (producer, epoch) =
+                (ProducerId(fields.read_u64()?.cast_signed()), ProducerEpoch(fields.i16()?));
             row.open_transactions.push(OpenTransaction {
                 producer,
                 epoch,
-                first_offset: Offset(fields.u64()?),
-                started_at: Hlc(fields.u64()?),
+                first_offset: Offset(fields.read_u64()?),
+                started_at: Hlc(fields.read_u64()?),
             });
         }
         for _ in 0..fields.u8()? {
-            row.recent_markers.push((ProducerId(fields.u64()?.cast_signed()), fields.i32()?));
+            row.recent_transaction_markers
+                .push((ProducerId(fields.read_u64()?.cast_signed()), fields.i32()?));
         }
         Ok(row)
     }
 }
 
 impl IndexRow for AbortedTransactionRow {
-    const FAMILY: Family = Family::Cursors;
+    const COLUMN_FAMILY: Family = Family::Cursors;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.first_offset.0.to_le_bytes());
@@ -236,8 +239,8 @@ impl IndexRow for AbortedTransactionRow {
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self {
-            first_offset: Offset(fields.u64()?),
-            stable_offset: Offset(fields.u64()?),
+            first_offset: Offset(fields.read_u64()?),
+            stable_offset: Offset(fields.read_u64()?),
             is_outcome_unknown: fields.u8()? != 0,
         })
     }

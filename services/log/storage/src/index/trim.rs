@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
-use super::keys::{self, COMPACTION_FORMAT, Family};
+use super::keys::{self, COMPACTION_FORMAT_VERSION, Family};
 use super::rows::{IndexRow, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, TimeRow};
-use super::typed::{lock_stripe, row_frames};
+use super::typed::{frames_in_row, lock_stripe_index};
 use super::{AppliedMark, Direction, Index, IndexError, KeyRange, KvBatch, LaneState, ProducerState};
 use crate::checkpoint::DroppedRunEnd;
 use crate::{DroppedRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
 
 /// Maximum number of rows that one trim step processes.
-const TRIM_BATCH_ROWS: usize = 256;
+const MAX_TRIM_STEP_ROWS: usize = 256;
 /// Frames at least this many seqs apart are updated in separate groups, to avoid reading the index entries of the
 /// frames between them.
 const MAX_GROUP_SEQ_GAP: u64 = 4096;
@@ -35,7 +35,7 @@ pub struct TrimResult {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SkipCounts {
     pub events: u64,
-    pub bytes: u64,
+    pub skipped_bytes: u64,
 }
 
 /// The result of compacting one shard's frames in a volume file.
@@ -50,7 +50,7 @@ pub struct CompactionResult {
 }
 
 impl Index {
-    /// Returns the dead bytes counted so far in each volume file.
+    /// Returns, for each volume file, the bytes that are so far known to be no longer needed.
     pub fn dead_bytes_by_file(&self) -> BTreeMap<u64, DeadBytes> {
         self.dead_bytes.lock().clone()
     }
@@ -72,72 +72,78 @@ impl Index {
     /// Fails if the index cannot be read or written.
     pub fn trim(&self, lane: Lane, before_offset: Offset, now: Timestamp) -> Result<TrimResult, IndexError> {
         let Some(initial_state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
-        if before_offset <= initial_state.start || initial_state.start == initial_state.end {
+        if before_offset <= initial_state.start_offset || initial_state.start_offset == initial_state.end {
             return Ok(TrimResult::default());
         }
-        self.upgrade_format(COMPACTION_FORMAT)?;
-        let mut cache = self.apply_locks[lock_stripe(initial_state.shard)].lock();
+        self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
+        let mut cache = self.apply_locks[lock_stripe_index(initial_state.shard)].lock();
         let Some(mut state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
         let range = KeyRange::prefix(&keys::lane(lane));
         let rows = self.scan_rows::<OffsetsRow, _>(
             &range,
             Direction::Forward,
-            TRIM_BATCH_ROWS,
-            keys::parse_lane_scoped,
+            MAX_TRIM_STEP_ROWS,
+            keys::parse_lane_and_number,
         )?;
         let mut batch = KvBatch::default();
-        let mut trim_result = TrimResult { has_more: rows.len() == TRIM_BATCH_ROWS, ..TrimResult::default() };
+        let mut trim_result =
+            TrimResult { has_more: rows.len() == MAX_TRIM_STEP_ROWS, ..TrimResult::default() };
         // Whether this step removes the lane's last remaining rows.
         let mut reached_lane_end = !trim_result.has_more;
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for ((_, first_offset), row) in rows {
             let first_offset = Offset(first_offset);
-            let removed_frames: Vec<_> = row_frames(lane, first_offset, &row)
+            let removed_frames: Vec<_> = frames_in_row(lane, first_offset, &row)
                 .take_while(|frame| frame.next_offset() <= before_offset)
                 .collect();
             let Some(last_removed) = removed_frames.last() else {
-                // Move the lane's start past any gap before this index row. The offsets in the gap were deleted before
-                // this replica could receive them.
-                state.start = state.start.max(before_offset.min(first_offset));
+                // If offsets are missing before this index row, move the lane's start over them, but not beyond
+                // `before_offset`. Those events were deleted before this replica could receive them.
+                state.start_offset = state.start_offset.max(before_offset.min(first_offset));
                 (trim_result.has_more, reached_lane_end) = (false, false);
                 break;
             };
             for frame in &removed_frames {
-                let bytes = u64::from(frame.location.len);
-                *dead_bytes.entry(frame.location.file_number).or_default() += bytes;
+                let frame_bytes = u64::from(frame.location.len);
+                *dead_bytes.entry(frame.location.file_number).or_default() += frame_bytes;
                 trim_result.events += u64::from(frame.events);
-                trim_result.bytes += bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
+                trim_result.bytes += frame_bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
             }
-            state.start = last_removed.next_offset();
-            batch.delete(OffsetsRow::FAMILY, keys::offset(lane, first_offset));
+            state.start_offset = last_removed.next_offset();
+            batch.delete(OffsetsRow::COLUMN_FAMILY, keys::offset(lane, first_offset));
             if removed_frames.len() < row.frames.len() {
                 let remaining_row = OffsetsRow {
                     shard_no: row.shard_no,
                     frames: row.frames[removed_frames.len()..].to_vec(),
                 };
-                batch.put(OffsetsRow::FAMILY, keys::offset(lane, state.start), remaining_row.encode());
+                batch.put(
+                    OffsetsRow::COLUMN_FAMILY,
+                    keys::offset(lane, state.start_offset),
+                    remaining_row.encode(),
+                );
                 (trim_result.has_more, reached_lane_end) = (false, false);
                 break;
             }
         }
         if reached_lane_end {
-            state.start = state.start.max(before_offset.min(state.end));
+            state.start_offset = state.start_offset.max(before_offset.min(state.end));
         }
         state.dropped_bytes = state.dropped_bytes.saturating_add(trim_result.bytes);
-        self.trim_times(lane, state.start, &mut batch)?;
-        self.trim_transactions(lane, (state.start, state.end), &mut batch)?;
-        batch.put(LaneRow::FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
+        self.trim_times(lane, state.start_offset, &mut batch)?;
+        self.trim_transactions(lane, (state.start_offset, state.end), &mut batch)?;
+        batch.put(LaneRow::COLUMN_FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
         self.add_dead_bytes(dead_bytes, now, &mut batch);
         cache.clear();
         self.kv.write(batch)?;
-        self.lane_changes().record_changed(state.shard, [lane]);
+        self.lane_changes().record_changed_lanes(state.shard, [lane]);
         Ok(trim_result)
     }
 
     pub(super) fn add_dead_bytes(&self, dead_bytes: BTreeMap<u64, u64>, now: Timestamp, batch: &mut KvBatch) {
         let mut dead_bytes_by_file = self.dead_bytes.lock();
         for (file, bytes) in dead_bytes {
-            let entry = dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_at: now });
+            let entry =
+                dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_bytes_at: now });
             entry.bytes += bytes;
             batch.put(
                 Family::Cursors,
@@ -151,12 +157,16 @@ impl Index {
     /// early time would return a much later offset.
     fn trim_times(&self, lane: Lane, start: Offset, batch: &mut KvBatch) -> Result<(), IndexError> {
         let range = KeyRange::prefix(&keys::lane(lane));
-        let scan_limit = TRIM_BATCH_ROWS * MAX_FRAMES_PER_ROW;
-        let time_rows =
-            self.scan_rows::<TimeRow, _>(&range, Direction::Forward, scan_limit, keys::parse_lane_scoped)?;
+        let scan_limit = MAX_TRIM_STEP_ROWS * MAX_FRAMES_PER_ROW;
+        let time_rows = self.scan_rows::<TimeRow, _>(
+            &range,
+            Direction::Forward,
+            scan_limit,
+            keys::parse_lane_and_number,
+        )?;
         let rows_before_start = time_rows.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
         for ((_, time), _) in &time_rows[..rows_before_start.saturating_sub(1)] {
-            batch.delete(TimeRow::FAMILY, keys::time(lane, Timestamp(*time)));
+            batch.delete(TimeRow::COLUMN_FAMILY, keys::time_key(lane, Timestamp(*time)));
         }
         Ok(())
     }
@@ -172,8 +182,8 @@ impl Index {
         result: &CompactionResult,
         now: Timestamp,
     ) -> Result<(), IndexError> {
-        self.upgrade_format(COMPACTION_FORMAT)?;
-        let mut cache = self.apply_locks[lock_stripe(shard)].lock();
+        self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
+        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
         let mut batch = KvBatch::default();
         // Each entry is (first seq, last seq, change); sorted by first seq below.
         let mut frame_changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
@@ -188,7 +198,8 @@ impl Index {
         }));
         frame_changes.sort_by_key(|(first, ..)| *first);
         let mut offsets_rows: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
-        // Bytes of checkpoints in other files that the new checkpoints supersede.
+        // By file number, the bytes of old checkpoints that the new checkpoints supersede. The file being compacted is
+        // excluded.
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for group in frame_changes
             .chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP)
@@ -230,12 +241,12 @@ impl Index {
                 }
             }
             for seq in old_row_keys {
-                batch.delete(LocationsRow::FAMILY, keys::location(shard, seq));
+                batch.delete(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, seq));
             }
             rows.put(shard, &mut batch);
         }
         for ((lane, first), row) in offsets_rows {
-            batch.put(OffsetsRow::FAMILY, keys::offset(lane, first), row.encode());
+            batch.put(OffsetsRow::COLUMN_FAMILY, keys::offset(lane, first), row.encode());
         }
         self.add_dead_bytes(dead_bytes, now, &mut batch);
         cache.clear();
@@ -251,7 +262,9 @@ impl Index {
     ) -> Result<(), IndexError> {
         let lane = header.lane();
         // A missing row means that the frame was trimmed in the meantime.
-        let Some((first_offset, row)) = self.offsets_row(lane, header.base_offset)? else { return Ok(()) };
+        let Some((first_offset, row)) = self.find_offsets_row(lane, header.base_offset)? else {
+            return Ok(());
+        };
         let row = offsets_rows.entry((lane, first_offset)).or_insert(row);
         if let Some(frame) =
             row.frames.iter_mut().find(|frame| frame.seq == header.seq && frame.location == old_location)
@@ -272,8 +285,8 @@ impl Index {
         run: &DroppedRun,
         location: FrameLocation,
     ) -> Result<SkipCounts, IndexError> {
-        self.upgrade_format(COMPACTION_FORMAT)?;
-        let mut cache = self.apply_locks[lock_stripe(shard)].lock();
+        self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
+        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
         let expected_seq =
             self.applied_mark(shard)?.map_or(Seq::ZERO, |applied_mark| applied_mark.seq).next();
         if run.first_seq() != expected_seq {
@@ -281,13 +294,13 @@ impl Index {
         }
         let (mut batch, mut skip_counts) = (KvBatch::default(), SkipCounts::default());
         let row = LocationsRow { locations: vec![location], checkpoint_end: Some(run.last_seq()) };
-        batch.put(LocationsRow::FAMILY, keys::location(shard, run.first_seq()), row.encode());
+        batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, run.first_seq()), row.encode());
         for (stream, partition, dropped) in run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
             let empty_state = LaneState {
                 shard,
                 tenant: dropped.tenant,
-                start: Offset::ZERO,
+                start_offset: Offset::ZERO,
                 end: Offset::ZERO,
                 last_hlc: dropped.last_hlc,
                 last_timestamp: dropped.last_timestamp,
@@ -302,20 +315,20 @@ impl Index {
             }
             self.mark_open_as_unknown(lane, state.end, &mut batch)?;
             let events = dropped.end.0 - state.end.0;
-            // The checkpoint's byte count includes events that this replica already has, so scale it down to the
-            // missed events.
-            let scaled_bytes =
+            // Estimate the bytes of the missed events as their share of the checkpoint's byte count, which also covers
+            // events that this replica already has.
+            let bytes_times_events =
                 u128::from(dropped.payload_bytes) * u128::from(events.min(dropped.event_count));
-            let bytes =
-                u64::try_from(scaled_bytes / u128::from(dropped.event_count.max(1))).unwrap_or(u64::MAX);
+            let bytes = u64::try_from(bytes_times_events / u128::from(dropped.event_count.max(1)))
+                .unwrap_or(u64::MAX);
             if dropped.last_timestamp > state.max_timestamp {
                 // Add the deleted events' highest timestamp to the time index. Otherwise a time lookup could miss a
                 // later event that has a lower timestamp.
-                let time_key = keys::time(lane, dropped.last_timestamp);
-                batch.put(TimeRow::FAMILY, time_key, TimeRow(dropped.end).encode());
+                let time_key = keys::time_key(lane, dropped.last_timestamp);
+                batch.put(TimeRow::COLUMN_FAMILY, time_key, TimeRow(dropped.end).encode());
                 state.max_timestamp = dropped.last_timestamp;
             }
-            state.start = dropped.start.clamp(state.start, dropped.end);
+            state.start_offset = dropped.start.clamp(state.start_offset, dropped.end);
             state.end = dropped.end;
             state.last_hlc = state.last_hlc.max(dropped.last_hlc);
             state.total_events = state.total_events.saturating_add(events);
@@ -324,23 +337,23 @@ impl Index {
             state.total_bytes = state.total_bytes.saturating_add(bytes);
             state.dropped_bytes = state.dropped_bytes.saturating_add(bytes);
             skip_counts.events += events;
-            skip_counts.bytes += bytes;
-            batch.put(LaneRow::FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
+            skip_counts.skipped_bytes += bytes;
+            batch.put(LaneRow::COLUMN_FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
         }
         for (stream, partition, id, dropped) in run.producers() {
             let lane = Lane { stream, partition, origin: shard.origin };
             let mut state = self.producer(lane, id)?.unwrap_or(ProducerState::new(dropped.epoch));
             dropped.batches.iter().for_each(|batch| state.add(dropped.epoch, *batch));
-            batch.put(ProducerState::FAMILY, keys::producer(lane, id), state.encode());
+            batch.put(ProducerState::COLUMN_FAMILY, keys::producer(lane, id), state.encode());
         }
         let DroppedRunEnd { seq, log_epoch, hlc, chain_hash } = run.end();
         let applied_mark = AppliedMark { seq, log_epoch, hlc, chain_hash };
-        batch.put(AppliedMark::FAMILY, keys::shard(shard), applied_mark.encode());
+        batch.put(AppliedMark::COLUMN_FAMILY, keys::shard(shard), applied_mark.encode());
         cache.clear();
         self.kv.write(batch)?;
         let lanes =
             run.lanes().map(|(stream, partition, _)| Lane { stream, partition, origin: shard.origin });
-        self.lane_changes().record_changed(shard, lanes);
+        self.lane_changes().record_changed_lanes(shard, lanes);
         Ok(skip_counts)
     }
 
@@ -354,12 +367,15 @@ impl Index {
         let mut locations = FrameLocations::default();
         let mut next_seq = self.locations_row(shard, first_seq)?.map_or(first_seq, |(key, _)| key);
         while next_seq <= last_seq {
-            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next_seq));
+            let range = KeyRange::with_prefix_starting_at(
+                &keys::shard(shard),
+                &keys::frame_location(shard, next_seq),
+            );
             let rows = self.scan_rows::<LocationsRow, _>(
                 &range,
                 Direction::Forward,
-                TRIM_BATCH_ROWS,
-                keys::parse_location,
+                MAX_TRIM_STEP_ROWS,
+                keys::parse_location_key,
             )?;
             if rows.is_empty() {
                 break;
@@ -387,7 +403,7 @@ enum FrameChange<'a> {
     Dropped(FrameLocation),
 }
 
-/// Rows of the `places` family, expanded to one entry per frame.
+/// The index rows that store frame locations (the `places` column family), expanded to one entry per frame.
 #[derive(Default)]
 struct FrameLocations {
     row_keys: BTreeSet<Seq>,
@@ -402,8 +418,8 @@ impl FrameLocations {
         let mut write_locations_row = |first_seq: Seq, run: &mut Vec<FrameLocation>| {
             if !run.is_empty() {
                 batch.put(
-                    LocationsRow::FAMILY,
-                    keys::location(shard, first_seq),
+                    LocationsRow::COLUMN_FAMILY,
+                    keys::frame_location(shard, first_seq),
                     LocationsRow::new(run).encode(),
                 );
                 run.clear();
@@ -427,7 +443,7 @@ impl FrameLocations {
         }
         write_locations_row(first_seq, &mut run);
         for (seq, row) in checkpoints {
-            batch.put(LocationsRow::FAMILY, keys::location(shard, seq), row.encode());
+            batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, seq), row.encode());
         }
     }
 }

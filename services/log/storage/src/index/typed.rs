@@ -10,28 +10,31 @@ use parking_lot::Mutex;
 use super::apply::{FrameApplier, FrameEffects};
 use super::changes::LaneChanges;
 use super::dead_bytes::{DeadBytes, DeadBytesByFile};
-use super::keys::{self, BASE_FORMAT, COMPACTION_FORMAT, FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
+use super::keys::{
+    self, BASE_FORMAT, COMPACTION_FORMAT_VERSION, FORMAT_KEY, Family, LATEST_INDEX_FORMAT, StoredFormat,
+};
 use super::row_cache::RowCache;
 use super::rows::{
     IndexRow, LaneRow, LocationsRow, OffsetsRow, TimeRow, find_locations_row, read_row, read_rows,
 };
 use super::{
-    AppliedMark, Direction, IndexError, KeyRange, KeyValue, KvBatch, KvError, LaneState, ProducerState,
-    RowError, Usage,
+    AppliedMark, Direction, IndexError, KeyRange, KeyValueStore, KvBatch, KvError, LaneState, ProducerState,
+    RowError, UsageRow,
 };
 use crate::{FrameHeader, FrameKind, FrameLocation};
 
-/// Number of apply locks. Exceeds the number of applying threads, so shards rarely contend.
+/// Number of locks that serialise index updates. Each shard maps to one lock. There are more locks than threads that
+/// apply frames, so shards rarely contend.
 const LOCK_STRIPES: usize = 32;
 
 /// Maximum number of frame rows read per scan.
 const SCAN_BATCH_ROWS: usize = 16;
 
-/// Stores frame locations, lanes, producers, cursors, usage and marks in a [`KeyValue`] store.
+/// Stores frame locations, lanes, producers, cursors, usage and marks in a [`KeyValueStore`] store.
 ///
 /// All methods are synchronous and may block on disk I/O.
 pub struct Index {
-    pub(super) kv: Arc<dyn KeyValue>,
+    pub(super) kv: Arc<dyn KeyValueStore>,
     /// Striped locks that serialise the index updates of each shard, because an update first reads and validates the
     /// entries that it then writes.
     pub(super) apply_locks: [Mutex<RowCache>; LOCK_STRIPES],
@@ -51,7 +54,7 @@ pub struct IndexedFrame {
     pub base_offset: Offset,
     /// Number of events in the frame.
     pub events: u32,
-    /// The frame's shard. With `seq`, it is used to verify the frame that is read from `location`.
+    /// The frame's shard. `shard` and `seq` are used to check that the frame read from `location` is the expected one.
     pub shard: ShardId,
     pub seq: Seq,
     pub location: FrameLocation,
@@ -74,7 +77,7 @@ pub enum CursorKind {
     Group = keys::STATE_ROW_KIND,
     /// The point at which volume recovery starts ([`ReplayPoint`](crate::volume::ReplayPoint)).
     ReplayPoint = 3,
-    /// The dead-byte count of a volume file.
+    /// The number of bytes in a volume file that are no longer needed.
     DeadBytes = keys::DEAD_BYTES_KIND,
     /// The time of the last retention check.
     Clock = 5,
@@ -83,13 +86,13 @@ pub enum CursorKind {
 impl Index {
     /// Opens the index on `kv`. Durably writes the format to a new store, and rejects a newer format without changing
     /// it.
-    pub fn open(kv: Arc<dyn KeyValue>) -> Result<Self, IndexError> {
+    pub fn open(kv: Arc<dyn KeyValueStore>) -> Result<Self, IndexError> {
         match StoredFormat::parse(kv.get(Family::Default, FORMAT_KEY)?.as_deref()) {
             StoredFormat::Current => {}
-            // Upgrade before writing any row that the older version cannot read.
-            StoredFormat::Older => write_format(&*kv, BASE_FORMAT)?,
+            // Upgrade the stored format number now, before writing any row that the older release cannot read.
+            StoredFormat::Older => write_format_version(&*kv, BASE_FORMAT)?,
             StoredFormat::Newer(found) => {
-                return Err(IndexError::NewerFormat { found, supported: LATEST_FORMAT });
+                return Err(IndexError::NewerFormat { found, supported: LATEST_INDEX_FORMAT });
             }
             StoredFormat::Invalid => {
                 let (family, key) = (Family::Default, FORMAT_KEY.to_vec());
@@ -101,7 +104,7 @@ impl Index {
                         return Err(IndexError::NoFormat);
                     }
                 }
-                write_format(&*kv, BASE_FORMAT)?;
+                write_format_version(&*kv, BASE_FORMAT)?;
             }
         }
         let dead_bytes = Mutex::new(DeadBytes::read_all(&*kv)?);
@@ -126,19 +129,19 @@ impl Index {
             return Ok(());
         }
         if frames.iter().any(|frame| frame.state_rows.is_some()) {
-            self.upgrade_format(COMPACTION_FORMAT)?;
+            self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
         }
         if frames.iter().any(|frame| frame.transaction.is_some()) {
-            self.upgrade_format(LATEST_FORMAT)?;
+            self.upgrade_format(LATEST_INDEX_FORMAT)?;
         }
-        let mut cache = self.apply_locks[lock_stripe(shard)].lock();
+        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
         let mut run = FrameApplier::new(&*self.kv, &mut cache, shard)?;
         for frame in frames {
             run.add_frame(frame)?;
         }
         let dead_bytes = run.write()?;
         let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
-        self.lane_changes.record_changed(shard, events.map(|frame| frame.header.lane()));
+        self.lane_changes.record_changed_lanes(shard, events.map(|frame| frame.header.lane()));
         let Some(last_frame) = frames.last().filter(|_| !dead_bytes.is_empty()) else { return Ok(()) };
         let mut batch = KvBatch::default();
         self.add_dead_bytes(dead_bytes, last_frame.header.hlc.time(), &mut batch);
@@ -149,12 +152,12 @@ impl Index {
     ///
     /// # Errors
     /// Fails without changes if a frame is not applied, or its lane or offset differs from the applied frame.
-    pub fn relocate(
+    pub fn relocate_frames(
         &self,
         shard: ShardId,
         frames: &[(FrameHeader, FrameLocation)],
     ) -> Result<(), IndexError> {
-        let _guard = self.apply_locks[lock_stripe(shard)].lock();
+        let _guard = self.apply_locks[lock_stripe_index(shard)].lock();
         let applied_seq = self.applied_mark(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
         let mut locations_rows = BTreeMap::new();
         let mut offsets_rows = BTreeMap::new();
@@ -175,11 +178,13 @@ impl Index {
             *existing = *location;
             let (lane, base) = (header.lane(), header.base_offset);
             // A trimmed frame is no longer in the offset index.
-            let is_retained = |state: LaneState| header.next_offset() > state.start;
+            let is_retained = |state: LaneState| header.next_offset() > state.start_offset;
             if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_retained) {
-                let Some((row_start, row)) = self.offsets_row(lane, base)? else { return not_applied_error };
+                let Some((row_start, row)) = self.find_offsets_row(lane, base)? else {
+                    return not_applied_error;
+                };
                 let row = offsets_rows.entry((lane, row_start)).or_insert(row);
-                let existing = row_frames(lane, row_start, row).position(|frame| {
+                let existing = frames_in_row(lane, row_start, row).position(|frame| {
                     (frame.base_offset, frame.shard, frame.seq, frame.events)
                         == (base, shard, seq, header.events)
                 });
@@ -191,10 +196,10 @@ impl Index {
         }
         let mut batch = KvBatch::default();
         for (row_start, row) in locations_rows {
-            batch.put(LocationsRow::FAMILY, keys::location(shard, row_start), row.encode());
+            batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, row_start), row.encode());
         }
         for ((lane, row_start), row) in offsets_rows {
-            batch.put(OffsetsRow::FAMILY, keys::offset(lane, row_start), row.encode());
+            batch.put(OffsetsRow::COLUMN_FAMILY, keys::offset(lane, row_start), row.encode());
         }
         Ok(self.kv.write(batch)?)
     }
@@ -220,8 +225,8 @@ impl Index {
         Ok(row.and_then(|(first_seq, row)| row.locations.get(index_in_row(seq.0 - first_seq.0)?).copied()))
     }
 
-    /// Returns the first and last seq of the dropped range that contains `seq`, and the location of its checkpoint.
-    /// `None` if the frame was not dropped.
+    /// Returns the first and last seq of the run of deleted frames that contains `seq`, and the location of the
+    /// checkpoint that replaced the run. Returns `None` if no checkpoint replaced the frame.
     pub fn dropped_range(
         &self,
         shard: ShardId,
@@ -235,8 +240,8 @@ impl Index {
         Ok(run.filter(|(_, last_seq, _)| seq <= *last_seq))
     }
 
-    /// Returns up to `limit` frame locations from `from` onwards, in seq order. A dropped range appears as a checkpoint
-    /// at its first seq, which may precede `from`.
+    /// Returns up to `limit` frame locations from `from` onwards, in seq order. A range of deleted frames appears as
+    /// one checkpoint at the range's first seq, which may precede `from`.
     pub fn locations(
         &self,
         shard: ShardId,
@@ -246,13 +251,16 @@ impl Index {
         let mut next_seq = self.locations_row(shard, from)?.map_or(from, |(first_seq, _)| first_seq);
         let mut locations = Vec::new();
         while locations.len() < limit {
-            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next_seq));
+            let range = KeyRange::with_prefix_starting_at(
+                &keys::shard(shard),
+                &keys::frame_location(shard, next_seq),
+            );
             let scan_limit = SCAN_BATCH_ROWS.min(limit);
             let rows = self.scan_rows::<LocationsRow, _>(
                 &range,
                 Direction::Forward,
                 scan_limit,
-                keys::parse_location,
+                keys::parse_location_key,
             )?;
             let is_last_page = rows.len() < scan_limit;
             for ((_, first_seq), row) in rows {
@@ -292,28 +300,30 @@ impl Index {
 
     /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
     pub fn find_frame(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
-        let Some((first_offset, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
+        let Some((first_offset, row)) = self.find_offsets_row(lane, offset)? else { return Ok(None) };
         let contains_offset =
             |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
-        Ok(row_frames(lane, first_offset, &row).find(contains_offset))
+        Ok(frames_in_row(lane, first_offset, &row).find(contains_offset))
     }
 
     /// Returns up to `limit` frames in order, starting with the one that holds `from`.
     pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<IndexedFrame>, IndexError> {
-        let mut next_offset = self.offsets_row(lane, from)?.map_or(from, |(first_offset, _)| first_offset);
+        let mut next_offset =
+            self.find_offsets_row(lane, from)?.map_or(from, |(first_offset, _)| first_offset);
         let mut frames: Vec<IndexedFrame> = Vec::new();
         while frames.len() < limit {
-            let range = KeyRange::prefix_from(&keys::lane(lane), &keys::offset(lane, next_offset));
+            let range =
+                KeyRange::with_prefix_starting_at(&keys::lane(lane), &keys::offset(lane, next_offset));
             let scan_limit = SCAN_BATCH_ROWS.min(limit);
             let rows = self.scan_rows::<OffsetsRow, _>(
                 &range,
                 Direction::Forward,
                 scan_limit,
-                keys::parse_lane_scoped,
+                keys::parse_lane_and_number,
             )?;
             let is_last_page = rows.len() < scan_limit;
             for ((_, first_offset), row) in rows {
-                for frame in row_frames(lane, Offset(first_offset), &row) {
+                for frame in frames_in_row(lane, Offset(first_offset), &row) {
                     next_offset = frame.next_offset();
                     if next_offset > from && frames.len() < limit {
                         frames.push(frame);
@@ -330,12 +340,13 @@ impl Index {
     /// Returns the base offset of the first batch with an event at or after `time`, like Kafka's `offsetsForTimes`, but
     /// never below the lane's start. `None` if there is no such batch yet.
     pub fn offset_at_time(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, IndexError> {
-        let range = KeyRange::prefix_from(&keys::lane(lane), &keys::time(lane, time));
-        let rows = self.scan_rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_lane_scoped)?;
+        let range = KeyRange::with_prefix_starting_at(&keys::lane(lane), &keys::time_key(lane, time));
+        let rows =
+            self.scan_rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_lane_and_number)?;
         let (Some((_, TimeRow(offset))), Some(state)) = (rows.first(), self.lane(lane)?) else {
             return Ok(None);
         };
-        Ok(Some((*offset).max(state.start)))
+        Ok(Some((*offset).max(state.start_offset)))
     }
 
     /// Returns the state of a producer in a lane.
@@ -350,23 +361,24 @@ impl Index {
         from: ProducerId,
         limit: usize,
     ) -> Result<Vec<(ProducerId, ProducerState)>, IndexError> {
-        let range = KeyRange::prefix_from(&keys::lane(lane), &keys::producer(lane, from));
+        let range = KeyRange::with_prefix_starting_at(&keys::lane(lane), &keys::producer(lane, from));
         self.scan_rows(&range, Direction::Forward, limit, |key| {
-            Ok(ProducerId(keys::parse_lane_scoped(key)?.1.cast_signed()))
+            Ok(ProducerId(keys::parse_lane_and_number(key)?.1.cast_signed()))
         })
     }
 
     /// Returns a tenant's usage of a stream on this node, summed over all shards.
-    pub fn usage(&self, tenant: TenantId, stream: StreamId) -> Result<Usage, IndexError> {
+    pub fn usage(&self, tenant: TenantId, stream: StreamId) -> Result<UsageRow, IndexError> {
         let range = KeyRange::prefix(&keys::usage_prefix(tenant, stream));
-        let rows = self.scan_rows::<Usage, _>(&range, Direction::Forward, usize::MAX, |_| Ok(()))?;
-        Ok(rows.iter().fold(Usage::default(), |sum, (_, usage)| Usage {
+        let rows = self.scan_rows::<UsageRow, _>(&range, Direction::Forward, usize::MAX, |_| Ok(()))?;
+        Ok(rows.iter().fold(UsageRow::default(), |sum, (_, usage)| UsageRow {
             events: sum.events.saturating_add(usage.events),
-            bytes: sum.bytes.saturating_add(usage.bytes),
+            payload_bytes: sum.payload_bytes.saturating_add(usage.payload_bytes),
         }))
     }
 
-    /// Stores a cursor position, which becomes durable at the next flush.
+    /// Stores an opaque `position` under `kind` and `name`, such as the volume's replay point. The position becomes
+    /// durable at the next flush.
     pub fn put_cursor(&self, kind: CursorKind, name: &[u8], position: &[u8]) -> Result<(), IndexError> {
         let mut batch = KvBatch::default();
         batch.put(Family::Cursors, keys::cursor(kind as u8, name), position);
@@ -386,9 +398,9 @@ impl Index {
         self.kv.flush()?;
         let mut durable_marks = self.durable_marks.lock();
         for (shard, mark) in applied_marks {
-            let existing = durable_marks.entry(shard).or_insert(mark);
-            if existing.seq < mark.seq {
-                *existing = mark;
+            let durable_mark = durable_marks.entry(shard).or_insert(mark);
+            if durable_mark.seq < mark.seq {
+                *durable_mark = mark;
             }
         }
         Ok(())
@@ -396,7 +408,7 @@ impl Index {
 
     /// Whether a batch of a transaction was ever applied.
     pub fn has_transactions(&self) -> bool {
-        self.format_version.0.load(Ordering::Acquire) >= LATEST_FORMAT
+        self.format_version.0.load(Ordering::Acquire) >= LATEST_INDEX_FORMAT
     }
 
     /// Raises the stored format to at least `format`. Releases that lack this format can then no longer open the index.
@@ -405,7 +417,7 @@ impl Index {
         if stored_format.load(Ordering::Acquire) < format {
             let _guard = format_lock.lock();
             if stored_format.load(Ordering::Acquire) < format {
-                write_format(&*self.kv, format)?;
+                write_format_version(&*self.kv, format)?;
                 stored_format.store(format, Ordering::Release);
             }
         }
@@ -417,7 +429,8 @@ impl Index {
         Ok(rows.into_iter().map(|(lane, row)| (lane, row.into_state(lane))).collect())
     }
 
-    /// Returns the last location row that starts at or before `seq`, with its first seq.
+    /// Returns the last row of frame locations that starts at or before `seq`, together with the seq at which the row
+    /// starts.
     pub(super) fn locations_row(
         &self,
         shard: ShardId,
@@ -426,14 +439,15 @@ impl Index {
         find_locations_row(&*self.kv, shard, seq)
     }
 
-    /// Returns the last offsets row that starts at or before `offset`, with its first offset.
-    pub(super) fn offsets_row(
+    /// Returns the lane's last `OffsetsRow` that starts at or before `offset`, together with the offset at which that
+    /// row starts.
+    pub(super) fn find_offsets_row(
         &self,
         lane: Lane,
         offset: Offset,
     ) -> Result<Option<(Offset, OffsetsRow)>, IndexError> {
         let range = KeyRange::prefix_through(&keys::lane(lane), &keys::offset(lane, offset));
-        let floor_row = self.scan_rows(&range, Direction::Reverse, 1, keys::parse_lane_scoped)?.pop();
+        let floor_row = self.scan_rows(&range, Direction::Reverse, 1, keys::parse_lane_and_number)?.pop();
         Ok(floor_row.map(|((_, first), row)| (Offset(first), row)))
     }
 
@@ -449,7 +463,7 @@ impl Index {
 }
 
 /// Durably stores the format number.
-fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
+fn write_format_version(kv: &dyn KeyValueStore, format: u32) -> Result<(), KvError> {
     let mut batch = KvBatch::default();
     batch.put(Family::Default, FORMAT_KEY, format.to_le_bytes());
     kv.write(batch)?;
@@ -457,7 +471,7 @@ fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
 }
 
 /// Iterates over the frames of a row that starts at `first_offset`.
-pub(super) fn row_frames(
+pub(super) fn frames_in_row(
     lane: Lane,
     first_offset: Offset,
     row: &OffsetsRow,
@@ -476,11 +490,11 @@ pub(super) fn row_frames(
     })
 }
 
-/// Converts a frame's distance from the row's first seq to an index.
+/// Returns a frame's index within a row, given the frame's seq minus the row's first seq.
 fn index_in_row(distance: u64) -> Option<usize> {
     usize::try_from(distance).ok()
 }
 
-pub(super) fn lock_stripe(shard: ShardId) -> usize {
+pub(super) fn lock_stripe_index(shard: ShardId) -> usize {
     (shard.origin.to_u32() as usize).wrapping_mul(31).wrapping_add(usize::from(shard.no.0)) % LOCK_STRIPES
 }

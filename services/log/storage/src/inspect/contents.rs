@@ -20,7 +20,7 @@ use crate::volume::{ReleasedFiles, ScannedEntry, ScannedFile, ScannedRound};
 pub struct VolumeContents {
     /// The files, in ascending order.
     pub files: Vec<FileSummary>,
-    /// Per-shard totals. Some include truncated frames; see [`ShardContents`].
+    /// The totals of each shard. Some fields of [`ShardContents`] also count frames that were later truncated.
     pub shards: BTreeMap<ShardId, ShardContents>,
     /// The stored offset range of each lane.
     pub lanes: BTreeMap<Lane, LaneContents>,
@@ -87,7 +87,7 @@ pub struct LaneContents {
 
 impl LaneContents {
     /// Returns an empty range at the frame's base offset.
-    fn empty_at(header: &FrameHeader) -> Self {
+    fn empty_at_base_offset(header: &FrameHeader) -> Self {
         Self {
             shard: header.shard_id(),
             tenant: header.tenant,
@@ -119,7 +119,7 @@ impl VolumeContents {
                 .map(|header| header.generation)
                 .or(rounds.first().map(|round| round.header.generation)),
             size_bytes: bytes.len() as u64,
-            is_truncated: header.is_some_and(|header| header.len > bytes.len() as u64),
+            is_truncated: header.is_some_and(|header| header.file_len_bytes > bytes.len() as u64),
             used_bytes: rounds
                 .last()
                 .map_or(BLOCK_BYTES as u64, ScannedRound::end_byte)
@@ -190,7 +190,8 @@ impl VolumeContents {
                 shard.first_seq = header.seq;
             }
             if header.kind == FrameKind::Events {
-                let lane_contents = self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at(header));
+                let lane_contents =
+                    self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at_base_offset(header));
                 (lane_contents.start, lane_contents.end) = (
                     lane_contents.start.min(header.base_offset),
                     lane_contents.end.max(header.next_offset()),
@@ -199,7 +200,8 @@ impl VolumeContents {
             return;
         }
         if header.seq <= shard.last_seq {
-            // Seqs go backwards only after a truncation. No truncation record was found, so it must have been damaged.
+            // Seqs go backwards only after a truncation. No truncation record was found, so assume that damage
+            // destroyed the record.
             self.truncate(id, header.seq);
         }
         let shard = self.shards.entry(id).or_default();
@@ -214,8 +216,9 @@ impl VolumeContents {
             return;
         }
         let lane = header.lane();
-        let lane_contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at(header));
-        // Applied frames are committed and are never truncated.
+        let lane_contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at_base_offset(header));
+        // Track the frame for a possible truncation only if it is not yet applied. Applied frames are committed and
+        // are never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
             shard.unapplied_frames.push_back((header.seq, lane, lane_contents.end));
         }

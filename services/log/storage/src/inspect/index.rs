@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use meridian_types::{Lane, ShardId};
 
-use crate::index::keys::{FORMAT_KEY, LATEST_FORMAT};
+use crate::index::keys::{FORMAT_KEY, LATEST_INDEX_FORMAT};
 use crate::index::{
-    AppliedMark, Direction, Family, Index, IndexError, KeyRange, KeyValue, KeyValuePair, KvBatch, KvError,
-    LaneState, RocksKeyValue,
+    AppliedMark, Direction, Family, Index, IndexError, KeyRange, KeyValuePair, KeyValueStore, KvBatch,
+    KvError, LaneState, RocksKeyValue,
 };
 use crate::volume::ReplayPoint;
 
@@ -29,7 +29,7 @@ impl StoredIndex {
     /// Reads the index in `dir` as of its last flush.
     ///
     /// # Errors
-    /// Fails whenever a start would reject the index.
+    /// Fails if the index has a problem that would also prevent the node from starting.
     pub fn read(dir: &Path) -> Result<Self, IndexError> {
         // RocksDB creates `CURRENT` on first open, so without it there is no index.
         if !dir.join("CURRENT").exists() {
@@ -37,7 +37,8 @@ impl StoredIndex {
         }
         let read_only_store = ReadOnlyKeyValue(RocksKeyValue::open_read_only(dir)?);
         let format = read_only_store.get(Family::Default, FORMAT_KEY)?;
-        let format = format.and_then(|value| value.try_into().ok()).map_or(LATEST_FORMAT, u32::from_le_bytes);
+        let format =
+            format.and_then(|value| value.try_into().ok()).map_or(LATEST_INDEX_FORMAT, u32::from_le_bytes);
         let index = Index::open(Arc::new(read_only_store))?;
         Ok(Self {
             format: Some(format),
@@ -48,10 +49,11 @@ impl StoredIndex {
     }
 }
 
-/// Discards writes, because opening an index may write its format and only a real start should do that.
+/// A wrapper that discards all writes. Opening an index may write its format version, which must happen only when the
+/// node really starts, not during an inspection.
 struct ReadOnlyKeyValue(RocksKeyValue);
 
-impl KeyValue for ReadOnlyKeyValue {
+impl KeyValueStore for ReadOnlyKeyValue {
     fn write(&self, _: KvBatch) -> Result<(), KvError> {
         Ok(())
     }

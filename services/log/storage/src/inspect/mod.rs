@@ -20,24 +20,24 @@ pub use sealed_files::SealedFilesReport;
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::{Disk, ReadOnlyDisk};
 use crate::identity::{DiskIdentity, VolumeSecret};
-use crate::volume::{Recovered, ScannedFile, VolumeError, file_name, file_number, survey};
+use crate::volume::{RecoveredVolume, ScannedFile, VolumeError, file_name, file_number, survey_volume};
 
 /// The result of reading a whole volume.
 #[derive(Debug)]
 pub struct StoredVolume {
     pub contents: VolumeContents,
     /// Recovery result of a normal start, which skips files that the index fully covers.
-    pub startup_recovery: Recovered,
-    /// Recovery result if no file is skipped.
-    pub full_recovery: Recovered,
+    pub startup_recovery: RecoveredVolume,
+    /// The result of a recovery that reads every volume file.
+    pub full_recovery: RecoveredVolume,
 }
 
 impl StoredVolume {
-    /// Reads a volume. Read `index` first, so that it is not ahead of the volume if a node is writing both.
-    /// `on_progress` receives the bytes read since its last call.
+    /// Reads a volume. The caller must read `index` first, so that the index is not ahead of the volume if a node is
+    /// writing both. `on_progress` receives the number of bytes read since its last call.
     ///
     /// # Errors
-    /// Fails whenever a start would reject the volume.
+    /// Fails if a starting node would reject the volume.
     pub fn read(
         disk: &Arc<ReadOnlyDisk>,
         index: &StoredIndex,
@@ -48,11 +48,11 @@ impl StoredVolume {
             |shard: ShardId| index.applied_marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let run_survey = |replay_point| {
             let contents = RefCell::new(VolumeContents::default());
-            let on_file = |file_no, bytes: &[u8]| {
+            let on_file_read = |file_no, bytes: &[u8]| {
                 contents.borrow_mut().add_file(file_no, bytes, &secret, &index.applied_marks);
                 on_progress(bytes.len() as u64);
             };
-            let recovered = survey(disk, replay_point, &applied_seq_of, &on_file)?;
+            let recovered = survey_volume(disk, replay_point, &applied_seq_of, &on_file_read)?;
             Ok::<_, VolumeError>((recovered, contents.into_inner()))
         };
         let (startup_recovery, contents) = run_survey(index.replay_point.as_ref())?;

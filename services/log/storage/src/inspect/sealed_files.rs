@@ -1,7 +1,7 @@
 //! Checks the sealed (completely written) files of a running node's volume for damage and missing files.
 //!
-//! Files that are being written or recycled must not be reported as damaged, so the check says nothing about the last
-//! file, shards or recovery.
+//! Files that are being written or recycled must not be reported as damaged. The check therefore skips the last file,
+//! and does not report the state of shards or predict the outcome of recovery.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -41,9 +41,9 @@ impl SealedFilesReport {
     /// Fails if a file is unreadable or from a newer version.
     pub fn read(disk: &ReadOnlyDisk, on_progress: &dyn Fn(u64)) -> Result<Self, VolumeError> {
         let list_file_numbers = || {
-            let list_error =
+            let to_list_error =
                 |source| VolumeError::Io { action: "list", name: "the data directory".into(), source };
-            list_files(disk).map_err(list_error)
+            list_files(disk).map_err(to_list_error)
         };
         let secret = DiskIdentity::read(disk)?.secret;
         let (mut report, mut prev_end) = (Self::default(), None);
@@ -75,7 +75,7 @@ impl SealedFilesReport {
                 break;
             }
             prev_end = report.check_file(*number, &scanned_file);
-            let bytes = scanned_file.header.map_or(0, |header| header.len);
+            let bytes = scanned_file.header.map_or(0, |header| header.file_len_bytes);
             report.file_count += 1;
             report.total_bytes += bytes;
             on_progress(bytes);
@@ -86,10 +86,10 @@ impl SealedFilesReport {
         // Read the list of released files last. A file is removed only after a newer file header lists it as released,
         // so the list then includes every file that was removed before the scan.
         let released_files = read_released_files(disk, &secret, &existing_files);
-        let mut next_file = 1;
+        let mut next_file_number = 1;
         for number in file_numbers {
-            report.missing_files.extend(released_files.unreleased_files(next_file, number));
-            next_file = number.saturating_add(1);
+            report.missing_files.extend(released_files.unreleased_files(next_file_number, number));
+            next_file_number = number.saturating_add(1);
         }
         Ok(report)
     }

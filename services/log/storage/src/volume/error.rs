@@ -33,7 +33,7 @@ pub enum VolumeError {
          one that has a new id"
     )]
     FilesMissing,
-    /// No room for the first file.
+    /// The disk has no space for the volume's first file.
     #[error("not enough disk space for a volume file: free some space, then restart the node")]
     NoSpace,
     /// A disk operation failed.
@@ -90,7 +90,8 @@ pub enum ReadError {
     /// The location is in an unknown file or beyond the synced data.
     #[error("cannot read the frame at {0:?}: the location is outside the volume")]
     OutOfBounds(FrameLocation),
-    /// The file was released. The index has the new locations of its live frames.
+    /// The frame's file was freed to reclaim disk space. Frames that are still needed were moved, and the index has
+    /// their new locations.
     #[error("cannot read the frame at {0:?}: the file that contained it was freed to reclaim disk space")]
     Released(FrameLocation),
     /// The location holds a different frame, so the index is wrong.
@@ -110,8 +111,8 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// Returns whether the error says nothing about the frame itself: file descriptors ran out, the directory was
-    /// moved, or the file was released.
+    /// Returns whether the read failed for a reason other than damage to the frame: file descriptors ran out, the
+    /// directory was moved, or the file was released.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source) || DirectoryMovedError::is_cause_of(source))
             || matches!(self, Self::Released(_))

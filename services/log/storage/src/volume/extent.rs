@@ -23,10 +23,15 @@ pub struct Extent {
 impl VolumeReader {
     /// Reads from the start of `first` to the end of `last`, in the same file, bypassing the page cache where possible.
     pub fn read_extent(&self, first: FrameLocation, last: FrameLocation) -> Extent {
-        let byte_offset = first.byte_offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+        let aligned_byte_offset = first.byte_offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let end_byte = last.byte_offset.saturating_add(u64::from(last.len));
-        let bytes = self.read_blocks(first.file_number, byte_offset, end_byte).unwrap_or_default();
-        Extent { reader: self.clone(), file_number: first.file_number, byte_offset, bytes }
+        let bytes = self.read_blocks(first.file_number, aligned_byte_offset, end_byte).unwrap_or_default();
+        Extent {
+            reader: self.clone(),
+            file_number: first.file_number,
+            byte_offset: aligned_byte_offset,
+            bytes,
+        }
     }
 
     /// Reads whole blocks from the synced part of a file.

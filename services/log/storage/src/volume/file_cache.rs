@@ -1,7 +1,7 @@
 //! Tracks a volume's files for readers and keeps a bounded number of them open.
 //!
-//! A node has one file per 64 MiB, so a few terabytes exceed the file descriptor limit. Running out of descriptors is
-//! never treated as damage.
+//! A node has one file per 64 MiB, so keeping all files open would exceed the file descriptor limit at a few terabytes.
+//! Running out of descriptors is never treated as data corruption.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -15,9 +15,10 @@ use parking_lot::{Mutex, RwLock};
 use super::file_header::file_name;
 use crate::disk::{Disk, DiskFile};
 
-/// The cache uses 1/32 of the descriptor limit, within the bounds below. Reopening a file takes microseconds, whereas a
-/// connection without a descriptor is rejected.
-const FD_LIMIT_DIVISOR: u64 = 32;
+/// The cache of open files uses 1/32 of the file descriptor limit, clamped to `MIN_OPEN_FILES` and `MAX_OPEN_FILES`.
+/// The share is small because reopening a file takes only microseconds, whereas a connection is rejected if no
+/// descriptor is free.
+const FDS_PER_CACHED_FILE: u64 = 32;
 const MIN_OPEN_FILES: u64 = 16;
 const MAX_OPEN_FILES: u64 = 128;
 
@@ -33,11 +34,11 @@ impl VolumeFiles {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let max_descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
         let max_open_files =
-            (max_descriptors / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
+            (max_descriptors / FDS_PER_CACHED_FILE).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
         Self {
             files_by_number: RwLock::default(),
             removed_files: RwLock::default(),
-            cache: Arc::new(OpenFileCache { disk, max_open_files, lru: Mutex::default() }),
+            cache: Arc::new(OpenFileCache { disk, max_open_files, open_files: Mutex::default() }),
         }
     }
 
@@ -54,7 +55,7 @@ impl VolumeFiles {
         self.removed_files.write().insert(number);
         let file = self.files_by_number.write().remove(&number);
         let has_no_readers = file.is_some_and(|file| Arc::into_inner(file).is_some());
-        self.cache.lru.lock().retain(|(file_number, _)| *file_number != number);
+        self.cache.open_files.lock().retain(|(file_number, _)| *file_number != number);
         has_no_readers
     }
 
@@ -82,7 +83,8 @@ impl VolumeFiles {
         self.files_by_number.read().values().map(|file| file.synced_len()).sum()
     }
 
-    /// Returns the cache of read handles, which also serves unregistered files.
+    /// Returns the cache of open read handles. The cache can also open files that have not been added to this
+    /// `VolumeFiles`.
     pub fn cache(&self) -> &OpenFileCache {
         &self.cache
     }
@@ -109,7 +111,7 @@ impl VolumeFile {
         self.synced_len.store(synced_len, Ordering::Release);
     }
 
-    /// Fills `buf` from `byte_offset` in the file. See [`DiskFile::read_at`].
+    /// Fills `buf` with the file's bytes, starting at `byte_offset`. Behaves like [`DiskFile::read_at`].
     pub fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.cache.get(self.number)?.read_at(buf, byte_offset)
     }
@@ -127,7 +129,7 @@ pub(super) struct OpenFileCache {
     disk: Arc<dyn Disk>,
     max_open_files: usize,
     /// Open files, most recently used last.
-    lru: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
+    open_files: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
 }
 
 impl OpenFileCache {
@@ -137,7 +139,7 @@ impl OpenFileCache {
             return Ok(file);
         }
         let file = self.retry_on_fd_limit(|| self.disk.open(&file_name(number)))?;
-        let mut lru = self.lru.lock();
+        let mut lru = self.open_files.lock();
         lru.push_back((number, Arc::clone(&file)));
         let evicted_file = if lru.len() > self.max_open_files { lru.pop_front() } else { None };
         // An evicted file stays open until its last reader drops it.
@@ -147,7 +149,7 @@ impl OpenFileCache {
     }
 
     fn touch(&self, number: u64) -> Option<Arc<dyn DiskFile>> {
-        let mut lru = self.lru.lock();
+        let mut lru = self.open_files.lock();
         let index = lru.iter().rposition(|(file_number, _)| *file_number == number)?;
         let entry = lru.remove(index)?;
         let file = Arc::clone(&entry.1);
@@ -159,7 +161,7 @@ impl OpenFileCache {
     pub fn retry_on_fd_limit<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match open() {
             Err(error) if is_out_of_descriptors(&error) => {
-                let evicted_files = std::mem::take(&mut *self.lru.lock());
+                let evicted_files = std::mem::take(&mut *self.open_files.lock());
                 tracing::warn!(closed = evicted_files.len(), %error, "too many open files; closed cached files to continue. Raise the open file limit");
                 drop(evicted_files);
                 open()
@@ -212,7 +214,7 @@ mod tests {
             let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));
             let files = VolumeFiles::new(disk.clone());
             let files = VolumeFiles {
-                cache: Arc::new(OpenFileCache { disk, max_open_files, lru: Mutex::default() }),
+                cache: Arc::new(OpenFileCache { disk, max_open_files, open_files: Mutex::default() }),
                 ..files
             };
             for number in 0..40 {
@@ -226,7 +228,8 @@ mod tests {
                 assert!(fd_limit.open_count.load(Ordering::Relaxed) <= max_open_files.min(max_descriptors));
             }
             // The most recently used files are still open.
-            let open_files: Vec<u64> = files.cache.lru.lock().iter().map(|(number, _)| *number).collect();
+            let open_files: Vec<u64> =
+                files.cache.open_files.lock().iter().map(|(number, _)| *number).collect();
             assert_eq!(open_files.last(), Some(&0));
             assert!(max_open_files < 4 || max_descriptors < 4 || open_files.contains(&7), "{open_files:?}");
         }

@@ -26,16 +26,17 @@ use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::DiskFile;
 use crate::identity::{DISK_FORMAT, VolumeSecret};
 
-/// Format version of headers that list released files.
-const RELEASED_FILES_FORMAT: u32 = 2;
+/// Format version of a file header that also lists the volume files that have been released (freed for removal or
+/// reuse).
+const RELEASED_FILES_FORMAT_VERSION: u32 = 2;
 const RELEASED_RANGES_POSITION: usize = 56;
 const _: () = assert!(
     RELEASED_RANGES_POSITION + MAX_RELEASED_RANGES * ENCODED_RANGE_BYTES <= HEADER_CRC_POSITION,
     "all runs have room"
 );
 
-/// Number of copies of a header that lists released files.
-const HEADER_COPIES: usize = 2;
+/// Number of copies of its header that a volume file stores when the header lists released files.
+const MAX_HEADER_COPIES: usize = 2;
 const FILE_MAGIC: &[u8; 8] = b"MRDNFILE";
 const HEADER_CRC_POSITION: usize = BLOCK_BYTES - 4;
 
@@ -44,14 +45,14 @@ const HEADER_CRC_POSITION: usize = BLOCK_BYTES - 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileHeader {
     /// The file number, as used in frame locations.
-    pub number: u64,
-    /// Distinguishes reuses of a recycled file: data written with another value counts as free space. Equal to
-    /// `number`.
+    pub file_number: u64,
+    /// Identifies the current use of a file that may have been recycled. Data written with a different generation is
+    /// left over from an earlier use, and counts as free space. Always equal to `number`.
     pub generation: u64,
     /// Number of the first write round in this file. All earlier rounds were synced before the file was created.
     pub first_round: u64,
     /// The file's length in bytes.
-    pub len: u64,
+    pub file_len_bytes: u64,
     /// The earlier volume files that compaction has released for deletion or reuse.
     pub released_files: ReleasedFiles,
 }
@@ -66,29 +67,34 @@ pub enum FileHeaderError {
 }
 
 impl FileHeader {
-    /// Encodes all copies of the header.
+    /// Encodes the blocks at the start of a volume file, each of which holds one copy of this header.
     pub fn to_blocks(&self, secret: &VolumeSecret) -> Vec<u8> {
-        self.encode(secret).repeat(self.copy_count())
+        self.encode(secret).repeat(self.header_copy_count())
     }
 
     /// Returns the byte position at which the file's data starts, after the header.
     pub fn data_start_byte(&self) -> u64 {
-        (self.copy_count() * BLOCK_BYTES) as u64
+        (self.header_copy_count() * BLOCK_BYTES) as u64
     }
 
-    fn copy_count(&self) -> usize {
-        if self.released_files.is_empty() { 1 } else { HEADER_COPIES }
+    fn header_copy_count(&self) -> usize {
+        if self.released_files.is_empty() { 1 } else { MAX_HEADER_COPIES }
     }
 
     /// Returns the first intact header of file `number` at the start of `bytes`.
     ///
     /// # Errors
-    /// See [`FileHeaderError`].
-    pub fn find(bytes: &[u8], secret: &VolumeSecret, number: u64) -> Result<Self, FileHeaderError> {
+    /// [`FileHeaderError::Damaged`] if no copy is an intact header of that file. [`FileHeaderError::Newer`] if a newer
+    /// version of Meridian wrote the header.
+    pub fn decode_first_valid_copy(
+        bytes: &[u8],
+        secret: &VolumeSecret,
+        number: u64,
+    ) -> Result<Self, FileHeaderError> {
         let mut header_copies =
-            bytes.chunks(BLOCK_BYTES).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
+            bytes.chunks(BLOCK_BYTES).take(MAX_HEADER_COPIES).map(|block| Self::decode(block, secret));
         let is_match_or_newer = |copy: &Result<Self, FileHeaderError>| match copy {
-            Ok(header) => header.number == number,
+            Ok(header) => header.file_number == number,
             Err(error) => *error != FileHeaderError::Damaged,
         };
         header_copies.find(is_match_or_newer).unwrap_or(Err(FileHeaderError::Damaged))
@@ -96,9 +102,9 @@ impl FileHeader {
 
     /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
     pub(super) fn read(file: &dyn DiskFile, secret: &VolumeSecret, number: u64) -> Option<Self> {
-        let mut blocks = AlignedBuf::zeroed(HEADER_COPIES * BLOCK_BYTES);
+        let mut blocks = AlignedBuf::zeroed(MAX_HEADER_COPIES * BLOCK_BYTES);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
-        Self::find(blocks.bytes(), secret, number).ok()
+        Self::decode_first_valid_copy(blocks.bytes(), secret, number).ok()
     }
 
     /// Encodes one copy of the header.
@@ -106,15 +112,16 @@ impl FileHeader {
         let mut block = [0u8; BLOCK_BYTES];
         block[..8].copy_from_slice(FILE_MAGIC);
         let encoded_ranges = self.released_files.encode();
-        let format_version = if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
+        let format_version =
+            if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT_VERSION };
         block[8..12].copy_from_slice(&format_version.to_le_bytes());
         block[48..52].copy_from_slice(&((encoded_ranges.len() / ENCODED_RANGE_BYTES) as u32).to_le_bytes());
         block[RELEASED_RANGES_POSITION..RELEASED_RANGES_POSITION + encoded_ranges.len()]
             .copy_from_slice(&encoded_ranges);
-        block[16..24].copy_from_slice(&self.number.to_le_bytes());
+        block[16..24].copy_from_slice(&self.file_number.to_le_bytes());
         block[24..32].copy_from_slice(&self.generation.to_le_bytes());
         block[32..40].copy_from_slice(&self.first_round.to_le_bytes());
-        block[40..48].copy_from_slice(&self.len.to_le_bytes());
+        block[40..48].copy_from_slice(&self.file_len_bytes.to_le_bytes());
         let crc = header_crc(secret, &block[..HEADER_CRC_POSITION]);
         block[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
         block
@@ -136,11 +143,11 @@ impl FileHeader {
             return Err(FileHeaderError::Damaged);
         }
         match read_u32_at(8) {
-            DISK_FORMAT | RELEASED_FILES_FORMAT => Ok(Self {
-                number: read_u64_at(16),
+            DISK_FORMAT | RELEASED_FILES_FORMAT_VERSION => Ok(Self {
+                file_number: read_u64_at(16),
                 generation: read_u64_at(24),
                 first_round: read_u64_at(32),
-                len: read_u64_at(40),
+                file_len_bytes: read_u64_at(40),
                 released_files: ReleasedFiles::decode(
                     &block[RELEASED_RANGES_POSITION..HEADER_CRC_POSITION],
                     read_u32_at(48) as usize,
@@ -163,11 +170,11 @@ pub fn file_name(number: u64) -> String {
 
 /// The number in a volume file's name; `None` for other files.
 pub fn file_number(name: &str) -> Option<u64> {
-    let hex = name.strip_prefix("volume-")?.strip_suffix(".rounds")?;
-    if hex.len() != 16 {
+    let hex_digits = name.strip_prefix("volume-")?.strip_suffix(".rounds")?;
+    if hex_digits.len() != 16 {
         return None;
     }
-    u64::from_str_radix(hex, 16).ok().filter(|number| file_name(*number) == name)
+    u64::from_str_radix(hex_digits, 16).ok().filter(|number| file_name(*number) == name)
 }
 
 #[cfg(test)]

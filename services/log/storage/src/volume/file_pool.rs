@@ -3,7 +3,7 @@
 //!
 //! Zeroing saves 60 to 100 µs per sync (`fallocate` alone measured slower than a plain append). That matters for small
 //! writes, but zeros cost as much disk bandwidth as data. Zeroing therefore pauses while writes are large, unless the
-//! disk is slow on unwritten blocks ([`ZeroingBenefit`]). If no spare file is ready, a new one is only preallocated, so
+//! disk is slow on unwritten blocks ([`ZeroingBenefitEstimator`]). If no spare file is ready, a new one is only preallocated, so
 //! a write never waits for a whole file to be zeroed.
 //!
 //! Files released by compaction need no zeroing. The pool recycles them at the rate at which files fill, and deletes
@@ -25,8 +25,8 @@ use super::error::WriteError;
 use super::file_cache::is_out_of_descriptors;
 use super::file_header::file_name;
 use super::fill_rate::FillRate;
-use super::reserve::Reserve;
-use super::zeroing::ZeroingBenefit;
+use super::reserve::SpaceReserve;
+use super::zeroing::ZeroingBenefitEstimator;
 use crate::aligned::AlignedBuf;
 use crate::disk::{Disk, is_disk_full};
 
@@ -34,44 +34,46 @@ const SPARE_FILE_PREFIX: &str = "stock-";
 const PARTIAL_SUFFIX: &str = ".part";
 /// Name suffix of a recycled file, which may still contain old events.
 const RECYCLED_SUFFIX: &str = "-used";
-/// Recycled files take at most 1/8 of the disk's free space.
-const RECYCLED_SPACE_DIVISOR: u64 = 8;
+/// Recycled files may occupy at most the disk's free space divided by this value.
+const FREE_TO_RECYCLED_RATIO: u64 = 8;
 /// Bytes zeroed per write; small enough not to delay the volume's own writes.
 const ZERO_CHUNK_BYTES: u64 = 256 * 1024;
-/// Bytes zeroed between syncs, and per write when a caller is waiting for the file.
-const SYNC_INTERVAL_BYTES: u64 = 1024 * 1024;
-/// Zeroing aims to finish the next spare file while 1/4 of a volume file is still left to write.
-const READY_MARGIN_DIVISOR: u64 = 4;
+/// Number of bytes of a spare file that are zeroed between two syncs. This is also the size of each write while a
+/// caller is waiting for the file.
+const ZEROED_BYTES_PER_SYNC: u64 = 1024 * 1024;
+/// Sets how early the next spare file should be fully zeroed: while 1/N of the current volume file is still unwritten.
+const READY_MARGINS_PER_FILE: u64 = 4;
 /// Size from which a round (one write and fsync) counts as large.
 const LARGE_ROUND_BYTES: u64 = 256 * 1024;
-/// Interval at which paused zeroing checks whether the volume's writes are still large.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Zeroing of spare files pauses while the volume's writes are large. This is the interval between checks of whether
+/// zeroing can resume.
+const PAUSED_ZEROING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The spare files, shared by the volume and the thread that refills the pool.
 pub struct FilePool {
     disk: Arc<dyn Disk>,
     file_bytes: u64,
-    reserve: Reserve,
+    space_reserve: SpaceReserve,
     target_spare_files: usize,
     ready_files: Mutex<VecDeque<String>>,
     /// Maximum number of recycled files in `ready_files`.
-    recycle_limit: AtomicUsize,
-    reused_files: AtomicU64,
-    file_taken: Condvar,
-    /// Number of files filled since startup.
-    filled_files: AtomicU64,
+    max_recycled_files: AtomicUsize,
+    reused_file_count: AtomicU64,
+    file_taken_signal: Condvar,
+    /// The number of spare files that have been prepared since startup.
+    filled_file_count: AtomicU64,
     filled_at_last_release: AtomicU64,
     /// Serialises file creation, because creating two files at once would need twice the space on a nearly full disk.
-    create_lock: Mutex<()>,
+    file_creation_lock: Mutex<()>,
     next_file_id: AtomicU64,
-    disk_full: AtomicBool,
+    is_disk_full: AtomicBool,
     last_round_large: AtomicBool,
     /// Bytes written to the volume since startup.
     written_bytes: AtomicU64,
     bytes_left_in_file: AtomicU64,
-    /// Whether the current volume file is believed to have been written in advance, not merely preallocated.
-    current_is_zeroed: AtomicBool,
-    zeroing_benefit: Mutex<ZeroingBenefit>,
+    /// Whether the current volume file is believed to have been filled with zeros in advance, not merely preallocated.
+    is_current_file_zeroed: AtomicBool,
+    zeroing_benefit: Mutex<ZeroingBenefitEstimator>,
     /// Whether a caller is waiting for the file being zeroed. Zeroing then runs at full speed.
     has_waiter: AtomicBool,
     stopped: AtomicBool,
@@ -79,16 +81,16 @@ pub struct FilePool {
 
 /// The way in which a new file's space is allocated.
 #[derive(Clone, Copy)]
-enum Allocation {
-    /// Writes zeros, for at most this percentage of the time.
+enum AllocationMethod {
+    /// Fills the file with zeros, pausing so that the writes take at most this percentage of the elapsed time.
     WriteZeros(u32),
     /// Asks the file system to preallocate the space.
     Preallocate,
 }
 
 impl FilePool {
-    /// Adopts complete spare files of the right size. Deletes the others, including recycled ones that may hold old
-    /// events.
+    /// Opens the pool, and keeps the existing spare files that are complete and have the right size. Deletes all other
+    /// spare files, including recycled files, which may hold old events.
     pub fn open(
         disk: Arc<dyn Disk>,
         file_bytes: u64,
@@ -102,8 +104,8 @@ impl FilePool {
             let spare_file_id =
                 name_suffix.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
             next_id = next_id.max(spare_file_id.map_or(0, |n| n + 1));
-            // A file loses its `.part` suffix only after a sync, so only the length needs checking: the configured
-            // file size may have changed.
+            // A spare file loses its `.part` suffix only after a sync, so its contents need no check. Check its
+            // length, because the configured file size may have changed.
             if !name_suffix.ends_with(PARTIAL_SUFFIX)
                 && !name_suffix.ends_with(RECYCLED_SUFFIX)
                 && disk.open(&name)?.len()? == file_bytes
@@ -113,33 +115,34 @@ impl FilePool {
                 disk.remove(&name)?;
             }
         }
-        let reserve = Reserve::open(Arc::clone(&disk), reserve_bytes, file_bytes / 2)?;
+        let space_reserve = SpaceReserve::open_reserve(Arc::clone(&disk), reserve_bytes, file_bytes / 2)?;
         Ok(Self {
             disk,
             file_bytes,
-            reserve,
+            space_reserve,
             target_spare_files,
             ready_files: Mutex::new(ready_files),
-            recycle_limit: AtomicUsize::new(0),
-            reused_files: AtomicU64::new(0),
-            file_taken: Condvar::new(),
-            filled_files: AtomicU64::new(0),
+            max_recycled_files: AtomicUsize::new(0),
+            reused_file_count: AtomicU64::new(0),
+            file_taken_signal: Condvar::new(),
+            filled_file_count: AtomicU64::new(0),
             filled_at_last_release: AtomicU64::new(0),
-            create_lock: Mutex::new(()),
+            file_creation_lock: Mutex::new(()),
             next_file_id: AtomicU64::new(next_id),
-            disk_full: AtomicBool::new(false),
+            is_disk_full: AtomicBool::new(false),
             last_round_large: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
             bytes_left_in_file: AtomicU64::new(0),
-            current_is_zeroed: AtomicBool::new(true),
+            is_current_file_zeroed: AtomicBool::new(true),
             zeroing_benefit: Mutex::default(),
             has_waiter: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
         })
     }
 
-    /// Creates spare files until the pool is full or [`FilePool::stop`] is called. If `duty_percent` is below 100,
-    /// zeroing uses at most that share of the time and follows the volume's write rate.
+    /// Creates zero-filled spare files until the pool is full or [`FilePool::stop`] is called. If `duty_percent` is
+    /// below 100, zeroing is throttled: it runs for at most that percentage of the time, and its pace follows the
+    /// volume's write rate.
     pub fn fill(&self, duty_percent: u32) -> Result<(), WriteError> {
         while self.ready_files.lock().len() < self.target_spare_files {
             match self.add_zeroed_file(duty_percent) {
@@ -150,20 +153,21 @@ impl FilePool {
         Ok(())
     }
 
-    /// Creates a zeroed file at full speed if the pool is empty. Used at startup, when no write is waiting.
+    /// Creates a zeroed file if the pool is empty. Zeroing is not throttled, because this runs at startup, when it
+    /// cannot delay any write.
     pub fn ensure_one_ready(&self) -> Result<(), WriteError> {
         if self.ready_files.lock().is_empty() { self.add_zeroed_file(100) } else { Ok(()) }
     }
 
     /// Takes a spare file, creating one immediately if the pool is empty.
-    pub fn take(&self) -> Result<String, WriteError> {
+    pub fn take_spare_file(&self) -> Result<String, WriteError> {
         loop {
             if let Some(name) = self.ready_files.lock().pop_front() {
-                self.file_taken.notify_all();
-                self.current_is_zeroed.store(true, Ordering::Relaxed);
+                self.file_taken_signal.notify_all();
+                self.is_current_file_zeroed.store(true, Ordering::Relaxed);
                 return Ok(name);
             }
-            match self.create_file(Allocation::Preallocate) {
+            match self.create_file(AllocationMethod::Preallocate) {
                 Err(WriteError::Fatal(error)) if error.kind() == io::ErrorKind::Unsupported => {
                     self.add_zeroed_file(100)?
                 }
@@ -171,14 +175,14 @@ impl FilePool {
                     // Check now whether another file would fit, because no background zeroing is running to detect a
                     // full disk.
                     let next_file_fits =
-                        self.reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
-                    self.disk_full.store(!next_file_fits, Ordering::Release);
-                    self.current_is_zeroed.store(false, Ordering::Relaxed);
+                        self.space_reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
+                    self.is_disk_full.store(!next_file_fits, Ordering::Release);
+                    self.is_current_file_zeroed.store(false, Ordering::Relaxed);
                     return Ok(name);
                 }
                 Err(error) => {
-                    // Resume the background zeroing thread. It pauses until the next small write, and a full disk
-                    // allows no writes.
+                    // Resume the background zeroing thread. After a large write the thread pauses until the next small
+                    // write, which would never happen on a full disk.
                     self.last_round_large.store(false, Ordering::Relaxed);
                     return Err(error);
                 }
@@ -186,8 +190,9 @@ impl FilePool {
         }
     }
 
-    /// Creates a file from the reserve for compaction on a full disk, if `min_spare_bytes` would remain. It keeps its
-    /// `.part` suffix, so the next process deletes it instead of using it as a spare.
+    /// Creates a file in reserved disk space, so that compaction can run on a full disk. Fails if less than
+    /// `min_spare_bytes` would remain. The file keeps its `.part` suffix, so that a restart deletes the file instead of
+    /// using it as a spare.
     pub fn borrow_from_reserve(&self, min_spare_bytes: u64) -> Result<String, WriteError> {
         let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let partial_name = format!("{SPARE_FILE_PREFIX}{id:010}{PARTIAL_SUFFIX}");
@@ -201,7 +206,7 @@ impl FilePool {
             }
             file.sync_data()
         };
-        match self.reserve.lend_space(self.file_bytes, min_spare_bytes, create_borrowed_file) {
+        match self.space_reserve.lend_space(self.file_bytes, min_spare_bytes, create_borrowed_file) {
             Ok(()) => Ok(partial_name),
             Err(error) => {
                 let _ = self.disk.remove(&partial_name);
@@ -215,28 +220,29 @@ impl FilePool {
     }
 
     pub fn record_file_filled(&self) {
-        self.filled_files.fetch_add(1, Ordering::Relaxed);
+        self.filled_file_count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of files filled since startup.
-    pub fn filled_count(&self) -> u64 {
-        self.filled_files.load(Ordering::Relaxed)
+    /// Returns the number of volume files that have become full since startup.
+    pub fn filled_file_count(&self) -> u64 {
+        self.filled_file_count.load(Ordering::Relaxed)
     }
 
-    /// Limits recycling to the number of files filled since compaction last released files, minus `target_spare_files`.
+    /// Updates the maximum number of recycled files in the pool. The limit is the number of volume files filled since
+    /// compaction last released files, minus `target_spare_files`.
     pub fn update_recycle_limit(&self) {
-        let filled_file_count = self.filled_count();
-        let newly_filled =
+        let filled_file_count = self.filled_file_count();
+        let newly_filled_count =
             filled_file_count - self.filled_at_last_release.swap(filled_file_count, Ordering::Relaxed);
-        self.recycle_limit
-            .store((newly_filled as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
+        self.max_recycled_files
+            .store((newly_filled_count as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
     }
 
     /// Adds a released file to the pool if it will be needed soon and has no readers; otherwise deletes it.
     pub fn recycle(&self, number: u64, has_no_readers: bool) -> io::Result<()> {
         let name = file_name(number);
         let should_reuse = has_no_readers && self.should_recycle(&name)?;
-        let result = if should_reuse { self.reuse(&name) } else { self.disk.remove(&name) };
+        let result = if should_reuse { self.recycle_as_spare(&name) } else { self.disk.remove(&name) };
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
@@ -245,28 +251,31 @@ impl FilePool {
 
     fn should_recycle(&self, name: &str) -> io::Result<bool> {
         let recycled_count = self.ready_files.lock().iter().filter(|name| is_recycled_file(name)).count();
-        if recycled_count >= self.recycle_limit.load(Ordering::Relaxed) {
+        if recycled_count >= self.max_recycled_files.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let required_bytes = RECYCLED_SPACE_DIVISOR * (recycled_count as u64 + 1) * self.file_bytes;
+        let required_bytes = FREE_TO_RECYCLED_RATIO * (recycled_count as u64 + 1) * self.file_bytes;
         let len = self.disk.open(name).and_then(|file| file.len());
-        Ok(len.is_ok_and(|len| len == self.file_bytes) && self.reserve.leaves_room_for(required_bytes)?)
+        Ok(len.is_ok_and(|len| len == self.file_bytes)
+            && self.space_reserve.leaves_room_for(required_bytes)?)
     }
 
-    fn reuse(&self, name: &str) -> io::Result<()> {
+    fn recycle_as_spare(&self, name: &str) -> io::Result<()> {
         let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let spare_name = format!("{SPARE_FILE_PREFIX}{id:010}{RECYCLED_SUFFIX}");
         self.disk.rename(name, &spare_name)?;
-        // Without this sync, a crash could leave the file under both its old and its next name.
+        // Sync the rename now. Otherwise a crash could leave the file under both its old name and the name that it
+        // gets when it is reused.
         self.disk.sync_dir()?;
         self.ready_files.lock().push_front(spare_name);
-        self.reused_files.fetch_add(1, Ordering::Relaxed);
+        self.reused_file_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Deletes the recycled files, which may hold old events, when they are not needed soon.
-    pub fn remove_recycled(&self) -> Result<(), WriteError> {
-        self.recycle_limit.store(0, Ordering::Relaxed);
+    /// Deletes the pool's recycled files, because they may still hold old events. Call this when the files will not be
+    /// reused soon.
+    pub fn remove_recycled_files(&self) -> Result<(), WriteError> {
+        self.max_recycled_files.store(0, Ordering::Relaxed);
         let mut ready_files = self.ready_files.lock();
         let (recycled_files, zeroed_files): (VecDeque<String>, _) =
             ready_files.drain(..).partition(|name| is_recycled_file(name));
@@ -276,8 +285,8 @@ impl FilePool {
     }
 
     /// Returns the number of files recycled since startup.
-    pub fn reused_count(&self) -> u64 {
-        self.reused_files.load(Ordering::Relaxed)
+    pub fn recycled_file_count(&self) -> u64 {
+        self.reused_file_count.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes written to the volume since startup.
@@ -287,15 +296,15 @@ impl FilePool {
 
     /// Records a volume write of `bytes`. `remaining_bytes` is the space that the file had left before the write.
     pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
-        let is_large = bytes >= LARGE_ROUND_BYTES;
-        if is_large {
+        let is_large_round = bytes >= LARGE_ROUND_BYTES;
+        if is_large_round {
             self.zeroing_benefit.lock().record_round(
-                self.current_is_zeroed.load(Ordering::Relaxed),
+                self.is_current_file_zeroed.load(Ordering::Relaxed),
                 bytes,
                 elapsed,
             );
         }
-        self.last_round_large.store(is_large, Ordering::Relaxed);
+        self.last_round_large.store(is_large_round, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.bytes_left_in_file.store(remaining_bytes.saturating_sub(bytes), Ordering::Relaxed);
     }
@@ -311,58 +320,59 @@ impl FilePool {
     }
 
     /// Waits up to `timeout` for the pool to fall below its target. Returns whether it is below.
-    pub fn wait_until_below_target(&self, timeout: Duration) -> bool {
+    pub fn wait_for_spare_shortage(&self, timeout: Duration) -> bool {
         let mut ready_files = self.ready_files.lock();
         if ready_files.len() >= self.target_spare_files {
-            self.file_taken.wait_for(&mut ready_files, timeout);
+            self.file_taken_signal.wait_for(&mut ready_files, timeout);
         }
         ready_files.len() < self.target_spare_files
     }
 
-    pub fn reserve(&self) -> &Reserve {
-        &self.reserve
+    pub fn space_reserve(&self) -> &SpaceReserve {
+        &self.space_reserve
     }
 
     /// Stops background filling. The next process removes any partial file left behind.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
         self.last_round_large.store(false, Ordering::Relaxed);
-        self.file_taken.notify_all();
+        self.file_taken_signal.notify_all();
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` more.
     pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
-        let ready_bytes = self.ready_files.lock().len() as u64 * self.file_bytes;
-        let missing_bytes = self.reserve.shortfall_bytes(bytes.saturating_sub(ready_bytes))?;
-        // If file creation ran out of space, report at least `bytes`, because free-space figures do not reflect
-        // quotas.
+        let ready_file_bytes = self.ready_files.lock().len() as u64 * self.file_bytes;
+        let missing_bytes = self.space_reserve.shortfall_bytes(bytes.saturating_sub(ready_file_bytes))?;
+        // If file creation ran out of space, report a shortfall of at least `bytes`. A disk quota may have been
+        // reached, which the file system's free space does not show.
         Ok(if self.is_exhausted() { missing_bytes.max(bytes) } else { missing_bytes })
     }
 
     /// Returns whether the pool is empty and the last attempt to create a file ran out of space.
     pub fn is_exhausted(&self) -> bool {
-        self.disk_full.load(Ordering::Acquire) && self.ready_files.lock().is_empty()
+        self.is_disk_full.load(Ordering::Acquire) && self.ready_files.lock().is_empty()
     }
 
     fn add_zeroed_file(&self, duty_percent: u32) -> Result<(), WriteError> {
         if duty_percent == 100 {
-            // Hurry the background zeroing thread, which may hold `create_lock` while it is paused by large writes.
+            // Make the background zeroing thread stop pausing for large writes, because the thread may hold
+            // `create_lock` during such a pause.
             self.last_round_large.store(false, Ordering::Relaxed);
             self.has_waiter.store(true, Ordering::Relaxed);
         }
-        let _guard = self.create_lock.lock();
+        let _guard = self.file_creation_lock.lock();
         if duty_percent == 100 {
             self.has_waiter.store(false, Ordering::Relaxed);
         }
         if self.ready_files.lock().len() >= self.target_spare_files.max(1) {
             return Ok(()); // another thread created it in the meantime
         }
-        let name = self.create_file(Allocation::WriteZeros(duty_percent))?;
+        let name = self.create_file(AllocationMethod::WriteZeros(duty_percent))?;
         self.ready_files.lock().push_back(name);
         Ok(())
     }
 
-    fn create_file(&self, method: Allocation) -> Result<String, WriteError> {
+    fn create_file(&self, method: AllocationMethod) -> Result<String, WriteError> {
         let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let name = format!("{SPARE_FILE_PREFIX}{id:010}");
         let partial_name = format!("{name}{PARTIAL_SUFFIX}");
@@ -370,7 +380,7 @@ impl FilePool {
             self.allocate_file(&partial_name, method).and_then(|()| self.disk.rename(&partial_name, &name));
         match result {
             Ok(()) => {
-                self.disk_full.store(false, Ordering::Release);
+                self.is_disk_full.store(false, Ordering::Release);
                 Ok(name)
             }
             Err(error) => {
@@ -381,11 +391,11 @@ impl FilePool {
                         .available_bytes()
                         .is_ok_and(|remaining_bytes| remaining_bytes >= self.file_bytes)
                 {
-                    self.reserve.record_quota_detected();
+                    self.space_reserve.record_quota_detected();
                 }
                 // Delete the partial file to free its space.
                 let _ = self.disk.remove(&partial_name);
-                self.disk_full.store(is_out_of_space, Ordering::Release);
+                self.is_disk_full.store(is_out_of_space, Ordering::Release);
                 // Running out of file descriptors is temporary too.
                 let is_transient = is_out_of_space || is_out_of_descriptors(&error);
                 Err(if is_transient { WriteError::NoSpace } else { WriteError::Fatal(error) })
@@ -393,16 +403,16 @@ impl FilePool {
         }
     }
 
-    fn allocate_file(&self, name: &str, method: Allocation) -> io::Result<()> {
-        if !self.reserve.leaves_room_for(self.file_bytes)? {
+    fn allocate_file(&self, name: &str, method: AllocationMethod) -> io::Result<()> {
+        if !self.space_reserve.leaves_room_for(self.file_bytes)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
         // Clear `disk_full` before zeroing, because rate-limited zeroing can take seconds.
-        self.disk_full.store(false, Ordering::Release);
+        self.is_disk_full.store(false, Ordering::Release);
         let file = self.disk.create(name)?;
         match method {
-            Allocation::WriteZeros(duty_percent) => self.write_zeros(name, duty_percent),
-            Allocation::Preallocate => {
+            AllocationMethod::WriteZeros(duty_percent) => self.write_zeros(name, duty_percent),
+            AllocationMethod::Preallocate => {
                 file.allocate(self.file_bytes)?;
                 file.sync_data()
             }
@@ -413,21 +423,21 @@ impl FilePool {
         // Bypass the page cache, since the zeros are never read.
         let file = self.disk.open_uncached(name)?;
         let chunk_bytes =
-            if duty_percent < 100 { ZERO_CHUNK_BYTES } else { SYNC_INTERVAL_BYTES }.min(self.file_bytes);
+            if duty_percent < 100 { ZERO_CHUNK_BYTES } else { ZEROED_BYTES_PER_SYNC }.min(self.file_bytes);
         let zeros = AlignedBuf::zeroed(chunk_bytes as usize);
         let mut fill_rate = FillRate::default();
         let (mut zeroed_bytes, mut last_written, mut last_sample_at) =
             (0, self.written_bytes.load(Ordering::Relaxed), Instant::now());
         while zeroed_bytes < self.file_bytes {
             let start = Instant::now();
-            let len = chunk_bytes.min(self.file_bytes - zeroed_bytes);
-            file.write_at(&zeros.bytes()[..len as usize], zeroed_bytes)?;
-            zeroed_bytes += len;
-            if zeroed_bytes.is_multiple_of(SYNC_INTERVAL_BYTES) || zeroed_bytes == self.file_bytes {
+            let write_bytes = chunk_bytes.min(self.file_bytes - zeroed_bytes);
+            file.write_at(&zeros.bytes()[..write_bytes as usize], zeroed_bytes)?;
+            zeroed_bytes += write_bytes;
+            if zeroed_bytes.is_multiple_of(ZEROED_BYTES_PER_SYNC) || zeroed_bytes == self.file_bytes {
                 file.sync_data()?;
             }
             let elapsed = start.elapsed();
-            self.zeroing_benefit.lock().record_zeroing(len, elapsed);
+            self.zeroing_benefit.lock().record_zeroing(write_bytes, elapsed);
             if duty_percent >= 100
                 || zeroed_bytes == self.file_bytes
                 || self.has_waiter.load(Ordering::Relaxed)
@@ -436,9 +446,9 @@ impl FilePool {
             }
             let remaining_bytes = self.bytes_left_in_file.load(Ordering::Relaxed)
                 + self.ready_files.lock().len() as u64 * self.file_bytes;
-            let remaining_bytes = remaining_bytes.saturating_sub(self.file_bytes / READY_MARGIN_DIVISOR);
+            let remaining_bytes = remaining_bytes.saturating_sub(self.file_bytes / READY_MARGINS_PER_FILE);
             thread::sleep(fill_rate.pause_after_chunk(
-                len,
+                write_bytes,
                 elapsed,
                 self.file_bytes - zeroed_bytes,
                 remaining_bytes,
@@ -447,7 +457,7 @@ impl FilePool {
             let written_bytes = self.written_bytes.load(Ordering::Relaxed);
             fill_rate.record(written_bytes - last_written, last_sample_at.elapsed());
             (last_written, last_sample_at) = (written_bytes, Instant::now());
-            self.wait_until_zeroing_pays(self.file_bytes - zeroed_bytes)?;
+            self.wait_until_zeroing_worthwhile(self.file_bytes - zeroed_bytes)?;
             if self.stopped.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
@@ -455,19 +465,19 @@ impl FilePool {
         Ok(())
     }
 
-    /// Pauses while the volume's writes are too large to benefit from zeroing. Then checks that the disk still has
-    /// space for `missing_bytes`.
-    fn wait_until_zeroing_pays(&self, missing_bytes: u64) -> io::Result<()> {
+    /// Pauses the zero-filling of a new file while the volume's writes are too large to benefit from a zero-filled
+    /// file. After a pause, checks that the disk still has space for `missing_bytes`.
+    fn wait_until_zeroing_worthwhile(&self, missing_bytes: u64) -> io::Result<()> {
         let should_zero_now =
             || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing_benefit.lock().is_worthwhile();
         if should_zero_now() {
             return Ok(());
         }
         while !should_zero_now() {
-            thread::sleep(POLL_INTERVAL);
+            thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
         }
-        // Other files may have used the space in the meantime.
-        if self.reserve.leaves_room_for(missing_bytes)? {
+        // Other files may have used up the free disk space during the pause.
+        if self.space_reserve.leaves_room_for(missing_bytes)? {
             Ok(())
         } else {
             Err(io::ErrorKind::StorageFull.into())
@@ -492,21 +502,22 @@ mod tests {
         let disk = SimDisk::new(1);
         let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), FILE, 0, 1).unwrap());
         pool.record_round(LARGE_ROUND_BYTES, Duration::ZERO, FILE);
-        let filler = std::thread::spawn({
+        let fill_thread = std::thread::spawn({
             let pool = pool.clone();
             move || pool.fill(50)
         });
         while disk.used_bytes() < ZERO_CHUNK_BYTES {
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
         }
         disk.set_capacity(ZERO_CHUNK_BYTES + 2 * FILE);
-        pool.take().unwrap();
+        pool.take_spare_file().unwrap();
         assert!(!pool.is_exhausted(), "one more fits");
-        pool.take().unwrap();
+        pool.take_spare_file().unwrap();
         assert!(pool.is_exhausted(), "the last one that fits is in use");
-        // No small round arrives to wake the filler, but its partial file is still removed.
-        assert!(matches!(pool.take(), Err(WriteError::NoSpace)));
-        assert!(matches!(filler.join().unwrap(), Err(WriteError::NoSpace)));
+        // The thread that fills the next file gets no small write round to wake it here, but its partly filled file
+        // must still be removed.
+        assert!(matches!(pool.take_spare_file(), Err(WriteError::NoSpace)));
+        assert!(matches!(fill_thread.join().unwrap(), Err(WriteError::NoSpace)));
         assert_eq!(disk.used_bytes(), 2 * FILE);
     }
 
@@ -523,7 +534,7 @@ mod tests {
             move || pool.fill(50)
         });
         while disk.used_bytes() == 0 {
-            thread::sleep(POLL_INTERVAL);
+            thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
         }
         assert!(!pool.is_exhausted() && pool.ready_files.lock().is_empty());
         pool.stop();
@@ -531,26 +542,27 @@ mod tests {
     }
 
     #[test]
-    fn waiter_and_stop_bypass_pacing() {
+    fn waiting_caller_or_stop_lifts_zeroing_rate_limit() {
         let disk = SimDisk::new(1);
         let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), 16 * FILE, 0, 1).unwrap());
-        let filler = |pool: &Arc<FilePool>| {
+        let spawn_filler = |pool: &Arc<FilePool>| {
             let (pool, used_bytes) = (Arc::clone(pool), disk.used_bytes());
             let filler = thread::spawn(move || pool.fill(50));
             while disk.used_bytes() == used_bytes {
-                thread::sleep(POLL_INTERVAL);
+                thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
             }
             filler
         };
         let start = Instant::now();
-        let first_filler = filler(&pool);
+        let first_filler_thread = spawn_filler(&pool);
         pool.ensure_one_ready().unwrap();
-        first_filler.join().unwrap().unwrap();
-        pool.take().unwrap();
-        let second_filler = filler(&pool);
+        first_filler_thread.join().unwrap().unwrap();
+        pool.take_spare_file().unwrap();
+        let second_filler = spawn_filler(&pool);
         pool.stop();
         second_filler.join().unwrap().unwrap();
-        // With pacing, each file would take eight seconds.
+        // `ensure_one_ready` and `stop` must cut short the pauses in filling a file. With the pauses, each file would
+        // take eight seconds.
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
         assert_eq!(disk.used_bytes(), 16 * FILE, "what is half made is gone");
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Minimum zeroing rate, so that spare files are ready for a burst.
 const MIN_ZEROING_BYTES_PER_SEC: f64 = 8e6;
 /// Time constant of the write rate's exponential moving average.
-const RATE_WINDOW: Duration = Duration::from_millis(250);
+const RATE_TIME_CONSTANT: Duration = Duration::from_millis(250);
 
 /// The volume's recent write rate, in bytes per second.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,17 +19,17 @@ pub struct FillRate {
 impl FillRate {
     /// Records that `bytes` were written in `elapsed`.
     pub fn record(&mut self, bytes: u64, elapsed: Duration) {
-        let sample_rate = bytes as f64 / elapsed.as_secs_f64().max(1e-6);
-        let weight = 1.0 - (-elapsed.as_secs_f64() / RATE_WINDOW.as_secs_f64()).exp();
-        self.bytes_per_sec += (sample_rate - self.bytes_per_sec) * weight;
+        let sample_bytes_per_sec = bytes as f64 / elapsed.as_secs_f64().max(1e-6);
+        let weight = 1.0 - (-elapsed.as_secs_f64() / RATE_TIME_CONSTANT.as_secs_f64()).exp();
+        self.bytes_per_sec += (sample_bytes_per_sec - self.bytes_per_sec) * weight;
     }
 
-    /// Returns the rate, in bytes per second, that zeroes `remaining_bytes` before the volume takes
-    /// `bytes_until_needed` more.
+    /// Returns the zeroing rate, in bytes per second, needed to zero `remaining_bytes` by the time another
+    /// `bytes_until_needed` are written to the volume.
     pub fn zeroing_rate(self, remaining_bytes: u64, bytes_until_needed: u64) -> f64 {
-        let required_rate =
+        let required_bytes_per_sec =
             self.bytes_per_sec * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
-        required_rate.max(MIN_ZEROING_BYTES_PER_SEC)
+        required_bytes_per_sec.max(MIN_ZEROING_BYTES_PER_SEC)
     }
 
     /// Returns the pause after zeroing one chunk. At most `duty_percent` of the time is spent writing.
@@ -41,10 +41,10 @@ impl FillRate {
         bytes_until_needed: u64,
         duty_percent: u32,
     ) -> Duration {
-        let target_time = Duration::from_secs_f64(
+        let target_chunk_duration = Duration::from_secs_f64(
             chunk_bytes as f64 / self.zeroing_rate(remaining_bytes, bytes_until_needed),
         );
-        target_time
+        target_chunk_duration
             .saturating_sub(write_time)
             .max(write_time * (100 - duty_percent.min(100)) / duty_percent.max(1))
     }

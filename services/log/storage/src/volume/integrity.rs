@@ -6,7 +6,7 @@
 use crc32c::{crc32c_append, crc32c_combine};
 
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::record::{RECORD_BYTES, RECORD_KIND_MIN};
+use crate::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE};
 use crate::round::{CrcSeed, RoundHeader};
 
 /// The extent to which a round's entries are intact.
@@ -16,7 +16,7 @@ pub(super) enum RoundIntegrity {
     Intact,
     /// Only payloads are damaged; their own CRCs show which.
     PayloadsDamaged,
-    /// Any entry may be damaged or stale.
+    /// The extent of the damage is unknown: any entry of the round may be damaged or stale.
     Unknown,
 }
 
@@ -31,15 +31,15 @@ impl RoundIntegrity {
     }
 }
 
-/// Computes the entries' CRC from the payload CRCs in their headers. `None` if the headers cannot be followed to the
-/// end.
+/// Computes the CRC of the entries in `body`, using the payload CRC in each frame header instead of reading the
+/// payload. Returns `None` if a header is invalid or an entry is truncated.
 fn crc_from_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
     let (mut crc, mut byte_offset) = (seed.crc(&[]), 0);
     while let Some(kind) = body.get(byte_offset) {
         let remaining_bytes = &body[byte_offset..];
-        if *kind >= RECORD_KIND_MIN {
-            crc = crc32c_append(crc, remaining_bytes.get(..RECORD_BYTES)?);
-            byte_offset += RECORD_BYTES;
+        if *kind >= MIN_RECORD_KIND_BYTE {
+            crc = crc32c_append(crc, remaining_bytes.get(..FIXED_RECORD_BYTES)?);
+            byte_offset += FIXED_RECORD_BYTES;
             continue;
         }
         let frame = FrameHeader::decode(remaining_bytes)

@@ -37,7 +37,7 @@ pub use extent::Extent;
 pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
 pub(crate) use file_pool::FilePool;
 pub use reader::VolumeReader;
-pub use recovery::{Damage, DamageKind, Recovered, TornTail};
+pub use recovery::{Damage, DamageKind, RecoveredVolume, TornTail};
 pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
 pub use replay_point::{PendingReplayPoints, ReplayPoint};
@@ -45,7 +45,7 @@ pub(crate) use reserve::free_space_for_startup;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use span_reader::SpanReader;
 pub(crate) use survey::read_released_files;
-pub use survey::survey;
+pub use survey::survey_volume;
 
 use crate::aligned::BLOCK_BYTES;
 use crate::disk::{Disk, is_disk_full};
@@ -74,7 +74,8 @@ pub struct VolumeConfig {
     pub max_round_bytes: usize,
     /// Number of prewritten (zeroed or recycled) files to keep ready.
     pub spare_files: usize,
-    /// Disk space never used for volume files, left for index flushes and Raft. Most of it is held in reserve files.
+    /// Disk space that is never used for volume files, so that index flushes and Raft can still write. Most of this
+    /// space is held in reserve files.
     pub reserve_bytes: u64,
 }
 
@@ -163,7 +164,7 @@ pub struct Volume {
     /// Each shard's last frame in the pending write, with byte offsets relative to the start of that write.
     staged_log_ends: HashMap<ShardId, ShardLogEnd>,
     staged_promises: Vec<Promise>,
-    staged_doubts: Vec<(ShardId, Option<Seq>)>,
+    staged_in_doubt_seqs: Vec<(ShardId, Option<Seq>)>,
     /// Called with the timing of each non-empty round.
     round_observer: Option<Box<dyn Fn(RoundTiming) + Send>>,
     /// The first fatal error. Once set, all writes fail.
@@ -177,39 +178,41 @@ impl std::fmt::Debug for Volume {
 }
 
 impl Volume {
-    /// Opens and recovers the volume in a formatted directory ([`DiskIdentity::format`]), creating it if needed. Frames
-    /// up to a shard's `applied_seq_of` need not be listed.
+    /// Opens and recovers the volume in a formatted directory ([`DiskIdentity::format`]), creating the volume if
+    /// needed. `applied_seq_of` returns a shard's last applied seq; the result may omit the shard's frames up to that
+    /// seq.
     ///
-    /// On return, everything in [`Recovered`] is durable, and unacknowledged data outside it is permanently gone.
+    /// On return, everything in [`RecoveredVolume`] is durable, and any other unacknowledged data is permanently gone.
     ///
     /// # Errors
-    /// See [`VolumeError`]. A directory written by a newer version is left unchanged.
+    /// Returns a [`VolumeError`] if the volume cannot be opened or recovered. A directory written by a newer version is
+    /// left unchanged.
     pub fn open(
         disk: Arc<dyn Disk>,
         config: VolumeConfig,
         applied_seq_of: &dyn Fn(ShardId) -> Seq,
-    ) -> Result<(Self, Recovered), VolumeError> {
-        Self::open_at(disk, config, None, applied_seq_of)
+    ) -> Result<(Self, RecoveredVolume), VolumeError> {
+        Self::open_from_replay_point(disk, config, None, applied_seq_of)
     }
 
-    /// Like [`Volume::open`], but starts reading at `replay_point` if it belongs to this volume and everything before
-    /// it is applied.
+    /// Like [`Volume::open`], but skips the data before `replay_point`, provided that the point belongs to this volume
+    /// and all frames before the point are applied.
     ///
     /// # Errors
     /// Same as [`Volume::open`].
-    pub fn open_at(
+    pub fn open_from_replay_point(
         disk: Arc<dyn Disk>,
         config: VolumeConfig,
         replay_point: Option<&ReplayPoint>,
         applied_seq_of: &dyn Fn(ShardId) -> Seq,
-    ) -> Result<(Self, Recovered), VolumeError> {
+    ) -> Result<(Self, RecoveredVolume), VolumeError> {
         config.validate()?;
-        let dir_error =
+        let dir_error_mapper =
             |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
-        let DirListing { identity, has_volume_marker, file_numbers, awaiting_removal, released_files } =
+        let DirListing { identity, has_volume_marker, file_numbers, files_awaiting_removal, released_files } =
             DirListing::read(&*disk)?;
         // Recovery relies on the file names, so make them durable first.
-        disk.sync_dir().map_err(dir_error("sync"))?;
+        disk.sync_dir().map_err(dir_error_mapper("sync"))?;
         let recovery_outcome = Recovery::run(
             &disk,
             &identity.secret,
@@ -220,16 +223,16 @@ impl Volume {
             &|_, _| {},
         )?;
         // Remove files that an earlier process released but did not get to delete.
-        for number in awaiting_removal {
+        for number in files_awaiting_removal {
             let name = file_name(number);
             disk.remove(&name).map_err(|source| VolumeError::Io { action: "remove", name, source })?;
         }
 
         let pool =
             FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
-                .map_err(dir_error("tidy"))?;
-        let reserve_loan = ReserveLoan::detect(recovery_outcome.has_new_frames, pool.reserve())
-            .map_err(dir_error("measure"))?;
+                .map_err(dir_error_mapper("tidy"))?;
+        let reserve_loan = ReserveLoan::detect(recovery_outcome.has_new_frames, pool.space_reserve())
+            .map_err(dir_error_mapper("measure"))?;
         // A shard's log ends at the highest seq ever applied or rewritten on this node, even if that frame has since
         // been lost.
         let to_log_end = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
@@ -240,32 +243,33 @@ impl Volume {
         };
         let recovered = &recovery_outcome.recovered;
         let log_ends = recovered.shards.iter().map(to_log_end).collect();
-        let shards_with_hidden_promise =
-            recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_hidden);
-        let shards_with_hidden_promise = shards_with_hidden_promise.map(|(shard, _)| *shard).collect();
+        let shards_with_uncertain_promise =
+            recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_maybe_lost);
+        let shards_with_uncertain_promise = shards_with_uncertain_promise.map(|(shard, _)| *shard).collect();
         let doubt_start_seqs = recovered
             .shards
             .iter()
             .filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt_from?)))
             .collect();
-        let is_clean = recovered.damage.is_empty() && recovered.shards.values().all(RecoveredShard::is_clean);
+        let is_clean = recovered.damage.is_empty()
+            && recovered.shards.values().all(RecoveredShard::is_complete_and_undamaged);
         let mut volume = Self {
             disk,
             config,
             identity,
             files: recovery_outcome.files,
             file_pool: Arc::new(pool),
-            write_position: recovery_outcome.position,
+            write_position: recovery_outcome.next_write_position,
             next_file_number: file_numbers.last().map_or(1, |last_seq| last_seq + 1),
             next_round: recovery_outcome.next_round,
             last_round_empty: recovery_outcome.last_round_empty,
             reserve_loan,
             log_ends,
             promises: recovered.promises.clone(),
-            shards_with_hidden_promise,
+            shards_with_hidden_promise: shards_with_uncertain_promise,
             doubt_start_seqs,
             first_file_number: file_numbers.first().copied().unwrap_or(1),
-            first_round_by_file: recovery_outcome.first_rounds,
+            first_round_by_file: recovery_outcome.first_round_by_file,
             released_files: recovery_outcome.released_files,
             is_clean,
             replay_points: PendingReplayPoints::default(),
@@ -274,16 +278,16 @@ impl Volume {
             staged_frame_ranges: Vec::new(),
             staged_log_ends: HashMap::new(),
             staged_promises: Vec::new(),
-            staged_doubts: Vec::new(),
+            staged_in_doubt_seqs: Vec::new(),
             round_observer: None,
             fatal_error: None,
         };
-        volume.start(has_volume_marker)?;
+        volume.perform_startup_writes(has_volume_marker)?;
         Ok((volume, recovery_outcome.recovered))
     }
 
     /// Performs the startup writes: creates a file if needed and appends an empty round.
-    fn start(&mut self, has_marker: bool) -> Result<(), VolumeError> {
+    fn perform_startup_writes(&mut self, has_marker: bool) -> Result<(), VolumeError> {
         let to_volume_error = |error| match error {
             WriteError::NoSpace => VolumeError::NoSpace,
             WriteError::Fatal(source) => {
@@ -324,7 +328,8 @@ impl Volume {
         VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.span_cache), self.identity.secret)
     }
 
-    /// Returns a handle to the replay points that the volume produces as it grows.
+    /// Returns a handle to the replay points that the volume produces as it grows. A replay point is a position from
+    /// which recovery can start reading the volume.
     pub fn replay_points(&self) -> PendingReplayPoints {
         self.replay_points.clone()
     }
@@ -348,7 +353,8 @@ impl Volume {
         Arc::clone(&self.file_pool)
     }
 
-    /// Writes the entries as one round and syncs it. Returns each frame's location, and `None` for records.
+    /// Writes the entries as one round and syncs the round. Returns one item per entry: the location of a frame, or
+    /// `None` for an entry that is not a frame.
     ///
     /// # Errors
     /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
@@ -382,25 +388,26 @@ impl Volume {
         self.write_empty_round()
     }
 
-    /// Reuses a released file as a spare, or deletes it. Call this once no new reads of it are expected.
+    /// Reuses a released file as a spare, or deletes the file. Call this once no new reads of the file are expected.
     ///
     /// # Errors
-    /// Fails on an I/O error. The next start retries.
+    /// Fails on an I/O error. Recycling is then retried at the next startup.
     pub fn recycle(&self, file: u64) -> io::Result<()> {
         self.file_pool.recycle(file, self.files.remove(file))
     }
 
-    /// Erases old data from recycled files. Call this when they will not be overwritten soon, so that deleted events
-    /// leave the disk.
+    /// Erases old data from recycled files, so that deleted events leave the disk. Call this when new writes will not
+    /// overwrite the files soon.
     ///
     /// # Errors
-    /// [`WriteError::Fatal`].
+    /// [`WriteError::Fatal`] if the disk fails.
     pub fn erase_recycled_data(&mut self) -> Result<(), WriteError> {
         self.erase_current_recycled_data()?;
-        self.file_pool.remove_recycled()
+        self.file_pool.remove_recycled_files()
     }
 
-    /// Erases old data from the current file only.
+    /// Zeroes the unused part of the current file, which may still contain data from before the file was recycled.
+    /// Other files are not touched.
     pub(crate) fn erase_current_recycled_data(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
         let result = self.zero_unused_space();
@@ -408,13 +415,15 @@ impl Volume {
     }
 
     fn zero_unused_space(&mut self) -> Result<(), WriteError> {
-        let Some(position) = self.write_position.as_mut().filter(|position| position.has_leftovers) else {
+        let Some(position) = self.write_position.as_mut().filter(|position| position.may_have_stale_data)
+        else {
             return Ok(());
         };
-        let zero_result =
-            position.file.zero(position.byte_offset, position.file_len.saturating_sub(position.byte_offset));
-        match zero_result.and_then(|()| position.file.sync_data()) {
-            Ok(()) => position.has_leftovers = false,
+        let zeroing_result = position
+            .file
+            .zero_range(position.byte_offset, position.file_len.saturating_sub(position.byte_offset));
+        match zeroing_result.and_then(|()| position.file.sync_data()) {
+            Ok(()) => position.may_have_stale_data = false,
             // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
             Err(error) if is_disk_full(&error) => {}
             Err(error) => return Err(WriteError::Fatal(error)),
@@ -425,7 +434,8 @@ impl Volume {
     /// Creates zeroed spare files until the pool is full.
     ///
     /// # Errors
-    /// [`WriteError::NoSpace`], which may be temporary, or [`WriteError::Fatal`].
+    /// [`WriteError::NoSpace`] if the disk is full, which may be temporary, or [`WriteError::Fatal`] if the volume can
+    /// no longer be written.
     pub fn fill_pool(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
         let result = self.file_pool.fill(100);
@@ -474,8 +484,8 @@ impl Volume {
             Entry::Moved(frame) => {
                 let byte_offset = self.staged_round.push(entry);
                 let len = frame.encoded_len() as u32;
-                // Track the new location of the log's last frame, because the saved starting points for recovery refer
-                // to that location.
+                // Record where the shard's last frame now is, because the replay points saved for recovery refer to
+                // that frame's location.
                 if tail_seq == Some(frame.header.last_seq()) {
                     let location = Some(FrameLocation { file_number: 0, byte_offset, len });
                     self.staged_log_ends
@@ -488,7 +498,7 @@ impl Volume {
                     self.staged_promises.push(*promise);
                 }
                 if let Entry::Doubt { shard, from } = entry {
-                    self.staged_doubts.push((*shard, *from));
+                    self.staged_in_doubt_seqs.push((*shard, *from));
                     self.is_clean = false;
                 }
                 self.staged_round.push(entry);
@@ -555,7 +565,7 @@ impl Volume {
             self.shards_with_hidden_promise.remove(&promise.shard);
             self.promises.insert(promise.shard, promise);
         }
-        for (shard, from) in self.staged_doubts.drain(..) {
+        for (shard, from) in self.staged_in_doubt_seqs.drain(..) {
             match from {
                 Some(from) => self.doubt_start_seqs.insert(shard, from),
                 None => self.doubt_start_seqs.remove(&shard),
@@ -571,7 +581,7 @@ impl Volume {
         self.staged_frame_ranges.clear();
         self.staged_log_ends.clear();
         self.staged_promises.clear();
-        self.staged_doubts.clear();
+        self.staged_in_doubt_seqs.clear();
     }
 
     fn too_large_error(&self, body_bytes: u64) -> WriteError {
@@ -581,13 +591,14 @@ impl Volume {
         }
     }
 
-    /// Appends an empty write round if the file has space. Every non-empty round leaves one block free for this.
+    /// Appends an empty write round, or returns `false` if the current file has no space for one. Every non-empty round
+    /// leaves one block free for an empty round.
     fn write_empty_round(&mut self) -> Result<bool, WriteError> {
-        let has_room = self
+        let file_has_room = self
             .write_position
             .as_ref()
             .is_some_and(|position| position.byte_offset + BLOCK_BYTES as u64 <= position.file_len);
-        if !has_room {
+        if !file_has_room {
             return Ok(false);
         }
         self.discard_round();
@@ -601,17 +612,17 @@ impl Volume {
         let Some(position) = &mut self.write_position else {
             return Err(WriteError::Fatal(io::Error::other("no file to write to")));
         };
-        let zero_result = if self.staged_round.needs_zeroed_space() {
+        let zeroing_result = if self.staged_round.needs_zeroed_space() {
             position
                 .file
-                .zero(position.byte_offset, self.staged_round.padded_len())
+                .zero_range(position.byte_offset, self.staged_round.padded_len())
                 .and_then(|()| position.file.sync_data())
         } else {
             Ok(())
         };
         let round_bytes = self.staged_round.seal(
             &self.identity.secret,
-            position.generation,
+            position.file_generation,
             self.next_round,
             position.byte_offset,
         );
@@ -622,7 +633,7 @@ impl Volume {
         );
         let started_at = Instant::now();
         let write_result =
-            zero_result.and_then(|()| position.file.write_at(round_bytes, position.byte_offset));
+            zeroing_result.and_then(|()| position.file.write_at(round_bytes, position.byte_offset));
         if let Err(error) = &write_result
             && is_disk_full(error)
         {

@@ -43,11 +43,12 @@ impl VolumeReader {
     }
 
     /// Returns each file's number and length in ascending order. The last file is still being written.
-    pub fn all_files(&self) -> Vec<(u64, u64)> {
+    pub fn file_numbers_and_lengths(&self) -> Vec<(u64, u64)> {
         self.files.synced_lengths()
     }
 
-    /// Stops serving reads from a released file. Returns whether no read is in progress.
+    /// Stops serving reads from a volume file that is about to be removed. Returns `true` if no read of the file is
+    /// still in progress.
     pub fn remove_file(&self, number: u64) -> bool {
         self.files.remove(number)
     }
@@ -69,12 +70,13 @@ impl VolumeReader {
         Ok(Some(ScannedFile::parse(bytes.bytes(), &self.secret, number)))
     }
 
-    /// Returns the span size in bytes. Spans start at multiples of this size.
+    /// Returns the size in bytes of a span, the unit in which the span cache reads volume files. Spans start at
+    /// multiples of this size.
     pub fn span_bytes(&self) -> u64 {
         self.span_cache.span_bytes
     }
 
-    /// Returns the number of spans in memory.
+    /// Returns the number of spans (aligned chunks of a file) that are cached in memory.
     pub fn cached_span_count(&self) -> usize {
         self.span_cache.cached_count()
     }
@@ -92,7 +94,7 @@ impl VolumeReader {
     /// # Errors
     /// Fails on an I/O error, a corrupt frame, or a location outside the synced data.
     pub fn read(&self, location: FrameLocation) -> Result<Frame, ReadError> {
-        self.read_with(location, |file, buf, byte_offset| file.read_at(buf, byte_offset))
+        self.read_frame_with(location, |file, buf, byte_offset| file.read_at(buf, byte_offset))
     }
 
     /// Like [`VolumeReader::read`], but bypasses the page cache where possible, for verification.
@@ -100,14 +102,14 @@ impl VolumeReader {
     /// # Errors
     /// Same as [`VolumeReader::read`].
     pub fn read_uncached(&self, location: FrameLocation) -> Result<Frame, ReadError> {
-        self.read_with(location, |file, buf, byte_offset| file.read_at_uncached(buf, byte_offset))
+        self.read_frame_with(location, |file, buf, byte_offset| file.read_at_uncached(buf, byte_offset))
     }
 
     /// Like [`VolumeReader::read`], but checks the frame's shard and seq. Use this for locations from the index.
     ///
     /// # Errors
     /// Same as [`VolumeReader::read`], and [`ReadError::WrongFrame`].
-    pub fn read_expecting(
+    pub fn read_expected_frame(
         &self,
         location: FrameLocation,
         shard: ShardId,
@@ -128,7 +130,7 @@ impl VolumeReader {
     }
 
     /// Prefetches the next span (a large aligned chunk of a volume file). Call this while processing the previous read.
-    pub fn read_ahead(&self) {
+    pub fn prefetch_next_span(&self) {
         self.span_cache.read_ahead(|file| self.file(file));
     }
 
@@ -137,10 +139,10 @@ impl VolumeReader {
         self.span_cache.evict_if_idle();
     }
 
-    /// Like [`VolumeReader::read_expecting`], but bypasses the page cache.
+    /// Like [`VolumeReader::read_expected_frame`], but bypasses the page cache.
     ///
     /// # Errors
-    /// Same as [`VolumeReader::read_expecting`].
+    /// Fails if the frame cannot be read, or with [`ReadError::WrongFrame`] if it has another shard or seq.
     pub fn read_expecting_uncached(
         &self,
         location: FrameLocation,
@@ -154,7 +156,7 @@ impl VolumeReader {
     /// Reads only a frame's header, whose chain hash is valid even if the payload is damaged.
     ///
     /// # Errors
-    /// Same as [`VolumeReader::read_expecting`].
+    /// Same as [`VolumeReader::read_expected_frame`].
     pub fn read_header_expecting(
         &self,
         location: FrameLocation,
@@ -168,7 +170,7 @@ impl VolumeReader {
         check_shard_and_seq(header, location, shard, seq).map(|()| header)
     }
 
-    fn read_with(
+    fn read_frame_with(
         &self,
         location: FrameLocation,
         read: impl FnOnce(&VolumeFile, &mut [u8], u64) -> io::Result<()>,

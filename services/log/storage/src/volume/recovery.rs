@@ -1,9 +1,10 @@
-//! Recovers a volume: finds each shard's frames, the next write position and any damage. It never writes.
+//! Recovers a volume: finds each shard's frames, the next write position and any damage. Recovery never writes.
 //!
-//! Round n+1 is written only after round n is synced, so the header of round n+1, or of a later file, proves that all
-//! rounds up to n were once intact. If one of them is no longer intact, that is corruption: readable entries are kept
-//! and the rest is reported. A bad round with nothing after it is a torn write; it was never acknowledged and is
-//! discarded whole.
+//! Round n+1 is written only after round n is synced. The header of round n+1, or of a later file, therefore proves
+//! that all rounds up to n were once intact. A bad round among those is corrupt: its readable entries are kept and the
+//! rest are reported as damage.
+//!
+//! A bad round with nothing after it is a torn write. It was never acknowledged, and is discarded whole.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,19 +24,19 @@ use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use crate::identity::VolumeSecret;
 use crate::location::FrameLocation;
-use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, RecordError, VolumeRecord};
+use crate::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE, Promise, RecordError, VolumeRecord};
 use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundError, RoundHeader};
 
 /// The result of recovering a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveredVolume {
     pub shards: BTreeMap<ShardId, RecoveredShard>,
     /// Each shard's last promise to reject lower leader epochs.
     pub promises: BTreeMap<ShardId, Promise>,
     /// All damage found; empty on a healthy disk.
     pub damage: Vec<Damage>,
-    /// Whether damage left some entries unidentifiable. Epoch promises, truncations or whole shards may then have been
-    /// lost.
+    /// Whether damage left some entries of the volume unidentifiable. The lost entries may include promises to reject
+    /// lower leader epochs, truncations or all frames of a shard.
     pub has_hidden_entries: bool,
     /// Number of intact write rounds read.
     pub intact_rounds: u64,
@@ -51,8 +52,8 @@ pub struct TornTail {
     pub file: u64,
     /// Byte offset of the round in the file.
     pub byte_offset: u64,
-    /// The round's intended length, as far as it is known.
-    pub bytes: u64,
+    /// The intended length of the partly written round, as far as recovery can determine it.
+    pub intended_bytes: u64,
 }
 
 /// A part of the volume that was once intact on disk and is now corrupt.
@@ -67,16 +68,16 @@ pub struct Damage {
 /// The kind of structure that is damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DamageKind {
-    /// A file's header block. The file's rounds were still read.
+    /// A file's header block is damaged. The write rounds in the file were read nevertheless.
     FileHeader,
     /// A range of rounds that is completely unreadable, possibly because their file is missing.
     Rounds { first: u64, last: u64 },
-    /// A round with an intact header and damaged entries.
+    /// A write round whose header is intact, but some of whose entries are damaged.
     Round {
         number: u64,
         /// The damaged frames. The other frames of the same write are kept.
         frames: Vec<(ShardId, Seq)>,
-        /// Whether some entries could not be identified.
+        /// Whether the damage also made some entries of the round unidentifiable, so that `frames` may be incomplete.
         hidden: bool,
     },
 }
@@ -103,25 +104,25 @@ impl fmt::Display for Damage {
 /// The position at which the next round is written.
 pub(super) struct WritePosition {
     pub file_number: u64,
-    pub generation: u64,
+    pub file_generation: u64,
     pub file: Arc<dyn DiskFile>,
     pub byte_offset: u64,
     pub file_len: u64,
-    /// The rest of the file may hold old data from before it was recycled.
-    pub has_leftovers: bool,
+    /// Whether the rest of the file may hold old data from before the file was recycled.
+    pub may_have_stale_data: bool,
 }
 
 pub(super) struct RecoveryOutcome {
-    pub recovered: Recovered,
+    pub recovered: RecoveredVolume,
     pub files: Arc<VolumeFiles>,
     /// The position of the next write. `None` if the volume must roll to a new file first.
-    pub position: Option<WritePosition>,
+    pub next_write_position: Option<WritePosition>,
     pub next_round: u64,
     pub last_round_empty: bool,
     /// Whether the last file holds newly appended frames, not only copies of older frames.
     pub has_new_frames: bool,
     /// The number of each file's first write round, if known, keyed by file number.
-    pub first_rounds: BTreeMap<u64, u64>,
+    pub first_round_by_file: BTreeMap<u64, u64>,
     pub released_files: ReleasedFiles,
 }
 
@@ -130,7 +131,7 @@ pub(super) struct RecoveryOutcome {
 struct SuspectRange {
     file: u64,
     byte_offset: u64,
-    /// The header and remaining body of a round whose header is intact.
+    /// The header and body of the damaged write round. `None` if the header is also damaged.
     bad_round: Option<(RoundHeader, Vec<u8>)>,
 }
 
@@ -138,14 +139,14 @@ pub(super) struct Recovery<'a> {
     secret: &'a VolumeSecret,
     files: VolumeFiles,
     replay: Replay<'a>,
-    recovered: Recovered,
+    recovered: RecoveredVolume,
     /// Number of the next write round that recovery expects to find.
-    expected_round: u64,
+    expected_round_number: u64,
     suspect_range: Option<SuspectRange>,
     last_round_empty: bool,
     /// Whether the file being read holds new frames.
     has_new_frames: bool,
-    first_rounds: BTreeMap<u64, u64>,
+    first_round_by_file: BTreeMap<u64, u64>,
     released_files: ReleasedFiles,
     /// Called with the number and contents of each file read.
     on_file: &'a dyn Fn(u64, &[u8]),
@@ -162,23 +163,23 @@ impl<'a> Recovery<'a> {
         applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
         on_file: &'a dyn Fn(u64, &[u8]),
     ) -> Result<RecoveryOutcome, VolumeError> {
-        let new_recovery = || Self {
+        let create_recovery = || Self {
             secret,
             files: VolumeFiles::new(Arc::clone(disk)),
             replay: Replay::new(applied_seq_of),
-            recovered: Recovered::default(),
-            expected_round: 1,
+            recovered: RecoveredVolume::default(),
+            expected_round_number: 1,
             suspect_range: None,
             last_round_empty: false,
             has_new_frames: false,
-            first_rounds: BTreeMap::new(),
+            first_round_by_file: BTreeMap::new(),
             released_files: released.clone(),
             on_file,
         };
-        let mut recovery = new_recovery();
+        let mut recovery = create_recovery();
         let replay_point = replay_point.filter(|replay_point| replay_point.is_fully_applied(applied_seq_of));
         if replay_point.is_some_and(|replay_point| recovery.skip_to(replay_point, file_numbers).is_none()) {
-            recovery = new_recovery();
+            recovery = create_recovery();
         }
         let mut position = None;
         let mut buf = AlignedBuf::with_capacity(0);
@@ -195,19 +196,20 @@ impl<'a> Recovery<'a> {
 
     /// Skips the files before a replay point. Returns `None` if the point does not match this volume's files.
     fn skip_to(&mut self, replay_point: &ReplayPoint, file_numbers: &[u64]) -> Option<()> {
-        let skipped_files = file_numbers.iter().position(|number| *number == replay_point.start_file)?;
+        let skipped_file_count =
+            file_numbers.iter().position(|number| *number == replay_point.replay_start_file)?;
         // Every file that the replay point covers must exist, unless it has since been released.
-        let expected_files = (replay_point.first_file..=replay_point.start_file)
+        let expected_files = (replay_point.first_volume_file..=replay_point.replay_start_file)
             .filter(|file| !self.released_files.has_file(*file));
-        if !expected_files.eq(file_numbers[..=skipped_files].iter().copied()) {
+        if !expected_files.eq(file_numbers[..=skipped_file_count].iter().copied()) {
             return None;
         }
-        for number in &file_numbers[..skipped_files] {
+        for number in &file_numbers[..skipped_file_count] {
             let header = self.read_file_header(*number)?;
-            self.first_rounds.insert(*number, header.first_round);
-            self.files.add(*number, header.len - header.len % BLOCK_BYTES as u64);
+            self.first_round_by_file.insert(*number, header.first_round);
+            self.files.add(*number, header.file_len_bytes - header.file_len_bytes % BLOCK_BYTES as u64);
         }
-        let header = self.read_file_header(replay_point.start_file)?;
+        let header = self.read_file_header(replay_point.replay_start_file)?;
         if (header.generation, header.first_round) != (replay_point.generation, replay_point.first_round) {
             return None;
         }
@@ -225,8 +227,8 @@ impl<'a> Recovery<'a> {
         for promise in replay_point.promises.values() {
             self.replay.add_record(VolumeRecord::Promise(*promise), &|_| None);
         }
-        self.expected_round = replay_point.first_round;
-        self.recovered.files_skipped = skipped_files;
+        self.expected_round_number = replay_point.first_round;
+        self.recovered.files_skipped = skipped_file_count;
         Some(())
     }
 
@@ -234,31 +236,31 @@ impl<'a> Recovery<'a> {
     fn read_file_header(&self, number: u64) -> Option<FileHeader> {
         let file = self.files.cache().get(number).ok()?;
         let header = FileHeader::read(&*file, self.secret, number)?;
-        (file.len().ok()? == header.len).then_some(header)
+        (file.len().ok()? == header.file_len_bytes).then_some(header)
     }
 
-    /// Replays one file, and returns the write position to use if it is the last.
+    /// Replays one volume file. Returns the position at which writing resumes if this file is the last in the volume.
     fn recover_file(
         &mut self,
         file_number: u64,
         buf: &mut AlignedBuf,
     ) -> Result<Option<WritePosition>, VolumeError> {
         let name = file_name(file_number);
-        let io_error = |action| {
+        let wrap_io_error = |action| {
             let name = name.clone();
             move |source| VolumeError::Io { action, name, source }
         };
-        let file = self.files.cache().get(file_number).map_err(io_error("open"))?;
+        let file = self.files.cache().get(file_number).map_err(wrap_io_error("open"))?;
         // Sync before reading, because an earlier process may have died before its fsync and recovery must see only
         // durable data.
-        file.sync_data().map_err(io_error("sync"))?;
-        let file_len = file.len().map_err(io_error("read"))?;
+        file.sync_data().map_err(wrap_io_error("sync"))?;
+        let file_len = file.len().map_err(wrap_io_error("read"))?;
         buf.set_len((file_len - file_len % BLOCK_BYTES as u64) as usize);
-        file.read_at_uncached(buf.bytes_mut(), 0).map_err(io_error("read"))?;
+        file.read_at_uncached(buf.bytes_mut(), 0).map_err(wrap_io_error("read"))?;
         (self.on_file)(file_number, buf.bytes());
         self.files.add(file_number, buf.len() as u64);
 
-        let header = match FileHeader::find(buf.bytes(), self.secret, file_number) {
+        let header = match FileHeader::decode_first_valid_copy(buf.bytes(), self.secret, file_number) {
             Ok(header) => header,
             Err(FileHeaderError::Newer(version)) => {
                 return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
@@ -269,7 +271,7 @@ impl<'a> Recovery<'a> {
                 return Ok(None);
             }
         };
-        self.first_rounds.insert(file_number, header.first_round);
+        self.first_round_by_file.insert(file_number, header.first_round);
         self.confirm_rounds_before(header.first_round, file_number, 0);
         self.has_new_frames = false;
         self.replay_rounds(file_number, header.generation, header.data_start_byte() as usize, buf.bytes())?;
@@ -277,24 +279,25 @@ impl<'a> Recovery<'a> {
             Some(pending) => pending.byte_offset,
             None => buf.len() as u64,
         };
-        // A file that is shorter than its header states is still read, but is not written to again.
-        let has_full_length = header.len == file_len;
-        let (generation, file_len) = (header.generation, header.len);
+        // If the file is shorter than the length in its header, recovery still reads the file, but no further rounds
+        // are written to it.
+        let has_full_length = header.file_len_bytes == file_len;
+        let (file_generation, file_len) = (header.generation, header.file_len_bytes);
         let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
-        let has_leftovers =
+        let has_leftover_data =
             !self.released_files.is_empty() && remaining_bytes.any(|block| *block != [0; BLOCK_BYTES]);
         Ok(has_full_length.then_some(WritePosition {
             file_number,
-            generation,
+            file_generation,
             file,
             byte_offset,
             file_len,
-            has_leftovers,
+            may_have_stale_data: has_leftover_data,
         }))
     }
 
-    /// Replays a file whose header is damaged. Its existence proves that all earlier rounds were synced, and its
-    /// generation equals its number.
+    /// Replays a file whose header is damaged. The file's existence proves that all earlier rounds were synced. The
+    /// file number stands in for the generation, which only the header records.
     fn recover_without_header(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
         let mut blocks = bytes.chunks_exact(BLOCK_BYTES).zip(0u64..);
         let is_round_header = |(block, i): (&[u8], u64)| {
@@ -352,7 +355,7 @@ impl<'a> Recovery<'a> {
                         DamageKind::Round { number: header.round_number, frames: damage.0, hidden: damage.1 };
                     self.record_damage(file, byte_offset as u64, detail);
                 }
-                self.expected_round = header.round_number + 1;
+                self.expected_round_number = header.round_number + 1;
                 self.recovered.intact_rounds += 1;
                 self.last_round_empty = header.entry_count == 0;
             } else {
@@ -364,16 +367,16 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Returns the lowest valid number for the next write round on disk.
+    /// Returns the lowest round number that the next write round read from disk may have.
     fn min_next_round(&self) -> u64 {
         match &self.suspect_range {
             Some(SuspectRange { bad_round: Some((header, _)), .. }) => header.round_number + 1,
-            _ => self.expected_round,
+            _ => self.expected_round_number,
         }
     }
 
-    /// Reports bad or absent write rounds before round `number` as damage. Finding that round, or a file created for
-    /// it, proves that they were synced.
+    /// Reports corrupt or missing write rounds before round `number` as damage. The earlier rounds must have been
+    /// synced, because recovery has found round `number` or a file created for it.
     fn confirm_rounds_before(&mut self, number: u64, file: u64, byte_offset: u64) {
         let mut damage_start = (file, byte_offset);
         if let Some(pending) = self.suspect_range.take() {
@@ -386,8 +389,8 @@ impl<'a> Recovery<'a> {
                 let body_offset = pending.byte_offset + ROUND_HEADER_BYTES as u64;
                 let seed = CrcSeed::new(self.secret, header.generation);
                 let integrity = RoundIntegrity::classify_damaged(&header, seed, &body);
-                // The write round's header is intact and has a supported version, so an entry that claims a newer
-                // version must be corrupt.
+                // Treat a failure to parse the entries as damage. The write round's header is intact and has a
+                // supported version, so an entry that claims a newer version must be corrupt.
                 let (frames, mut has_hidden_entries) = self
                     .replay_entries(pending.file, body_offset, &body, integrity)
                     .unwrap_or((Vec::new(), true));
@@ -400,31 +403,31 @@ impl<'a> Recovery<'a> {
                     damage_start.1,
                     DamageKind::Round { number: header.round_number, frames, hidden: has_hidden_entries },
                 );
-                self.expected_round = header.round_number + 1;
+                self.expected_round_number = header.round_number + 1;
                 damage_start.1 += header.padded_len();
             }
         }
         self.report_lost_rounds(number, damage_start);
     }
 
-    /// Reports the write rounds from the expected one up to `end_round` as lost, except for those in released files.
+    /// Reports the write rounds in `expected_round..end_round` as lost, except for the rounds in released files.
     fn report_lost_rounds(&mut self, end_round: u64, (file, byte_offset): (u64, u64)) {
-        while self.expected_round < end_round {
-            if let Some(last) = self.released_files.range_end_for_round(self.expected_round) {
-                self.expected_round = last + 1;
+        while self.expected_round_number < end_round {
+            if let Some(last) = self.released_files.range_end_for_round(self.expected_round_number) {
+                self.expected_round_number = last + 1;
                 continue;
             }
             let lost_rounds_end = self
                 .released_files
-                .next_released_round(self.expected_round)
+                .next_released_round(self.expected_round_number)
                 .map_or(end_round, |next_round| next_round.min(end_round));
             self.record_damage(
                 file,
                 byte_offset,
-                DamageKind::Rounds { first: self.expected_round, last: lost_rounds_end - 1 },
+                DamageKind::Rounds { first: self.expected_round_number, last: lost_rounds_end - 1 },
             );
             self.record_hidden_entries();
-            self.expected_round = lost_rounds_end;
+            self.expected_round_number = lost_rounds_end;
         }
     }
 
@@ -438,8 +441,10 @@ impl<'a> Recovery<'a> {
     }
 
     /// Replays the entries of one write round. Returns the damaged frames, and whether replay stopped before the last
-    /// entry. Replay also stops at an entry that may be stale data in a recycled file, unless the entry extends its
-    /// shard's log.
+    /// entry.
+    ///
+    /// One reason to stop early is an entry that may be stale data left in a recycled file. Such an entry is replayed
+    /// only if it extends its shard's log.
     fn replay_entries(
         &mut self,
         file_number: u64,
@@ -450,14 +455,14 @@ impl<'a> Recovery<'a> {
         let mut damaged_frames = Vec::new();
         let mut byte_offset = 0;
         // The shard and seq from the preceding `Moved` record, which marks the next frame as a rewritten copy.
-        let mut announced_move: Option<(ShardId, Seq)> = None;
+        let mut pending_moved_frame: Option<(ShardId, Seq)> = None;
         let newer_format_error = |detail: String| VolumeError::Newer { name: file_name(file_number), detail };
         let may_have_stale_entries = integrity == RoundIntegrity::Unknown && !self.released_files.is_empty();
         while let Some(kind) = body.get(byte_offset) {
             let remaining_bytes = &body[byte_offset..];
             let files = &self.files;
             let read_frame_header = |location: FrameLocation| read_header(files, location);
-            if *kind < RECORD_KIND_MIN {
+            if *kind < MIN_RECORD_KIND_BYTE {
                 let header = match FrameHeader::decode(remaining_bytes) {
                     Ok(header) if header.frame_len() <= remaining_bytes.len() => header,
                     Err(error @ (FrameError::Version(_) | FrameError::Kind(_) | FrameError::Reserved)) => {
@@ -469,7 +474,8 @@ impl<'a> Recovery<'a> {
                     return Ok((damaged_frames, true));
                 }
                 let frame_len = header.frame_len();
-                // The round's CRC covers the payloads, so they need no second pass if it matched.
+                // The round's CRC covers the payloads, so check a payload's own CRC only if the round's CRC did not
+                // match.
                 let is_intact = integrity == RoundIntegrity::Intact
                     || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
                 if !is_intact {
@@ -480,13 +486,13 @@ impl<'a> Recovery<'a> {
                     byte_offset: body_offset + byte_offset as u64,
                     len: frame_len as u32,
                 };
-                match announced_move.take() {
+                match pending_moved_frame.take() {
                     None => {
                         self.has_new_frames = true;
                         self.replay.add_frame(header, location, is_intact, &read_frame_header);
                     }
                     Some(announced) if announced == (header.shard_id(), header.seq) => {
-                        self.replay.add_moved(header, location, is_intact);
+                        self.replay.add_moved_frame(header, location, is_intact);
                     }
                     Some(_) => return Ok((damaged_frames, true)),
                 }
@@ -494,30 +500,32 @@ impl<'a> Recovery<'a> {
             } else {
                 match VolumeRecord::decode(remaining_bytes) {
                     Ok(_) if may_have_stale_entries => return Ok((damaged_frames, true)),
-                    // A Moved record must be followed by its frame.
-                    Ok(_) if announced_move.is_some() => return Ok((damaged_frames, true)),
-                    Ok(VolumeRecord::Moved { shard, seq }) => announced_move = Some((shard, seq)),
+                    // A `Moved` record must be followed by the moved frame, so another record here means that the
+                    // round is damaged.
+                    Ok(_) if pending_moved_frame.is_some() => return Ok((damaged_frames, true)),
+                    Ok(VolumeRecord::Moved { shard, seq }) => pending_moved_frame = Some((shard, seq)),
                     Ok(record) => self.replay.add_record(record, &read_frame_header),
                     Err(error @ RecordError::Unknown { .. }) => {
                         return Err(newer_format_error(error.to_string()));
                     }
                     Err(RecordError::Short(_) | RecordError::Crc) => return Ok((damaged_frames, true)),
                 }
-                byte_offset += RECORD_BYTES;
+                byte_offset += FIXED_RECORD_BYTES;
             }
         }
-        Ok((damaged_frames, announced_move.is_some()))
+        Ok((damaged_frames, pending_moved_frame.is_some()))
     }
 
-    fn finish(mut self, position: Option<WritePosition>) -> RecoveryOutcome {
-        if let Some(position) = &position {
+    fn finish(mut self, next_write_position: Option<WritePosition>) -> RecoveryOutcome {
+        if let Some(next_write_position) = &next_write_position {
             // No later write follows these corrupt bytes, so they are a torn write. Readers must not see them.
             if let Some(SuspectRange { bad_round: Some((header, _)), .. }) = &self.suspect_range {
-                let (file, byte_offset) = (position.file_number, position.byte_offset);
-                self.recovered.torn_tail = Some(TornTail { file, byte_offset, bytes: header.padded_len() });
+                let (file, byte_offset) = (next_write_position.file_number, next_write_position.byte_offset);
+                self.recovered.torn_tail =
+                    Some(TornTail { file, byte_offset, intended_bytes: header.padded_len() });
             }
-            if let Some(volume_file) = self.files.get(position.file_number) {
-                volume_file.set_synced_len(position.byte_offset);
+            if let Some(volume_file) = self.files.get(next_write_position.file_number) {
+                volume_file.set_synced_len(next_write_position.byte_offset);
             }
         } else {
             // Report the last file's unreadable tail as damage now. The tail is never overwritten, so a later recovery
@@ -531,11 +539,11 @@ impl<'a> Recovery<'a> {
         RecoveryOutcome {
             recovered: self.recovered,
             files: Arc::new(self.files),
-            position,
-            next_round: self.expected_round,
+            next_write_position,
+            next_round: self.expected_round_number,
             last_round_empty: self.last_round_empty,
             has_new_frames: self.has_new_frames,
-            first_rounds: self.first_rounds,
+            first_round_by_file: self.first_round_by_file,
             released_files: self.released_files,
         }
     }

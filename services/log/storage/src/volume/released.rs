@@ -1,13 +1,15 @@
-//! Tracks which volume files, and which rounds, were released, so that their absence is not reported as damage.
+//! Tracks the volume files that were released (given up on purpose after compaction) and the rounds that those files
+//! held, so that their absence is not reported as damage.
 
 use std::ops::RangeInclusive;
 
 /// Encoded size of one range in a file header.
 pub(super) const ENCODED_RANGE_BYTES: usize = 32;
-/// Maximum number of ranges that fit in a file header.
+/// Maximum number of [`ReleasedRange`]s that fit in a volume file's header.
 pub(super) const MAX_RELEASED_RANGES: usize = 126;
-/// When only this many slots remain in the header's list of released ranges, files are compacted to merge ranges.
-const MIN_FREE_RANGES: usize = 26;
+/// A volume file's header has a limited number of slots for released ranges. When only this many are free, the files
+/// between ranges are compacted, so that the ranges merge.
+const MIN_FREE_RANGE_SLOTS: usize = 26;
 
 /// Consecutive released files and the rounds that they held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,10 +17,11 @@ pub struct ReleasedRange {
     /// Numbers of the first and last released file.
     pub files: (u64, u64),
     /// Numbers of the first and last write round in those files.
-    pub rounds: (u64, u64),
+    pub first_and_last_round: (u64, u64),
 }
 
-/// All released files, as sorted ranges that do not touch.
+/// The numbers of all volume files that were released after compaction, as sorted ranges that are neither adjacent nor
+/// overlapping.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReleasedFiles(Vec<ReleasedRange>);
 
@@ -46,23 +49,25 @@ impl ReleasedFiles {
         unreleased
     }
 
-    /// If write round `round` is in a range of released files, returns the last round number in that range.
+    /// Returns the last write round of the range of released files that contains `round`, or `None` if no range
+    /// contains it.
     pub(super) fn range_end_for_round(&self, round: u64) -> Option<u64> {
         self.0
             .iter()
-            .find(|range| (range.rounds.0..=range.rounds.1).contains(&round))
-            .map(|range| range.rounds.1)
+            .find(|range| (range.first_and_last_round.0..=range.first_and_last_round.1).contains(&round))
+            .map(|range| range.first_and_last_round.1)
     }
 
-    /// Returns the first write round of the next range of released files that starts at or after `round`.
+    /// Finds the first range of released files whose first write round is `round` or later, and returns that write
+    /// round.
     pub(super) fn next_released_round(&self, round: u64) -> Option<u64> {
-        self.0.iter().map(|range| range.rounds.0).find(|first| *first >= round)
+        self.0.iter().map(|range| range.first_and_last_round.0).find(|first| *first >= round)
     }
 
-    /// If the list of released ranges is nearly full, returns the files between the two closest ranges. Releasing those
-    /// files merges the two ranges.
+    /// Returns the shortest run of unreleased files between two released ranges, or `None` unless the list of ranges is
+    /// nearly full. Releasing those files merges the two ranges, which makes room in the list.
     pub(super) fn smallest_gap(&self) -> Option<RangeInclusive<u64>> {
-        if self.0.len() + MIN_FREE_RANGES < MAX_RELEASED_RANGES {
+        if self.0.len() + MIN_FREE_RANGE_SLOTS < MAX_RELEASED_RANGES {
             return None;
         }
         let unreleased_ranges = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
@@ -70,45 +75,49 @@ impl ReleasedFiles {
     }
 
     /// Records `file` as released, with its first and last write round. Returns `false` if the list of ranges is full.
-    pub(super) fn add(&mut self, file: u64, rounds: (u64, u64)) -> bool {
-        let preceding_index =
-            self.0.iter().position(|range| range.files.1 + 1 == file && range.rounds.1 + 1 == rounds.0);
-        let following_index =
-            self.0.iter().position(|range| file + 1 == range.files.0 && rounds.1 + 1 == range.rounds.0);
+    pub(super) fn try_add_file(&mut self, file: u64, first_and_last_round: (u64, u64)) -> bool {
+        let preceding_index = self.0.iter().position(|range| {
+            range.files.1 + 1 == file && range.first_and_last_round.1 + 1 == first_and_last_round.0
+        });
+        let following_index = self.0.iter().position(|range| {
+            file + 1 == range.files.0 && first_and_last_round.1 + 1 == range.first_and_last_round.0
+        });
         match (preceding_index, following_index) {
             (Some(preceding_index), Some(following_index)) => {
                 let following_range = self.0.remove(following_index);
-                (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) =
-                    (following_range.files.1, following_range.rounds.1);
+                (self.0[preceding_index].files.1, self.0[preceding_index].first_and_last_round.1) =
+                    (following_range.files.1, following_range.first_and_last_round.1);
             }
             (Some(preceding_index), None) => {
-                (self.0[preceding_index].files.1, self.0[preceding_index].rounds.1) = (file, rounds.1)
+                (self.0[preceding_index].files.1, self.0[preceding_index].first_and_last_round.1) =
+                    (file, first_and_last_round.1)
             }
             (None, Some(following_index)) => {
-                (self.0[following_index].files.0, self.0[following_index].rounds.0) = (file, rounds.0)
+                (self.0[following_index].files.0, self.0[following_index].first_and_last_round.0) =
+                    (file, first_and_last_round.0)
             }
             (None, None) if self.0.len() >= MAX_RELEASED_RANGES => return false,
             (None, None) => {
                 let index = self.0.partition_point(|range| range.files.0 < file);
-                self.0.insert(index, ReleasedRange { files: (file, file), rounds });
+                self.0.insert(index, ReleasedRange { files: (file, file), first_and_last_round });
             }
         }
         true
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let range_bounds =
-            self.0.iter().flat_map(|range| [range.files.0, range.files.1, range.rounds.0, range.rounds.1]);
+        let range_bounds = self.0.iter().flat_map(|range| {
+            [range.files.0, range.files.1, range.first_and_last_round.0, range.first_and_last_round.1]
+        });
         range_bounds.flat_map(u64::to_le_bytes).collect()
     }
 
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
-        let decode_u64 = |bytes: &[u8]| {
-            bytes.iter().rev().fold(0u64, |decode_u64, byte| decode_u64 << 8 | u64::from(*byte))
-        };
-        let decode_range = |decode_range: &[u8]| ReleasedRange {
-            files: (decode_u64(&decode_range[..8]), decode_u64(&decode_range[8..16])),
-            rounds: (decode_u64(&decode_range[16..24]), decode_u64(&decode_range[24..])),
+        let decode_u64 =
+            |bytes: &[u8]| bytes.iter().rev().fold(0u64, |value, byte| value << 8 | u64::from(*byte));
+        let decode_range = |range_bytes: &[u8]| ReleasedRange {
+            files: (decode_u64(&range_bytes[..8]), decode_u64(&range_bytes[8..16])),
+            first_and_last_round: (decode_u64(&range_bytes[16..24]), decode_u64(&range_bytes[24..])),
         };
         Some(Self(
             bytes
@@ -126,29 +135,33 @@ mod tests {
 
     #[test]
     fn merges_consecutive_files_into_one_range() {
-        let mut released = ReleasedFiles::default();
+        let mut released_files = ReleasedFiles::default();
         for (file, rounds) in [(3, (20, 29)), (5, (40, 49)), (1, (1, 9)), (4, (30, 39))] {
-            assert!(released.add(file, rounds));
+            assert!(released_files.try_add_file(file, rounds));
         }
         let ranges = [
-            ReleasedRange { files: (1, 1), rounds: (1, 9) },
-            ReleasedRange { files: (3, 5), rounds: (20, 49) },
+            ReleasedRange { files: (1, 1), first_and_last_round: (1, 9) },
+            ReleasedRange { files: (3, 5), first_and_last_round: (20, 49) },
         ];
-        assert_eq!(released.0, ranges);
-        assert_eq!(ReleasedFiles::decode(&released.encode(), 2), Some(released.clone()));
-        assert_eq!([1, 2, 4, 6].map(|file| released.has_file(file)), [true, false, true, false]);
-        assert_eq!(released.unreleased_files(1, 8), [2..=2, 6..=7]);
-        assert!(released.unreleased_files(3, 6).is_empty() && released.unreleased_files(2, 2).is_empty());
+        assert_eq!(released_files.0, ranges);
+        assert_eq!(ReleasedFiles::decode(&released_files.encode(), 2), Some(released_files.clone()));
+        assert_eq!([1, 2, 4, 6].map(|file| released_files.has_file(file)), [true, false, true, false]);
+        assert_eq!(released_files.unreleased_files(1, 8), [2..=2, 6..=7]);
+        assert!(
+            released_files.unreleased_files(3, 6).is_empty()
+                && released_files.unreleased_files(2, 2).is_empty()
+        );
         assert_eq!(
             (
-                released.range_end_for_round(25),
-                released.range_end_for_round(10),
-                released.next_released_round(10)
+                released_files.range_end_for_round(25),
+                released_files.range_end_for_round(10),
+                released_files.next_released_round(10)
             ),
             (Some(49), None, Some(20))
         );
-        let add_non_adjacent_file = |file: u64| released.add(2 * file + 10, (100 * file, 100 * file));
+        let add_non_adjacent_file =
+            |file: u64| released_files.try_add_file(2 * file + 10, (100 * file, 100 * file));
         assert!(!(1..200).all(add_non_adjacent_file), "there is room for no more");
-        assert_eq!(released.smallest_gap(), Some(2..=2));
+        assert_eq!(released_files.smallest_gap(), Some(2..=2));
     }
 }

@@ -16,69 +16,73 @@ use crate::seq_ranges::SeqRanges;
 /// The recovered state of one shard's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredShard {
-    /// The header of the last frame, whose payload may be missing.
+    /// The header of the last frame. That frame's payload may be missing.
     pub last_header: Option<FrameHeader>,
     pub last_location: Option<FrameLocation>,
-    /// The log's last seq according to its latest frame or truncation.
+    /// The log's last seq, as given by the most recent frame or truncation record in the volume.
     pub end_seq: Seq,
     /// The intact frames that the index has not applied yet, in seq order.
     pub frames: Vec<(Seq, FrameLocation)>,
     /// Damaged frames, in order. They must be quarantined and fetched from another replica.
     pub missing_seqs: Vec<RangeInclusive<Seq>>,
-    /// The first seq from which damage may have hidden frames or truncations. Frames from this seq on must not be
-    /// applied until another replica confirms their chain hash. Until then, the replica reports its log as "unsure"
-    /// when it is fenced.
-    pub unsure_from: Option<Seq>,
+    /// The first seq from which damage may have destroyed frames or truncation records.
+    ///
+    /// Frames from this seq on must not be applied until another replica confirms their chain hash. Until then, the
+    /// replica answers a fence request by reporting that its log is uncertain.
+    pub in_doubt_from: Option<Seq>,
     /// The seq up to which the log is recorded as committed and applied. The index may be behind it.
     pub applied_seq: Seq,
-    /// Whether damage may have destroyed a promise to reject lower leader epochs. Later frames cannot rule this out, as
-    /// they may be from earlier epochs.
-    pub promise_hidden: bool,
+    /// Whether damage may have destroyed the replica's record of the leader epoch that it promised. Intact frames after
+    /// the damage do not rule this out, because they may belong to an earlier epoch than the promise.
+    pub promise_maybe_lost: bool,
     /// New locations of applied frames that were rewritten, in case the index lost these locations in a crash.
     pub moved_frames: Vec<(Seq, FrameLocation)>,
-    /// The first seq that an earlier process lost after possibly reporting it as flushed. Cleared once the replica has
-    /// caught up with a leader.
+    /// The first seq that this node lost before its last restart, but may already have reported as flushed. Cleared
+    /// once the replica has caught up with a leader.
     pub doubt_from: Option<Seq>,
 }
 
 impl RecoveredShard {
     /// Whether the log has no damaged frames and no frames that may have been lost.
-    pub(super) fn is_clean(&self) -> bool {
-        let is_intact = self.missing_seqs.is_empty() && self.unsure_from.is_none() && !self.promise_hidden;
+    pub(super) fn is_complete_and_undamaged(&self) -> bool {
+        let is_intact =
+            self.missing_seqs.is_empty() && self.in_doubt_from.is_none() && !self.promise_maybe_lost;
         is_intact && self.doubt_from.is_none()
     }
 }
 
 /// Re-reads a frame's header, to find the new last frame after a truncation.
-pub(super) type ReadHeader<'a> = &'a dyn Fn(FrameLocation) -> Option<FrameHeader>;
+pub(super) type ReadHeaderFn<'a> = &'a dyn Fn(FrameLocation) -> Option<FrameHeader>;
 
 pub(super) struct Replay<'a> {
     applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
     shards: BTreeMap<ShardId, ShardReplay>,
     promises: BTreeMap<ShardId, Promise>,
-    /// The value of `hidden_damage_count` at each shard's last promise.
+    /// For each shard, the value of `hidden_damage_count` when the shard's last epoch promise was replayed. Damage
+    /// found after that point may have destroyed a newer promise.
     damage_count_at_promise: BTreeMap<ShardId, u64>,
-    /// Number of damaged regions so far in which entries could not be identified.
+    /// The number of damaged areas of the volume found so far whose entries could not be identified.
     hidden_damage_count: u64,
 }
 
 struct ShardReplay {
     applied_seq: Seq,
-    /// The frames after `applied_seq`, and the last one at or before it.
+    /// The last frame at or before `applied_seq`, followed by all later frames.
     frames: Vec<ReplayedFrame>,
     last_header: Option<FrameHeader>,
     end_seq: Seq,
     missing_seqs: SeqRanges,
-    /// Rewritten frames whose latest copy is intact.
+    /// Frames that were rewritten at a new location, for example by compaction, and whose latest copy is intact.
     moved_frames: BTreeMap<Seq, (FrameHeader, FrameLocation)>,
     unsure_from: Option<Seq>,
     doubt_from: Option<Seq>,
     recorded_applied_seq: Seq,
-    /// Frames whose chain hash does not follow from the frame read before them. This may be harmless: the real
-    /// predecessor may have been copied to a later file, and the truncation record deleted with a compacted file.
+    /// Frames whose chain hash does not follow from the frame that was read before them. Such a mismatch does not
+    /// always mean damage: compaction may have copied the real predecessor to a later file, and deleted the file that
+    /// recorded the truncation of the frame read in its place.
     unchained_frames: Vec<FrameHeader>,
-    /// The value of `hidden_damage_count` when this shard's last frame was read. Only later damage can hide frames that
-    /// follow it.
+    /// The value of `hidden_damage_count` when this shard's last frame was read. If the count has grown since, the new
+    /// damage may hide later frames of the shard.
     damage_count_at_tail: u64,
 }
 
@@ -100,21 +104,22 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Starts a shard's log after a known last frame, taken from a replay point.
+    /// Starts a shard's replayed log from the frame that a replay point records as the shard's last. Replay continues
+    /// after that frame.
     pub fn start_log_after(&mut self, header: FrameHeader, location: FrameLocation) {
         let shard = self.shard(header.shard_id());
         shard.frames = vec![ReplayedFrame { seq: header.seq, location, is_intact: true }];
         (shard.last_header, shard.end_seq) = (Some(header), header.last_seq());
     }
 
-    /// Registers a shard with an empty log, because all its frames were truncated before the point where recovery
-    /// starts.
+    /// Registers a shard with an empty log. Used for a shard whose frames were all truncated before the point where
+    /// recovery starts.
     pub fn start_empty_log(&mut self, shard: ShardId) {
         self.shard(shard);
     }
 
-    /// Returns whether a frame's seq is past the end of its shard's log so far. This is never true of stale frames in a
-    /// recycled file.
+    /// Returns whether a frame's seq is past the end of its shard's log as replayed so far. Always false for a stale
+    /// frame left over in a recycled file.
     pub fn advances_log(&self, header: &FrameHeader) -> bool {
         let shard_replay = self.shards.get(&header.shard_id());
         shard_replay.is_none_or(|shard| {
@@ -125,7 +130,7 @@ impl<'a> Replay<'a> {
         })
     }
 
-    /// Records that unidentified entries were lost at this point.
+    /// Records that damage at this point in the volume destroyed entries whose shards and seqs are unknown.
     pub fn record_hidden_entries(&mut self) {
         self.hidden_damage_count += 1;
     }
@@ -136,7 +141,7 @@ impl<'a> Replay<'a> {
         header: FrameHeader,
         location: FrameLocation,
         is_intact: bool,
-        read_header: ReadHeader<'_>,
+        read_header: ReadHeaderFn<'_>,
     ) {
         let hidden_damage_count = self.hidden_damage_count;
         self.shard(header.shard_id()).add_frame(
@@ -148,11 +153,12 @@ impl<'a> Replay<'a> {
         );
     }
 
-    /// Adds a rewritten frame. If `is_intact` is false, this copy is lost too.
-    pub fn add_moved(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool) {
+    /// Adds a frame that compaction has rewritten. If `is_intact` is false, the rewritten copy is damaged, so the frame
+    /// counts as lost.
+    pub fn add_moved_frame(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool) {
         let shard = self.shard(header.shard_id());
-        // Ignore a frame that an earlier checkpoint frame already replaces. This happens if the frame's write had to
-        // wait for disk space.
+        // Ignore a frame that is covered by a checkpoint which has already been replayed. The frame can come after the
+        // checkpoint in the volume if the frame's write had to wait for disk space.
         let previous_header =
             shard.moved_frames.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
         if previous_header.is_some_and(|existing| {
@@ -184,13 +190,13 @@ impl<'a> Replay<'a> {
             doubt_from: None,
             recorded_applied_seq: Seq::ZERO,
             unchained_frames: Vec::new(),
-            // Start at 0, because damage found before this shard's first readable frame may have hidden earlier frames
-            // of the shard.
+            // Start at 0 rather than at the current damage count, because damage found before this shard's first
+            // readable frame may have hidden earlier frames of the shard.
             damage_count_at_tail: 0,
         })
     }
 
-    pub fn add_record(&mut self, record: VolumeRecord, read_header: ReadHeader<'_>) {
+    pub fn add_record(&mut self, record: VolumeRecord, read_header: ReadHeaderFn<'_>) {
         match record {
             VolumeRecord::Promise(promise) => {
                 self.promises.insert(promise.shard, promise);
@@ -210,25 +216,33 @@ impl<'a> Replay<'a> {
             }
             VolumeRecord::Doubt { shard, from } => {
                 let hidden_damage_count = self.hidden_damage_count;
-                self.shard(shard).apply_doubt(from, hidden_damage_count);
+                self.shard(shard).apply_doubt_record(from, hidden_damage_count);
             }
             VolumeRecord::Applied { shard, through } => {
                 let shard = self.shard(shard);
                 shard.recorded_applied_seq = shard.recorded_applied_seq.max(through);
             }
-            // Recovery passes the following frame to `add_moved`.
+            // Nothing to do for this record: recovery passes the moved frame, which follows the record, to
+            // `add_moved`.
             VolumeRecord::Moved { .. } => {}
         }
     }
 
     pub fn finish(self) -> (BTreeMap<ShardId, RecoveredShard>, BTreeMap<ShardId, Promise>) {
         let hidden_damage_count = self.hidden_damage_count;
-        let hidden_at_promise = self.damage_count_at_promise;
-        let finish = |(id, shard): (ShardId, ShardReplay)| {
-            let promise_hidden = hidden_at_promise.get(&id).copied().unwrap_or(0) < hidden_damage_count;
-            (id, RecoveredShard { promise_hidden, ..shard.finish(hidden_damage_count) })
+        let damage_count_at_promise = self.damage_count_at_promise;
+        let to_recovered_shard = |(id, shard): (ShardId, ShardReplay)| {
+            let is_promise_maybe_hidden =
+                damage_count_at_promise.get(&id).copied().unwrap_or(0) < hidden_damage_count;
+            (
+                id,
+                RecoveredShard {
+                    promise_maybe_lost: is_promise_maybe_hidden,
+                    ..shard.finish(hidden_damage_count)
+                },
+            )
         };
-        let shards = self.shards.into_iter().map(finish).collect();
+        let shards = self.shards.into_iter().map(to_recovered_shard).collect();
         (shards, self.promises)
     }
 }
@@ -240,35 +254,35 @@ impl ShardReplay {
         location: FrameLocation,
         is_intact: bool,
         hidden_damage_count: u64,
-        read_header: ReadHeader<'_>,
+        read_header: ReadHeaderFn<'_>,
     ) {
         let seq = header.seq;
-        let hidden_since_last_frame = self.damage_count_at_tail < hidden_damage_count;
+        let has_new_hidden_damage = self.damage_count_at_tail < hidden_damage_count;
         if self.last_header.is_some_and(|last_header| seq <= last_header.last_seq()) {
-            // A log goes backwards only through a truncation, so one was hidden.
+            // Only a truncation makes a log's seq go backwards, so damage must have hidden a truncation record.
             self.truncate(seq, read_header);
         }
         match self.last_header {
             Some(last_header) if seq == last_header.last_seq().next() => {
-                if !header.follows(last_header.chain_hash) {
+                if !header.follows_chain_hash(last_header.chain_hash) {
                     self.unchained_frames.push(header);
                 }
             }
             Some(last_header) => {
                 self.mark_missing(last_header.last_seq().next()..=seq.prev());
-                // Damage in the gap may hide a truncation, but only if the epoch changed, because a leader never
-                // truncates its own log. Applied frames are never truncated, and their chain hash validates the frames
-                // that directly follow them.
-                if hidden_since_last_frame
+                // The damaged entries between these two frames may include a truncation, but only if the epoch
+                // changed, because a leader never truncates its own log. There is no such risk directly after the
+                // applied frames: those are never truncated, and their chain hash validates the next frames.
+                if has_new_hidden_damage
                     && last_header.log_epoch != header.log_epoch
                     && seq.prev() > self.applied_seq
                 {
-                    self.mark_unsure();
+                    self.mark_unapplied_as_unsure();
                 }
             }
             None => {
-                // The first frame of an empty log may have any seq. But if entries were hidden, earlier frames may
-                // have existed and been applied.
+                // The first frame of an empty log may have any seq. But if damage has made some entries unreadable,
+                // earlier frames may have existed and been applied, so mark those seqs as missing.
                 let first_missing_seq = Seq::ZERO.next();
                 if hidden_damage_count > 0 && first_missing_seq < seq {
                     self.mark_missing(first_missing_seq..=seq.prev());
@@ -280,8 +294,9 @@ impl ShardReplay {
         }
         self.frames.push(ReplayedFrame { seq, location, is_intact });
         if is_intact {
-            // This frame is intact, so it is not missing. An earlier `Doubt` record (a record of possibly lost frames)
-            // may have marked it, because such records outlive truncations.
+            // This frame is intact, so clear any mark that it is missing. An earlier `Doubt` record (a record of
+            // possibly lost frames) may have marked the frame's seq as missing, because such records outlive
+            // truncations.
             self.missing_seqs.remove(seq..=header.last_seq());
         } else {
             self.mark_missing(seq..=header.last_seq());
@@ -290,7 +305,7 @@ impl ShardReplay {
         self.damage_count_at_tail = hidden_damage_count;
     }
 
-    fn truncate(&mut self, from: Seq, read_header: ReadHeader<'_>) {
+    fn truncate(&mut self, from: Seq, read_header: ReadHeaderFn<'_>) {
         if self.last_header.is_none_or(|last_header| last_header.last_seq() < from) {
             return;
         }
@@ -304,12 +319,15 @@ impl ShardReplay {
         self.unsure_from = self.unsure_from.filter(|unsure_seq| *unsure_seq < from);
     }
 
-    /// Applies a `Doubt` record, which says that frames from `from` on may be lost. Its writer had seen all earlier
-    /// damage, so this clears `unsure_from`. Data that is damaged later is still reported as missing.
-    fn apply_doubt(&mut self, from: Option<Seq>, hidden_damage_count: u64) {
+    /// Applies a `Doubt` record, which says that frames starting at seq `from` may be lost. If `from` is `None`, the
+    /// doubt has ended.
+    ///
+    /// A record with a seq also clears `unsure_from`, because the process that wrote the record had seen all earlier
+    /// damage. Data that is damaged later is still reported as missing.
+    fn apply_doubt_record(&mut self, from: Option<Seq>, hidden_damage_count: u64) {
         let Some(from) = from else {
-            // No frames are possibly lost any more, because the replica has caught up with its leader. Seqs past the
-            // log's end are therefore not missing.
+            // The replica has caught up with its leader, so it is no longer in doubt. Seqs past the log's end are
+            // therefore not missing.
             self.missing_seqs.remove(self.end_seq.next()..=Seq(u64::MAX));
             self.doubt_from = None;
             return;
@@ -327,8 +345,9 @@ impl ShardReplay {
         self.missing_seqs.insert(range);
     }
 
-    /// Marks everything after the applied seq as unsure. Applied frames are committed and never truncated.
-    fn mark_unsure(&mut self) {
+    /// Marks all frames after the applied seq as unsure: damage may have hidden their truncation, so another replica
+    /// must confirm them. Applied frames are exempt, because they are committed and never truncated.
+    fn mark_unapplied_as_unsure(&mut self) {
         let from = self.applied_seq.next();
         self.unsure_from = Some(self.unsure_from.map_or(from, |unsure_seq| unsure_seq.min(from)));
     }
@@ -343,13 +362,13 @@ impl ShardReplay {
                 // hidden damage the missing truncation record must have been in a compacted file.
                 (hidden_damage_count == 0 && previous_header.last_seq() >= header.seq)
                     || (previous_header.last_seq() == header.seq.prev()
-                        && header.follows(previous_header.chain_hash))
+                        && header.follows_chain_hash(previous_header.chain_hash))
             })
         };
         if self.damage_count_at_tail < hidden_damage_count
             || !self.unchained_frames.iter().all(follows_moved_frame)
         {
-            self.mark_unsure();
+            self.mark_unapplied_as_unsure();
         }
         if hidden_damage_count > 0
             && let Some(newest_moved_seq) = self.moved_frames.keys().next_back().copied()
@@ -364,7 +383,8 @@ impl ShardReplay {
             self.missing_seqs.remove(header.seq..=header.last_seq());
         }
         let mut last_location = self.last_header.and(self.frames.last()).map(|existing| existing.location);
-        // If the last frames were rewritten and their original files released, the copies define the log's end.
+        // Take the log's end from the rewritten frames if they reach furthest. This happens when the log's last frames
+        // were rewritten and their original files were released.
         if let Some((header, location)) = self.moved_frames.values().next_back()
             && header.last_seq() >= self.end_seq
             && self.last_header.is_none_or(|last_header| last_header.last_seq() <= header.last_seq())
@@ -372,14 +392,14 @@ impl ShardReplay {
             (self.last_header, self.end_seq, last_location) =
                 (Some(*header), header.last_seq(), Some(*location));
         }
-        let unapplied_moved = self.moved_frames.split_off(&self.applied_seq.next());
+        let unapplied_moved_frames = self.moved_frames.split_off(&self.applied_seq.next());
         let mut frames: BTreeMap<Seq, FrameLocation> = self
             .frames
             .iter()
             .filter(|frame| frame.is_intact && frame.seq > self.applied_seq)
             .map(|frame| (frame.seq, frame.location))
             .collect();
-        for (seq, (header, location)) in unapplied_moved {
+        for (seq, (header, location)) in unapplied_moved_frames {
             if header.last_seq() > seq {
                 frames.retain(|existing, _| !(seq..=header.last_seq()).contains(existing));
             }
@@ -392,8 +412,8 @@ impl ShardReplay {
             applied_seq: self.recorded_applied_seq.max(self.applied_seq),
             frames: frames.into_iter().collect(),
             missing_seqs: self.missing_seqs.iter().collect(),
-            unsure_from: self.unsure_from,
-            promise_hidden: false,
+            in_doubt_from: self.unsure_from,
+            promise_maybe_lost: false,
             moved_frames: self.moved_frames.into_iter().map(|(seq, (_, location))| (seq, location)).collect(),
             doubt_from: self.doubt_from,
         }

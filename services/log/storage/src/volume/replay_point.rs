@@ -1,8 +1,9 @@
-//! Replay points let recovery start at a file instead of reading the whole volume.
+//! Replay points let recovery start at a later file instead of reading the whole volume.
 //!
-//! A [`ReplayPoint`] summarises all files before that file. It is created when the writer rolls, and saved in the index
-//! once all earlier frames are applied, so it is durable only if they are and is lost with the index. None is created
-//! while anything is damaged or in doubt; recovery then reads everything.
+//! A [`ReplayPoint`] summarises all files before its start file. The writer creates a point when it rolls over to a new
+//! file. The point is saved in the index once all earlier frames are applied, so the point is durable only if those
+//! frames are, and is lost if the index is lost. No point is created while anything is damaged or in doubt; recovery
+//! then reads the whole volume.
 //!
 //! The encoding is little endian: version u8 ‖ first file u64 ‖ file u64 ‖ generation u64 ‖ first round u64 ‖ tail
 //! count u32 ‖ tails ‖ promise count u32 ‖ promises. A tail is shard ‖ seq u64 ‖ file u64 ‖ offset u64 ‖ len u32, a
@@ -20,28 +21,29 @@ use crate::location::FrameLocation;
 use crate::record::Promise;
 
 const REPLAY_POINT_VERSION: u8 = 1;
-/// Maximum number of unsaved replay points, which exceeds the number of files filled between two index flushes. At the
-/// limit, every second point is dropped.
-const MAX_PENDING_POINTS: usize = 256;
-/// Stands in for the last frame of a fully truncated log. Older Meridian versions find no frame at this location, and
-/// fall back to reading the whole volume.
+/// Maximum number of unsaved replay points. It is more than the number of files that fill up between two index flushes.
+/// If the limit is reached anyway, every second point is dropped.
+const MAX_PENDING_REPLAY_POINTS: usize = 256;
+/// The placeholder for the last frame of a log whose frames have all been truncated. Older Meridian versions find no
+/// frame at this location, and fall back to reading the whole volume.
 pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) =
     (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
 
-/// A summary of all volume files before a given file.
+/// A summary of all volume files before `start_file`, so that recovery can start at that file instead of replaying the
+/// earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayPoint {
     /// The first file of the volume.
-    pub(super) first_file: u64,
+    pub(super) first_volume_file: u64,
     /// The file at which recovery starts.
-    pub(super) start_file: u64,
+    pub(super) replay_start_file: u64,
     /// Generation of `start_file`, which distinguishes reuses of a recycled file.
     pub(super) generation: u64,
     /// Number of the first write round in `start_file`.
     pub(super) first_round: u64,
     /// Seq and location of each shard's last frame before `start_file`, or [`EMPTY_LOG_TAIL`].
     pub(super) log_tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
-    /// Each shard's last leader-epoch promise before `start_file`.
+    /// For each shard, the last promise to ignore leaders of earlier epochs that was written before `start_file`.
     pub(super) promises: BTreeMap<ShardId, Promise>,
 }
 
@@ -61,7 +63,7 @@ impl ReplayPoint {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![REPLAY_POINT_VERSION];
-        for number in [self.first_file, self.start_file, self.generation, self.first_round] {
+        for number in [self.first_volume_file, self.replay_start_file, self.generation, self.first_round] {
             out.put_u64_le(number);
         }
         out.put_u32_le(self.log_tails.len() as u32);
@@ -90,23 +92,23 @@ impl ReplayPoint {
         for number in &mut header_fields {
             *number = bytes.try_get_u64_le().ok()?;
         }
-        let [first_file, file_number, generation, first_round] = header_fields;
+        let [first_volume_file, file_number, generation, first_round] = header_fields;
         let (mut log_tails, mut promises) = (BTreeMap::new(), BTreeMap::new());
         for _ in 0..bytes.try_get_u32_le().ok()? {
-            let (shard, seq) = (get_shard(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
+            let (shard, seq) = (decode_shard_id(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
             let (file_number, byte_offset) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
             let location = FrameLocation { file_number, byte_offset, len: bytes.try_get_u32_le().ok()? };
             log_tails.insert(shard, (seq, location));
         }
         for _ in 0..bytes.try_get_u32_le().ok()? {
-            let shard = get_shard(bytes)?;
+            let shard = decode_shard_id(bytes)?;
             let epoch = LeaderEpoch(bytes.try_get_u64_le().ok()?.try_into().ok()?);
             let boot = Boot(bytes.try_get_u64_le().ok()?);
             promises.insert(shard, Promise { shard, epoch, boot });
         }
         bytes.is_empty().then_some(Self {
-            first_file,
-            start_file: file_number,
+            first_volume_file,
+            replay_start_file: file_number,
             generation,
             first_round,
             log_tails,
@@ -120,24 +122,25 @@ fn put_shard(out: &mut Vec<u8>, shard: ShardId) {
     out.put_u16_le(shard.no.0);
 }
 
-fn get_shard(bytes: &mut &[u8]) -> Option<ShardId> {
+fn decode_shard_id(bytes: &mut &[u8]) -> Option<ShardId> {
     let origin = Origin::from_u32(bytes.try_get_u32_le().ok()?);
     Some(ShardId { origin, no: ShardNo(bytes.try_get_u16_le().ok()?) })
 }
 
-/// Replay points that the writer has created but the index has not saved.
+/// Replay points (positions in the volume at which recovery can start) that the writer has created but the index has
+/// not saved.
 ///
-/// A point is saved only once all frames before it are applied or truncated, so unapplied frames make recovery start at
-/// an earlier one.
+/// The index saves a point only once all frames before the point are applied or truncated. Until then, recovery starts
+/// at an earlier point.
 #[derive(Clone, Debug, Default)]
 pub struct PendingReplayPoints(Arc<Mutex<VecDeque<ReplayPoint>>>);
 
 impl PendingReplayPoints {
     pub(super) fn push(&self, replay_point: ReplayPoint) {
         let mut pending_points = self.0.lock();
-        if pending_points.len() == MAX_PENDING_POINTS {
-            // Drop every second replay point. Keeping only the oldest or the newest could leave none that the index
-            // ever catches up with.
+        if pending_points.len() == MAX_PENDING_REPLAY_POINTS {
+            // The queue is full, so drop every second replay point. A point can be saved only after the index has
+            // applied the frames before it, so keep a spread of old and new points for a lagging index to reach.
             let mut should_keep = false;
             pending_points.retain(|_| {
                 should_keep = !should_keep;
@@ -147,13 +150,13 @@ impl PendingReplayPoints {
         pending_points.push_back(replay_point);
     }
 
-    /// Returns the number of files started since the last saved replay point.
+    /// Returns the number of unsaved replay points. A point is added whenever the volume starts a new file.
     pub fn pending_count(&self) -> usize {
         self.0.lock().len()
     }
 
-    /// Saves the latest fully applied replay point in the index. Call this before flushing it. If `is_damaged`, clears
-    /// the saved point instead, so that the next start reads everything.
+    /// Saves the latest fully applied replay point in the index. Call this before flushing the index. If `is_damaged`
+    /// is set, clears the saved point instead, so that the next start reads the whole volume.
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
@@ -165,14 +168,14 @@ impl PendingReplayPoints {
         if self.0.lock().is_empty() {
             return Ok(());
         }
-        // These applied seqs are read from the index, so they become durable no later than the replay point saved
-        // there.
+        // Read the applied seqs from the index, which also stores the replay point. The seqs therefore become durable
+        // no later than the replay point.
         let applied_seqs: BTreeMap<ShardId, Seq> =
             index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
         let applied_seq_of = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
         let mut pending_points = self.0.lock();
-        // Search from the newest point, because an earlier one may refer to truncated frames that will never be
-        // applied.
+        // Search from the newest replay point backwards. An older point may never become fully applied, because frames
+        // that it refers to may have been truncated.
         let latest_applied_index =
             pending_points.iter().rposition(|replay_point| replay_point.is_fully_applied(&applied_seq_of));
         let latest_applied_index = latest_applied_index
@@ -200,8 +203,8 @@ mod tests {
         };
         let promise_for_shard = |no| Promise { shard: shard(no), epoch: LeaderEpoch(7), boot: Boot(9) };
         let replay_point = ReplayPoint {
-            first_file: 1,
-            start_file: 5,
+            first_volume_file: 1,
+            replay_start_file: 5,
             generation: 6,
             first_round: 77,
             log_tails: [(shard(0), (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }))]

@@ -1,8 +1,8 @@
 //! Reserves disk space so that index flushes and Raft logs can continue when the disk is full.
 //!
-//! Any process can take free space, so most of the reserve is held in empty files ("pieces"). They are deleted one at a
-//! time when the disk is full, and recreated when space returns. A piece is released only after the process filling the
-//! disk has hit the limit; otherwise it would take that space too.
+//! Any process can take free space, so most of the reserve is held in placeholder files ("pieces"). The pieces are
+//! deleted one at a time when the disk is full, and recreated when space returns. A piece is deleted only after the
+//! process that is filling the disk has run out of space; otherwise that process would take the freed space too.
 
 use std::io;
 use std::sync::Arc;
@@ -16,38 +16,40 @@ use crate::disk::{Disk, is_disk_full};
 
 const RESERVE_FILE_PREFIX: &str = "reserve-";
 /// Temporary file used to test an allocation, because free-space figures ignore quotas.
-const PROBE_FILE: &str = "reserve-probe";
-/// The disk reserve is split into this many equal parts. `FREE_PARTS` of them stay free space, and the others are
-/// preallocated files.
+const ALLOCATION_PROBE_FILE: &str = "reserve-probe";
+/// The number of equal parts into which the disk reserve is split. `UNALLOCATED_RESERVE_PARTS` parts are left as free space, and the
+/// other parts are preallocated files.
 const RESERVE_PARTS: u64 = 8;
-const FREE_PARTS: u64 = 2;
-/// The disk counts as full when less than 1/8 of a reserve file's size is free.
-const EXHAUSTED_DIVISOR: u64 = 8;
-/// Interval between free-space checks while the disk has many times the reserve available.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const AMPLE_SPACE_FACTOR: u64 = 8;
+const UNALLOCATED_RESERVE_PARTS: u64 = 2;
+/// The disk counts as full when its free space is less than the size of one reserve file divided by this number.
+const FULL_DISK_THRESHOLD_DIVISOR: u64 = 8;
+/// Interval between free-space checks while the free space is ample: about `AMPLE_SPACE_RESERVE_MULTIPLE` times the reserve or
+/// more.
+const AMPLE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LOW_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const AMPLE_SPACE_RESERVE_MULTIPLE: u64 = 8;
 /// Space needed before the volume opens: the boot counter, and the databases' startup writes.
 const MIN_STARTUP_FREE_BYTES: u64 = 32 << 20;
 
 /// Disk space held back for writes that must succeed on a full disk.
-pub struct Reserve {
+pub struct SpaceReserve {
     disk: Arc<dyn Disk>,
     total_bytes: u64,
-    piece_bytes: u64,
+    reserve_file_bytes: u64,
     /// Number of existing reserve files ("pieces"), which are numbered from zero.
-    piece_count: AtomicU64,
-    /// Held while creating or deleting reserve files, and while using the space that one freed.
+    reserve_file_count: AtomicU64,
+    /// Held while creating or deleting reserve files, and while writing into the space freed by deleting a reserve
+    /// file.
     resize_lock: Mutex<()>,
     /// The file system does not support preallocation.
     preallocation_unsupported: AtomicBool,
-    /// The disk rejected a write despite reporting enough free space.
-    has_quota: AtomicBool,
-    stopped: Mutex<bool>,
+    /// Whether a disk quota appears to apply, because the disk rejected a write despite reporting enough free space.
+    is_disk_quota_detected: AtomicBool,
+    is_stopped: Mutex<bool>,
     stop_signal: Condvar,
 }
 
-/// The result of one check of the reserve.
+/// What to do with the reserved disk space after a check of the free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReserveAction {
     Allocate,
@@ -55,76 +57,82 @@ enum ReserveAction {
     Wait,
 }
 
-impl Reserve {
-    /// Adopts existing reserve files and creates missing ones if there is space. If `max_piece_bytes` caps their size,
-    /// the difference is left as free space.
-    pub fn open(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
-        let piece_bytes =
+impl SpaceReserve {
+    /// Adopts existing reserve files, and creates missing ones if there is space. If `max_piece_bytes` limits the size
+    /// of the files, the rest of the reserve is left as free disk space.
+    pub fn open_reserve(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
+        let reserve_file_bytes =
             (total_bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-        let piece_names = list_pieces(&*disk)?;
+        let piece_names = list_reserve_files(&*disk)?;
         let is_piece_complete = |number: &u64| {
-            let name = piece_name(*number);
-            piece_bytes > 0
+            let name = reserve_file_name(*number);
+            reserve_file_bytes > 0
                 && piece_names.contains(&name)
-                && disk.open(&name).and_then(|file| file.len()).is_ok_and(|len| len == piece_bytes)
+                && disk.open(&name).and_then(|file| file.len()).is_ok_and(|len| len == reserve_file_bytes)
         };
-        let piece_count = (0..RESERVE_PARTS - FREE_PARTS).take_while(is_piece_complete).count() as u64;
-        for name in
-            piece_names.iter().filter(|name| !(0..piece_count).any(|number| piece_name(number) == **name))
+        let piece_count =
+            (0..RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS).take_while(is_piece_complete).count() as u64;
+        for name in piece_names
+            .iter()
+            .filter(|name| !(0..piece_count).any(|number| reserve_file_name(number) == **name))
         {
             disk.remove(name)?;
         }
         let reserve = Self {
             disk,
             total_bytes,
-            piece_bytes,
-            piece_count: AtomicU64::new(piece_count),
+            reserve_file_bytes,
+            reserve_file_count: AtomicU64::new(piece_count),
             resize_lock: Mutex::default(),
             preallocation_unsupported: AtomicBool::new(false),
-            has_quota: AtomicBool::new(false),
-            stopped: Mutex::default(),
+            is_disk_quota_detected: AtomicBool::new(false),
+            is_stopped: Mutex::default(),
             stop_signal: Condvar::new(),
         };
         reserve.recreate_pieces()?;
         Ok(reserve)
     }
 
-    /// Returns whether the volume can take `bytes` more while the reserve stays complete.
+    /// Returns whether the disk has room for `bytes` more of volume data in addition to the whole reserve.
     pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
         self.recreate_pieces()?;
-        let piece_count = self.piece_count.load(Ordering::Acquire);
-        let is_reserve_complete =
-            piece_count == self.target_pieces() || self.preallocation_unsupported.load(Ordering::Relaxed);
+        let piece_count = self.reserve_file_count.load(Ordering::Acquire);
+        let is_reserve_complete = piece_count == self.target_piece_count()
+            || self.preallocation_unsupported.load(Ordering::Relaxed);
         Ok(is_reserve_complete
             && self.disk.available_bytes()?
-                >= bytes.saturating_add(self.total_bytes - piece_count * self.piece_bytes))
+                >= bytes.saturating_add(self.total_bytes - piece_count * self.reserve_file_bytes))
     }
 
-    /// Returns how many bytes must be freed before the volume can take `bytes` with a complete reserve.
+    /// Returns how many bytes must be freed on the disk to fit both `bytes` of new data and the part of the reserve
+    /// that is not allocated.
     pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
-        let allocated_bytes = self.piece_count.load(Ordering::Acquire) * self.piece_bytes;
+        let allocated_bytes = self.reserve_file_count.load(Ordering::Acquire) * self.reserve_file_bytes;
         Ok(bytes
             .saturating_add(self.total_bytes - allocated_bytes)
             .saturating_sub(self.disk.available_bytes()?))
     }
 
-    /// Records that a quota applies: a write failed despite reported free space.
+    /// Records that the file system seems to enforce a disk quota, because a write failed although free space was
+    /// reported.
     pub fn record_quota_detected(&self) {
-        self.has_quota.store(true, Ordering::Relaxed);
+        self.is_disk_quota_detected.store(true, Ordering::Relaxed);
     }
 
     /// Runs `write`, first deleting a reserve file if the disk is full. No reserve file is recreated while `write`
     /// runs.
     pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
         let _guard = self.resize_lock.lock();
-        if self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(self.piece_bytes) {
-            self.release_piece();
+        if self.reserve_file_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(self.reserve_file_bytes)
+        {
+            self.release_last_piece();
         }
         write()
     }
 
-    /// Deletes enough reserve files to fit `bytes`, then runs `write`, which is expected to free more space. Fails
-    /// without deleting anything if less than `min_spare_bytes` would remain.
+    /// Deletes reserve files until `bytes` fit on the disk, then runs `write`, which is expected to free more space
+    /// than it uses. Fails without deleting anything if the free space and the reserve would then total less than
+    /// `min_spare_bytes`.
     pub fn lend_space<T>(
         &self,
         bytes: u64,
@@ -135,25 +143,25 @@ impl Reserve {
         let obtainable_bytes = self
             .disk
             .available_bytes()?
-            .saturating_add(self.piece_count.load(Ordering::Relaxed) * self.piece_bytes);
+            .saturating_add(self.reserve_file_count.load(Ordering::Relaxed) * self.reserve_file_bytes);
         if obtainable_bytes < bytes.saturating_add(min_spare_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        while self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(bytes) {
-            self.release_piece();
+        while self.reserve_file_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(bytes) {
+            self.release_last_piece();
         }
         write()
     }
 
-    /// Deletes and recreates reserve files as needed until [`Reserve::stop`] is called.
-    pub fn maintain(&self) {
-        if self.piece_bytes == 0 {
+    /// Deletes and recreates reserve files as needed until [`SpaceReserve::stop`] is called.
+    pub fn run_maintenance_loop(&self) {
+        if self.reserve_file_bytes == 0 {
             return;
         }
         let mut was_exhausted = false;
         loop {
             let poll_interval = self.poll_interval();
-            let mut stopped = self.stopped.lock();
+            let mut stopped = self.is_stopped.lock();
             if !*stopped {
                 self.stop_signal.wait_for(&mut stopped, poll_interval);
             }
@@ -165,9 +173,9 @@ impl Reserve {
             match self.next_action(available_bytes, was_exhausted) {
                 ReserveAction::Release => {
                     let _guard = self.resize_lock.lock();
-                    self.release_piece();
+                    self.release_last_piece();
                 }
-                // Ignore errors: the volume writer hits the same disk fault and ends the process.
+                // Ignore errors, because the volume writer will hit the same disk fault and end the process.
                 ReserveAction::Allocate => _ = self.recreate_pieces(),
                 ReserveAction::Wait => {}
             }
@@ -175,27 +183,28 @@ impl Reserve {
         }
     }
 
-    /// Stops [`Reserve::maintain`].
+    /// Stops [`SpaceReserve::maintain`].
     pub fn stop(&self) {
-        *self.stopped.lock() = true;
+        *self.is_stopped.lock() = true;
         self.stop_signal.notify_all();
     }
 
-    fn target_pieces(&self) -> u64 {
-        if self.piece_bytes > 0 { RESERVE_PARTS - FREE_PARTS } else { 0 }
+    fn target_piece_count(&self) -> u64 {
+        if self.reserve_file_bytes > 0 { RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS } else { 0 }
     }
 
     fn is_exhausted(&self, available_bytes: u64) -> bool {
-        available_bytes < self.piece_bytes / EXHAUSTED_DIVISOR
+        available_bytes < self.reserve_file_bytes / FULL_DISK_THRESHOLD_DIVISOR
     }
 
-    /// Decides whether to delete or recreate a reserve file. One is deleted only if the disk is full at two consecutive
-    /// checks, so that the process filling it does not take that space too.
+    /// Decides whether to delete or recreate a reserve file. A reserve file is deleted only if the disk is full at two
+    /// consecutive checks, so that a process that is still filling the disk does not take the freed space too.
     fn next_action(&self, available_bytes: u64, was_exhausted: bool) -> ReserveAction {
-        let piece_count = self.piece_count.load(Ordering::Acquire);
+        let piece_count = self.reserve_file_count.load(Ordering::Acquire);
         if piece_count > 0 && was_exhausted && self.is_exhausted(available_bytes) {
             ReserveAction::Release
-        } else if piece_count < self.target_pieces() && available_bytes >= (FREE_PARTS + 1) * self.piece_bytes
+        } else if piece_count < self.target_piece_count()
+            && available_bytes >= (UNALLOCATED_RESERVE_PARTS + 1) * self.reserve_file_bytes
         {
             ReserveAction::Allocate
         } else {
@@ -207,21 +216,22 @@ impl Reserve {
         let has_ample_space = self
             .disk
             .available_bytes()
-            .is_ok_and(|available_bytes| available_bytes / AMPLE_SPACE_FACTOR >= self.total_bytes);
-        if has_ample_space { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }
+            .is_ok_and(|available_bytes| available_bytes / AMPLE_SPACE_RESERVE_MULTIPLE >= self.total_bytes);
+        if has_ample_space { AMPLE_SPACE_POLL_INTERVAL } else { LOW_SPACE_POLL_INTERVAL }
     }
 
-    /// Recreates missing reserve files, as long as `FREE_PARTS` parts of the reserve remain as free space.
+    /// Recreates missing reserve files, as long as the disk's remaining free space is at least `UNALLOCATED_RESERVE_PARTS` times the
+    /// size of one reserve file.
     fn recreate_pieces(&self) -> io::Result<()> {
         // Do nothing if another thread is using the space of a deleted reserve file.
         let Some(_guard) = self.resize_lock.try_lock() else { return Ok(()) };
         while self.next_action(self.disk.available_bytes()?, false) == ReserveAction::Allocate
             && !self.preallocation_unsupported.load(Ordering::Relaxed)
-            && self.can_allocate((FREE_PARTS + 1) * self.piece_bytes)
+            && self.can_allocate((UNALLOCATED_RESERVE_PARTS + 1) * self.reserve_file_bytes)
         {
-            let piece_count = self.piece_count.load(Ordering::Relaxed);
-            match self.allocate(&piece_name(piece_count), self.piece_bytes) {
-                Ok(()) => self.piece_count.store(piece_count + 1, Ordering::Release),
+            let piece_count = self.reserve_file_count.load(Ordering::Relaxed);
+            match self.allocate(&reserve_file_name(piece_count), self.reserve_file_bytes) {
+                Ok(()) => self.reserve_file_count.store(piece_count + 1, Ordering::Release),
                 Err(error) if is_disk_full(&error) => break,
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     self.preallocation_unsupported.store(true, Ordering::Relaxed);
@@ -232,11 +242,15 @@ impl Reserve {
         Ok(())
     }
 
-    /// Returns whether `bytes` are available, testing with a real allocation if a quota applies.
+    /// Returns whether `bytes` bytes of disk space are available. If the file system has a quota, this also allocates a
+    /// probe file of that size to be sure.
     fn can_allocate(&self, bytes: u64) -> bool {
         self.disk.available_bytes().is_ok_and(|available_bytes| available_bytes >= bytes)
-            && (!self.has_quota.load(Ordering::Relaxed)
-                || self.allocate(PROBE_FILE, bytes).and_then(|()| self.disk.remove(PROBE_FILE)).is_ok())
+            && (!self.is_disk_quota_detected.load(Ordering::Relaxed)
+                || self
+                    .allocate(ALLOCATION_PROBE_FILE, bytes)
+                    .and_then(|()| self.disk.remove(ALLOCATION_PROBE_FILE))
+                    .is_ok())
     }
 
     /// Creates a preallocated file, and removes it on failure.
@@ -245,14 +259,14 @@ impl Reserve {
         result.inspect_err(|_| _ = self.disk.remove(name))
     }
 
-    fn release_piece(&self) {
-        let Some(last_piece) = self.piece_count.load(Ordering::Relaxed).checked_sub(1) else { return };
-        match self.disk.remove(&piece_name(last_piece)) {
+    fn release_last_piece(&self) {
+        let Some(last_piece) = self.reserve_file_count.load(Ordering::Relaxed).checked_sub(1) else { return };
+        match self.disk.remove(&reserve_file_name(last_piece)) {
             Ok(()) => {
-                self.piece_count.store(last_piece, Ordering::Release);
+                self.reserve_file_count.store(last_piece, Ordering::Release);
                 tracing::warn!(
-                    given_up = self.piece_bytes,
-                    left = last_piece * self.piece_bytes,
+                    given_up = self.reserve_file_bytes,
+                    left = last_piece * self.reserve_file_bytes,
                     "the disk is full, so the node released part of its reserved space; free some space soon"
                 );
             }
@@ -265,21 +279,21 @@ impl Reserve {
 
 /// Deletes reserve files until the disk has enough free space for startup.
 pub(crate) fn free_space_for_startup(disk: &dyn Disk) -> io::Result<()> {
-    let mut pieces = list_pieces(disk)?;
+    let mut reserve_pieces = list_reserve_files(disk)?;
     while disk.available_bytes()? < MIN_STARTUP_FREE_BYTES
-        && let Some(last_piece) = pieces.pop()
+        && let Some(last_piece) = reserve_pieces.pop()
     {
         disk.remove(&last_piece)?;
     }
     Ok(())
 }
 
-fn piece_name(number: u64) -> String {
+fn reserve_file_name(number: u64) -> String {
     format!("{RESERVE_FILE_PREFIX}{number}")
 }
 
 /// Returns the names of the reserve files, sorted.
-fn list_pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
+fn list_reserve_files(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut piece_names = disk.list()?;
     piece_names.retain(|name| name.starts_with(RESERVE_FILE_PREFIX));
     piece_names.sort();
@@ -291,19 +305,19 @@ mod tests {
     use super::*;
     use crate::disk::SimDisk;
 
-    const PIECE_BYTES: u64 = 4 * BLOCK_BYTES as u64;
-    const RESERVE_BYTES: u64 = RESERVE_PARTS * PIECE_BYTES;
+    const RESERVE_PART_BYTES: u64 = 4 * BLOCK_BYTES as u64;
+    const RESERVE_BYTES: u64 = RESERVE_PARTS * RESERVE_PART_BYTES;
 
-    fn open(disk: &SimDisk) -> Reserve {
-        Reserve::open(Arc::new(disk.clone()), RESERVE_BYTES, RESERVE_BYTES).unwrap()
+    fn open_reserve(disk: &SimDisk) -> SpaceReserve {
+        SpaceReserve::open_reserve(Arc::new(disk.clone()), RESERVE_BYTES, RESERVE_BYTES).unwrap()
     }
 
     #[test]
     fn index_can_write_on_full_disk() {
         let disk = SimDisk::new(1);
         disk.set_capacity(2 * RESERVE_BYTES);
-        let reserve = open(&disk);
-        assert_eq!(disk.used_bytes(), (RESERVE_PARTS - FREE_PARTS) * PIECE_BYTES);
+        let reserve = open_reserve(&disk);
+        assert_eq!(disk.used_bytes(), (RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS) * RESERVE_PART_BYTES);
         assert!(reserve.leaves_room_for(RESERVE_BYTES).unwrap());
         assert!(!reserve.leaves_room_for(RESERVE_BYTES + 1).unwrap());
         assert_eq!(
@@ -316,13 +330,13 @@ mod tests {
         other_file.write_at(&vec![1; available_bytes as usize], 0).unwrap();
         assert!(is_disk_full(&other_file.write_at(&[1], available_bytes).unwrap_err()));
         assert!(!reserve.leaves_room_for(0).unwrap());
-        for piece in 1..=RESERVE_PARTS - FREE_PARTS {
+        for piece in 1..=RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS {
             reserve.with_free_space(|| {
-                assert_eq!(disk.available_bytes().unwrap(), PIECE_BYTES);
+                assert_eq!(disk.available_bytes().unwrap(), RESERVE_PART_BYTES);
                 // The deleted reserve file is not recreated while its space is in use.
                 assert!(!reserve.leaves_room_for(0).unwrap());
                 let index_table_file = disk.create(&format!("table-{piece}")).unwrap();
-                index_table_file.write_at(&vec![2; PIECE_BYTES as usize], 0).unwrap();
+                index_table_file.write_at(&vec![2; RESERVE_PART_BYTES as usize], 0).unwrap();
             });
         }
         assert_eq!(disk.available_bytes().unwrap(), 0);
@@ -331,8 +345,8 @@ mod tests {
         disk.remove("other").unwrap();
         assert!(reserve.leaves_room_for(0).unwrap(), "made again");
         assert_eq!(
-            open(&disk).piece_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - FREE_PARTS,
+            open_reserve(&disk).reserve_file_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS,
             "and found by the next process"
         );
     }
@@ -340,52 +354,63 @@ mod tests {
     #[test]
     fn releases_piece_only_after_disk_stays_full() {
         let disk = SimDisk::new(1);
-        let reserve = open(&disk);
-        let few_free_bytes = PIECE_BYTES / EXHAUSTED_DIVISOR - 1;
+        let reserve = open_reserve(&disk);
+        let few_free_bytes = RESERVE_PART_BYTES / FULL_DISK_THRESHOLD_DIVISOR - 1;
         assert_eq!(reserve.next_action(few_free_bytes, false), ReserveAction::Wait);
         assert_eq!(reserve.next_action(few_free_bytes, true), ReserveAction::Release);
-        assert_eq!(reserve.next_action(PIECE_BYTES, true), ReserveAction::Wait);
-        reserve.release_piece();
-        // Recreating a reserve file needs more space than deleting it freed.
-        assert_eq!(reserve.next_action(few_free_bytes + PIECE_BYTES, false), ReserveAction::Wait);
-        assert_eq!(reserve.next_action((FREE_PARTS + 1) * PIECE_BYTES, false), ReserveAction::Allocate);
-        reserve.piece_count.store(0, Ordering::Relaxed);
+        assert_eq!(reserve.next_action(RESERVE_PART_BYTES, true), ReserveAction::Wait);
+        reserve.release_last_piece();
+        // A deleted reserve file is recreated only when more space is free than its deletion released.
+        assert_eq!(reserve.next_action(few_free_bytes + RESERVE_PART_BYTES, false), ReserveAction::Wait);
+        assert_eq!(
+            reserve.next_action((UNALLOCATED_RESERVE_PARTS + 1) * RESERVE_PART_BYTES, false),
+            ReserveAction::Allocate
+        );
+        reserve.reserve_file_count.store(0, Ordering::Relaxed);
         assert_eq!(reserve.next_action(0, true), ReserveAction::Wait, "nothing is left to be given up");
     }
 
     #[test]
     fn frees_space_for_startup_on_full_disk() {
         let disk = SimDisk::new(1);
-        drop(open(&disk));
+        drop(open_reserve(&disk));
         disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES);
         free_space_for_startup(&disk).unwrap();
-        assert_eq!(disk.used_bytes(), (RESERVE_PARTS - FREE_PARTS) * PIECE_BYTES, "there is room");
-        disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES - 2 * PIECE_BYTES);
+        assert_eq!(
+            disk.used_bytes(),
+            (RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS) * RESERVE_PART_BYTES,
+            "there is room"
+        );
+        disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES - 2 * RESERVE_PART_BYTES);
         free_space_for_startup(&disk).unwrap();
         assert_eq!(disk.available_bytes().unwrap(), MIN_STARTUP_FREE_BYTES);
         assert_eq!(
-            open(&disk).piece_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - FREE_PARTS,
+            open_reserve(&disk).reserve_file_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS,
             "then it is made again"
         );
     }
 
-    /// Free-space figures do not reflect quotas.
+    /// The file system's free-space figures ignore disk quotas, so once a quota is detected the reserve must test for
+    /// space by allocating.
     #[test]
     fn probes_free_space_under_quota() {
         let disk = SimDisk::new(1);
-        let reserve = open(&disk);
+        let reserve = open_reserve(&disk);
         disk.set_quota(disk.used_bytes());
         reserve.with_free_space(|| {});
         assert_eq!(
-            reserve.piece_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - FREE_PARTS,
+            reserve.reserve_file_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS,
             "nobody knows yet"
         );
         assert!(is_disk_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
         reserve.record_quota_detected();
         reserve.with_free_space(|| {});
-        assert_eq!(reserve.piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS - 1);
+        assert_eq!(
+            reserve.reserve_file_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS - 1
+        );
         assert!(!reserve.leaves_room_for(0).unwrap(), "nor is it taken back");
         disk.set_quota(u64::MAX);
         assert!(reserve.leaves_room_for(0).unwrap());

@@ -22,7 +22,7 @@ impl Volume {
     /// Switches to a new volume file: syncs its header, renames the file, and syncs the rename before any entries are
     /// written.
     pub(super) fn roll_file(&mut self) -> Result<(), WriteError> {
-        let spare_name = self.file_pool.take()?;
+        let spare_name = self.file_pool.take_spare_file()?;
         self.roll_to(spare_name)?;
         self.reserve_loan = ReserveLoan::NotBorrowed;
         Ok(())
@@ -31,13 +31,13 @@ impl Volume {
     pub(super) fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
         self.zero_unused_space()?;
         let header = FileHeader {
-            number: self.next_file_number,
+            file_number: self.next_file_number,
             generation: self.next_file_number,
             first_round: self.next_round,
-            len: self.config.file_bytes,
+            file_len_bytes: self.config.file_bytes,
             released_files: self.released_files.clone(),
         };
-        let name = file_name(header.number);
+        let name = file_name(header.file_number);
         let open_result = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
         let result = open_result.and_then(|file| {
             file.write_at(&header.to_blocks(&self.identity.secret), 0)?;
@@ -58,24 +58,31 @@ impl Volume {
             .cache()
             .retry_on_fd_limit(|| self.disk.open_for_synced_writes(&name))
             .map_err(WriteError::Fatal)?;
-        let (file_number, byte_offset) = (header.number, header.data_start_byte());
+        let (file_number, byte_offset) = (header.file_number, header.data_start_byte());
         self.files.add(file_number, byte_offset);
         self.first_round_by_file.insert(file_number, header.first_round);
         self.next_file_number += 1;
         if let Some(replay_point) = self.replay_point_at(&header) {
             self.replay_points.push(replay_point);
         }
-        let (generation, file_len, has_leftovers) =
+        let (file_generation, file_len, may_have_stale_data) =
             (header.generation, self.config.file_bytes, is_recycled_file(&spare_name));
-        self.write_position =
-            Some(WritePosition { file_number, generation, file, byte_offset, file_len, has_leftovers });
+        self.write_position = Some(WritePosition {
+            file_number,
+            file_generation,
+            file,
+            byte_offset,
+            file_len,
+            may_have_stale_data,
+        });
         Ok(())
     }
 
     /// Returns the replay point at the start of a new file. `None` if the volume is damaged or the location of a
     /// shard's last frame is unknown.
     fn replay_point_at(&self, header: &FileHeader) -> Option<ReplayPoint> {
-        // Include fully truncated logs, so that recovery from this point does not treat their old frames as valid.
+        // Include logs that were truncated to empty, so that recovery from this replay point does not treat their
+        // truncated frames as valid.
         let resolve_location = |(shard, tail): (&ShardId, &ShardLogEnd)| match tail.seq {
             Seq::ZERO => Some((*shard, EMPTY_LOG_TAIL)),
             seq => Some((*shard, (seq, tail.location?))),
@@ -83,8 +90,8 @@ impl Volume {
         let log_tails = self.log_ends.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
         let log_tails = log_tails.filter(|_| self.is_clean)?;
         Some(ReplayPoint {
-            first_file: self.first_file_number,
-            start_file: header.number,
+            first_volume_file: self.first_file_number,
+            replay_start_file: header.file_number,
             generation: header.generation,
             first_round: header.first_round,
             log_tails,
@@ -92,16 +99,16 @@ impl Volume {
         })
     }
 
-    /// Releases compacted files and rolls to a new file. Their live frames must have been rewritten, and the index
-    /// flushed.
+    /// Releases compacted files and rolls to a new file. Before the call, the live frames of those files must have been
+    /// rewritten, and the index must have been flushed.
     ///
     /// First rewrites each shard's metadata records: its epoch promise, log end, possibly lost frames and `applied`
-    /// seq. `files` pairs each file with the last write round that compaction saw in it; if `files` is empty, the
-    /// volume only rolls. Returns the released files, which the caller recycles once they have no readers.
+    /// seq. `files` pairs each file's number with the last write round that compaction saw in that file. If `files` is
+    /// empty, the volume only rolls. Returns the released files, which the caller recycles once they have no readers.
     ///
     /// # Errors
     /// See [`WriteError`]. After [`WriteError::NoSpace`] nothing is released.
-    pub fn release(
+    pub fn release_files(
         &mut self,
         files: &[(u64, u64)],
         applied: &[(ShardId, Seq)],
@@ -109,11 +116,13 @@ impl Volume {
         self.check_poison()?;
         let (mut released, mut released_files) = (self.released_files.clone(), Vec::new());
         for &(file, last_round) in files {
-            // Keep the file if it has writes that compaction did not see, or if damage may have hidden an epoch
-            // promise. Releasing the file would lose that data.
-            let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
+            // Keep the file if it has writes that compaction did not see, or if a corrupt part of the volume may hold
+            // a replica's promise to ignore earlier epochs. Releasing the file would lose that data.
+            let file_round_range =
+                self.first_and_last_round(file).filter(|file_round_range| file_round_range.1 == last_round);
             if self.shards_with_hidden_promise.is_empty()
-                && rounds.is_some_and(|rounds| released.add(file, rounds))
+                && file_round_range
+                    .is_some_and(|file_round_range| released.try_add_file(file, file_round_range))
             {
                 released_files.push(file);
             }
@@ -123,7 +132,7 @@ impl Volume {
         }
         // Set aside any staged write that is waiting for disk space, and restore it afterwards.
         let suspended_round = self.suspend_round();
-        let result = self.write_release(released, applied);
+        let result = self.write_file_release(released, applied);
         self.resume_round(suspended_round);
         result?;
         if !released_files.is_empty() {
@@ -135,34 +144,38 @@ impl Volume {
         Ok(released_files)
     }
 
-    fn write_release(
+    fn write_file_release(
         &mut self,
         released: ReleasedFiles,
-        applied: &[(ShardId, Seq)],
+        applied_entries: &[(ShardId, Seq)],
     ) -> Result<(), WriteError> {
         let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
         let log_ends = self.log_ends.iter().filter(|_| invariants::must_rewrite_log_ends());
         let log_ends = log_ends.map(|(shard, tail)| (*shard, tail.seq.next()));
         let log_ends = log_ends.map(|(shard, from)| Entry::Truncation { shard, from });
-        let doubts = self
+        let doubt_entries = self
             .doubt_start_seqs
             .iter()
             .map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
-        let applied =
-            applied.iter().map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
-        let records: Vec<Entry> = promises.chain(log_ends).chain(doubts).chain(applied).collect();
+        let applied_entries = applied_entries
+            .iter()
+            .map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
+        let records: Vec<Entry> =
+            promises.chain(log_ends).chain(doubt_entries).chain(applied_entries).collect();
         for entries in records.chunks(MAX_RECORDS_PER_ROUND) {
             match self.write_round(entries) {
-                Err(WriteError::NoSpace) => self.roll_to_release().and_then(|()| self.write_round(entries)),
+                Err(WriteError::NoSpace) => {
+                    self.roll_to_free_space().and_then(|()| self.write_round(entries))
+                }
                 write_result => write_result,
             }?;
         }
         let previous_released_files = std::mem::replace(&mut self.released_files, released);
-        self.roll_to_release().inspect_err(|_| self.released_files = previous_released_files)
+        self.roll_to_free_space().inspect_err(|_| self.released_files = previous_released_files)
     }
 
-    /// Returns live files that must be compacted because the file header's list of released ranges is almost full.
-    /// Releasing them merges two ranges.
+    /// Returns the live files to compact when the file header's list of released file ranges is almost full. These
+    /// files lie between two released ranges, so releasing the files merges the ranges and shortens the list.
     pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
         self.released_files.smallest_gap()
     }
@@ -172,8 +185,8 @@ impl Volume {
         self.log_ends.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
     }
 
-    fn roll_to_release(&mut self) -> Result<(), WriteError> {
-        let (spare_name, loan) = match self.file_pool.take() {
+    fn roll_to_free_space(&mut self) -> Result<(), WriteError> {
+        let (spare_name, loan) = match self.file_pool.take_spare_file() {
             Err(WriteError::NoSpace) => (self.file_pool.borrow_from_reserve(0), ReserveLoan::ThisProcess),
             taken => (taken, ReserveLoan::NotBorrowed),
         };
@@ -183,16 +196,17 @@ impl Volume {
     }
 
     /// Returns the first and last round of a sealed file, or `None` if they are unknown.
-    fn round_range(&self, file: u64) -> Option<(u64, u64)> {
+    fn first_and_last_round(&self, file: u64) -> Option<(u64, u64)> {
         let first_round = *self.first_round_by_file.get(&file)?;
         if self.write_position.as_ref().is_none_or(|position| position.file_number == file) {
             return None;
         }
-        let next_file_round = self.first_round_by_file.range(file + 1..).next().map(|(_, round)| *round)?;
+        let next_file_first_round =
+            self.first_round_by_file.range(file + 1..).next().map(|(_, round)| *round)?;
         let last_round = self
             .released_files
             .next_released_round(first_round + 1)
-            .map_or(next_file_round, |released| released.min(next_file_round))
+            .map_or(next_file_first_round, |released| released.min(next_file_first_round))
             - 1;
         Some((first_round, last_round))
     }

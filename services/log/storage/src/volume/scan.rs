@@ -9,7 +9,7 @@ use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::identity::VolumeSecret;
 use crate::location::FrameLocation;
-use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, VolumeRecord};
+use crate::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE, VolumeRecord};
 use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundHeader};
 
 /// The parsed contents of a volume file.
@@ -41,14 +41,15 @@ pub enum ScannedEntry {
         /// Whether the payload is undamaged.
         is_intact: bool,
     },
-    /// Any record except Moved, which is reported as `is_moved` on its frame.
+    /// A volume record of any kind except `Moved`. A `Moved` record is instead reported by setting `is_moved` on the
+    /// frame that it refers to.
     Record(VolumeRecord),
 }
 
 impl ScannedFile {
     /// Parses the contents of file `number`.
     pub fn parse(bytes: &[u8], secret: &VolumeSecret, number: u64) -> Self {
-        let header = FileHeader::find(bytes, secret, number);
+        let header = FileHeader::decode_first_valid_copy(bytes, secret, number);
         let (generation, mut byte_offset) = header
             .as_ref()
             .map_or((number, BLOCK_BYTES), |header| (header.generation, header.data_start_byte() as usize));
@@ -121,7 +122,7 @@ fn parse_entries(
     let (mut entries, mut byte_offset, mut is_moved) = (Vec::new(), 0, false);
     while let Some(kind) = body.get(byte_offset) {
         let remaining_bytes = &body[byte_offset..];
-        if *kind < RECORD_KIND_MIN {
+        if *kind < MIN_RECORD_KIND_BYTE {
             let Some(header) = FrameHeader::decode(remaining_bytes)
                 .ok()
                 .filter(|frame| frame.frame_len() <= remaining_bytes.len())
@@ -144,7 +145,7 @@ fn parse_entries(
             if !is_moved {
                 entries.push(ScannedEntry::Record(record));
             }
-            byte_offset += RECORD_BYTES;
+            byte_offset += FIXED_RECORD_BYTES;
         }
     }
     entries

@@ -1,8 +1,8 @@
 //! Caches spans (large aligned chunks of volume files), read with direct I/O, for readers that are far behind.
 //!
-//! Shards are interleaved in a file, and a mirror link reads them one after another, so each span is used several
-//! times. The log is written with direct I/O, so going through the page cache would fill, copy and discard each page.
-//! Unsynced data is never cached, and [`SpanCache::evict_if_idle`] frees the memory.
+//! Shards are interleaved in a file, and a mirror link reads one shard after another, so each span is used several
+//! times. The page cache would not help: the log is written with direct I/O, so each page would have to be read from
+//! disk, copied and then discarded. Unsynced data is never cached, and [`SpanCache::evict_if_idle`] frees the memory.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 
 pub(super) const MAX_SPAN_BYTES: u64 = 2 * 1024 * 1024;
 const MIN_SPANS_PER_FILE: u64 = 16;
-/// Maximum number of cached spans, and of pooled buffers.
+/// Maximum number of spans (fixed-size parts of volume files) in the cache. The buffer pool has the same limit.
 const MAX_CACHED_SPANS: usize = 6;
 
 /// An LRU cache of fixed-size spans of volume files.
@@ -33,7 +33,7 @@ pub(super) struct SpanCache {
 struct CachedSpan {
     file_number: u64,
     span_number: u64,
-    /// Filled by the first reader while others wait. `None` if the read failed.
+    /// The span's contents. The first reader loads the span while other readers wait. `None` if the read failed.
     bytes: Arc<OnceLock<Option<Bytes>>>,
 }
 
@@ -69,7 +69,7 @@ impl SpanCache {
             }
             bytes
         };
-        let span_data = bytes.get_or_init(|| self.read(volume_file, start_byte)).clone();
+        let span_data = bytes.get_or_init(|| self.read_span_from_disk(volume_file, start_byte)).clone();
         if span_data.is_none() {
             self.cached_spans.lock().retain(|span| !Arc::ptr_eq(&span.bytes, &bytes));
         }
@@ -81,8 +81,8 @@ impl SpanCache {
         *self.prefetch_target.lock() = Some((file, number.saturating_add(1)));
     }
 
-    /// Prefetches the span after the most recently used one, at most once. At the end of a file, that is the first span
-    /// of the next file.
+    /// Prefetches, at most once, the span that follows the most recently used span. At the end of a file, prefetches
+    /// the first span of the next file.
     pub fn read_ahead(&self, open: impl Fn(u64) -> Option<Arc<VolumeFile>>) {
         let Some((file, number)) = self.prefetch_target.lock().take() else { return };
         let contains_span = |open: &Arc<VolumeFile>| {
@@ -109,7 +109,7 @@ impl SpanCache {
         self.cached_spans.lock().len()
     }
 
-    fn read(&self, volume_file: &VolumeFile, start_byte: u64) -> Option<Bytes> {
+    fn read_span_from_disk(&self, volume_file: &VolumeFile, start_byte: u64) -> Option<Bytes> {
         let buffer = self.buffer_pool.lock().pop();
         let mut buffer = buffer.unwrap_or_else(|| AlignedBuf::zeroed(self.span_bytes as usize));
         volume_file.read_at_uncached(buffer.bytes_mut(), start_byte).ok()?;
@@ -117,7 +117,8 @@ impl SpanCache {
     }
 }
 
-/// A buffer that returns to its pool when dropped, because faulting in fresh memory is slower than the disk read.
+/// A buffer that returns to its pool when dropped. Buffers are reused because the page faults of newly allocated memory
+/// take longer than the disk read.
 struct PooledBuffer {
     buffer: Option<AlignedBuf>,
     pool: Arc<Mutex<Vec<AlignedBuf>>>,

@@ -1,4 +1,4 @@
-//! Reads nearby frames from cached spans of their file.
+//! Reads nearby frames from cached spans, which are aligned chunks of a volume file.
 //!
 //! CRCs are checked on every frame read. An unreadable span is not retried; its frames are read individually to find
 //! the fault.
@@ -20,26 +20,29 @@ pub struct SpanReader {
 }
 
 impl VolumeReader {
-    /// Returns a reader for many nearby frames, which reads and briefly caches the spans around them.
+    /// Returns a reader for many nearby frames. The reader fetches and briefly caches the whole span (region of a
+    /// volume file) around each frame.
     pub fn span_reader(&self) -> SpanReader {
         SpanReader { reader: self.clone(), spans: Vec::new() }
     }
 }
 
 impl SpanReader {
-    /// Like [`VolumeReader::read_expecting`], but reads from spans where possible.
+    /// Like [`VolumeReader::read_expected_frame`], but reads from cached spans (large aligned chunks of a volume file) where
+    /// possible.
     ///
     /// # Errors
-    /// Same as [`VolumeReader::read_expecting`].
+    /// Same as [`VolumeReader::read_expected_frame`].
     pub fn read(&mut self, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
         let frame = self.frame_bytes(location).and_then(|bytes| Frame::parse(bytes).ok());
         match frame.filter(|frame| check_shard_and_seq(frame.header, location, shard, seq).is_ok()) {
             Some(frame) => Ok(frame),
-            None => self.reader.read_expecting(location, shard, seq),
+            None => self.reader.read_expected_frame(location, shard, seq),
         }
     }
 
-    /// Returns a frame's bytes, or `None` if it covers more than two spans or a span is unavailable.
+    /// Returns a frame's bytes from cached spans (fixed-size ranges of a volume file). Returns `None` if the frame
+    /// covers more than two spans, or if a span is unavailable.
     fn frame_bytes(&mut self, location: FrameLocation) -> Option<Bytes> {
         let (len, span_bytes) = (location.len as usize, self.reader.span_bytes());
         if len < FRAME_HEADER_BYTES {
@@ -50,20 +53,20 @@ impl SpanReader {
         if last_span > first_span + 1 {
             return None;
         }
-        let first_span_bytes = self.span(location.file_number, first_span)?;
+        let first_span_bytes = self.get_span(location.file_number, first_span)?;
         self.reader.span_cache().record_use(location.file_number, last_span);
         let start_in_span = (location.byte_offset % span_bytes) as usize;
         if first_span == last_span {
             return Some(first_span_bytes.slice(start_in_span..start_in_span + len));
         }
-        let last_span_bytes = self.span(location.file_number, last_span)?;
+        let last_span_bytes = self.get_span(location.file_number, last_span)?;
         let mut frame_buf = BytesMut::with_capacity(len);
         frame_buf.extend_from_slice(&first_span_bytes[start_in_span..]);
         frame_buf.extend_from_slice(&last_span_bytes[..len - frame_buf.len()]);
         Some(frame_buf.freeze())
     }
 
-    fn span(&mut self, file: u64, number: u64) -> Option<Bytes> {
+    fn get_span(&mut self, file: u64, number: u64) -> Option<Bytes> {
         if let Some((_, _, bytes)) =
             self.spans.iter().find(|(span_file, span_number, _)| (*span_file, *span_number) == (file, number))
         {

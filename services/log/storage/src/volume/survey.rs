@@ -6,7 +6,7 @@ use meridian_types::{Seq, ShardId};
 
 use super::error::VolumeError;
 use super::file_header::{FileHeader, file_name, file_number};
-use super::recovery::{Recovered, Recovery};
+use super::recovery::{RecoveredVolume, Recovery};
 use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;
 use crate::disk::{Disk, ReadOnlyDisk};
@@ -17,10 +17,10 @@ pub(super) struct DirListing {
     pub identity: DiskIdentity,
     /// Whether a marker file shows that the directory has held volume files before.
     pub has_volume_marker: bool,
-    /// Numbers of the unreleased files, in ascending order.
+    /// Numbers of the volume files that compaction has not released, in ascending order.
     pub file_numbers: Vec<u64>,
     /// Numbers of the files that compaction has released but that are still on disk.
-    pub awaiting_removal: Vec<u64>,
+    pub files_awaiting_removal: Vec<u64>,
     pub released_files: ReleasedFiles,
 }
 
@@ -40,32 +40,39 @@ impl DirListing {
             return Err(VolumeError::FilesMissing);
         }
         let released_files = read_released_files(disk, &identity.secret, &file_numbers);
-        let (awaiting_removal, file_numbers) =
+        let (files_awaiting_removal, file_numbers) =
             file_numbers.into_iter().partition(|number| released_files.has_file(*number));
-        Ok(Self { identity, has_volume_marker, file_numbers, awaiting_removal, released_files })
+        Ok(Self { identity, has_volume_marker, file_numbers, files_awaiting_removal, released_files })
     }
 }
 
-/// Recovers a volume like [`Volume::open_at`](super::Volume::open_at), without changing it. `on_file` receives the
-/// number and contents of each file read, in order.
+/// Runs the same recovery as [`Volume::open_from_replay_point`](super::Volume::open_at), but does not modify the volume. `on_file`
+/// receives the number and contents of each file read, in order.
 ///
 /// # Errors
-/// Fails whenever a start would reject the volume.
-pub fn survey(
+/// Fails whenever a starting node would reject the volume.
+pub fn survey_volume(
     disk: &Arc<ReadOnlyDisk>,
     replay_point: Option<&ReplayPoint>,
     applied_seq_of: &dyn Fn(ShardId) -> Seq,
-    on_file: &dyn Fn(u64, &[u8]),
-) -> Result<Recovered, VolumeError> {
+    on_file_read: &dyn Fn(u64, &[u8]),
+) -> Result<RecoveredVolume, VolumeError> {
     let disk: Arc<dyn Disk> = disk.clone();
     let DirListing { identity, file_numbers, released_files, .. } = DirListing::read(&*disk)?;
     let secret = &identity.secret;
-    let recovery_outcome =
-        Recovery::run(&disk, secret, &file_numbers, &released_files, replay_point, applied_seq_of, on_file)?;
+    let recovery_outcome = Recovery::run(
+        &disk,
+        secret,
+        &file_numbers,
+        &released_files,
+        replay_point,
+        applied_seq_of,
+        on_file_read,
+    )?;
     Ok(recovery_outcome.recovered)
 }
 
-/// Returns the released files listed in the newest readable header.
+/// Returns the list of released files from the header of the newest volume file in `numbers` whose header is readable.
 pub(crate) fn read_released_files(disk: &dyn Disk, secret: &VolumeSecret, numbers: &[u64]) -> ReleasedFiles {
     let read_header =
         |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);

@@ -27,25 +27,25 @@ use crate::volume::{FilePool, PendingReplayPoints, Volume, VolumeReader, WriteEr
 use inline::InlineWriter;
 use round_writer::RoundWriter;
 
-/// Old data in recycled files is erased once no file has been filled for this long.
+/// How long the writer waits after a volume file last became full before it erases the old data in recycled files.
 const STALE_DATA_ERASE_DELAY: Duration = Duration::from_secs(5);
 
 /// Timing settings of the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterConfig {
     /// Idle time after which an empty write round is appended, as proof that the previous write was synced.
-    pub idle_delay: Duration,
+    pub empty_round_delay: Duration,
     /// Interval between retries while the disk is full.
-    pub full_retry_interval: Duration,
-    /// Maximum share of its time that the pool thread spends zeroing files.
+    pub disk_full_retry_interval: Duration,
+    /// Maximum percentage of time that the file pool's thread spends filling spare volume files with zeros.
     pub zeroing_duty_percent: u32,
 }
 
 impl Default for WriterConfig {
     fn default() -> Self {
         Self {
-            idle_delay: Duration::from_millis(20),
-            full_retry_interval: Duration::from_millis(100),
+            empty_round_delay: Duration::from_millis(20),
+            disk_full_retry_interval: Duration::from_millis(100),
             zeroing_duty_percent: 50,
         }
     }
@@ -55,9 +55,11 @@ impl Default for WriterConfig {
 pub struct Submission {
     pub shard: ShardId,
     pub entries: Vec<Entry>,
-    /// Called on the writing thread once all entries are synced; must not block. Dropped without a call if the disk
-    /// fails, or is full at shutdown; no entry may then be acknowledged.
-    pub on_flushed: Box<dyn FnOnce(Flushed) + Send>,
+    /// Called on the writing thread once all entries are synced. The callback must not block.
+    ///
+    /// If the disk fails, or is full at shutdown, the callback is dropped without being called, and none of the entries
+    /// may be acknowledged.
+    pub on_flushed: Box<dyn FnOnce(FlushedSubmission) + Send>,
 }
 
 impl std::fmt::Debug for Submission {
@@ -71,13 +73,13 @@ impl std::fmt::Debug for Submission {
 
 /// The result of a synced submission.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Flushed {
+pub struct FlushedSubmission {
     /// The disk location of each entry. `None` for metadata records, and for frames that were not written because a
     /// queued truncation drops them.
     pub locations: Vec<Option<FrameLocation>>,
 }
 
-/// Starts the writer.
+/// The entry point for starting the volume's writer thread.
 #[derive(Debug)]
 pub struct VolumeWriter;
 
@@ -94,7 +96,8 @@ impl std::fmt::Debug for WriterHandle {
 }
 
 struct Shared {
-    /// Held while writing; lock it before `queue`. `None` once the writer has stopped and closed the volume.
+    /// The writer of rounds, locked for the duration of each write. Lock this mutex before `queue`. `None` once the
+    /// writer has stopped and closed the volume.
     round_writer: Mutex<Option<RoundWriter>>,
     queue: Mutex<SubmissionQueue>,
     /// Wakes the writer thread.
@@ -114,10 +117,10 @@ struct SubmissionQueue {
     inline_writer: InlineWriter,
     /// Time of the last write, from which the idle delay is measured.
     last_write_at: Option<Instant>,
-    /// The writer thread is waiting without a timeout.
+    /// Whether the writer thread is idle and sleeps, with no timeout, until it is woken.
     is_parked: bool,
     /// Shutdown was requested: write the queue, then stop.
-    stopping: bool,
+    is_stop_requested: bool,
     /// The writer has stopped and accepts no submissions.
     stopped: bool,
 }
@@ -162,17 +165,17 @@ impl VolumeWriter {
             let shared = Arc::clone(&shared);
             thread::Builder::new()
                 .name("volume-reserve".into())
-                .spawn(move || shared.pool.reserve().maintain())?
+                .spawn(move || shared.pool.space_reserve().run_maintenance_loop())?
         };
         let writer_thread_main = move || {
             let result = run_writer(&shared, config);
             shared.close();
-            shared.pool.reserve().stop();
+            shared.pool.space_reserve().stop();
             if let Err(error) = result {
                 on_fatal(error);
             }
-            // Ignore the join results: these threads leave at most a partial file, and a panic in them is already
-            // reported.
+            // Ignore the join results. If the pool thread or the reserve thread panicked, the panic has already been
+            // reported, and the thread has left at most a partial file.
             let _ = (pool_thread.join(), reserve_thread.join());
         };
         let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer_thread_main)?;
@@ -190,14 +193,14 @@ impl WriterHandle {
     pub fn submit(&self, submission: Submission) {
         let submission_bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
         let mut queue = self.shared.queue.lock();
-        if queue.stopping || queue.stopped {
+        if queue.is_stop_requested || queue.stopped {
             return; // the submission is dropped without calling `on_flushed`
         }
         self.shared.queued_bytes.fetch_add(submission_bytes, Ordering::Relaxed);
         queue.submissions.push_back(submission);
         queue.total_bytes += submission_bytes;
         let round_bytes = queue.total_bytes;
-        let inline_notifier = queue.inline_writer.notifier_for(round_bytes);
+        let inline_notifier = queue.inline_writer.notifier_for_round(round_bytes);
         drop(queue);
         match inline_notifier {
             Some(notify) => notify(),
@@ -207,24 +210,26 @@ impl WriterHandle {
 
     /// Lets submitting threads perform small writes themselves while the disk is fast.
     ///
-    /// `notify` runs on the submitting thread and must arrange for [`WriterHandle::write_inline`] to be called soon;
-    /// everything queued by then is written together. It is called once more when the writer stops.
+    /// `notify` runs on the submitting thread, and must arrange for [`WriterHandle::write_inline`] to be called soon.
+    /// That call writes everything that is queued by then. `notify` is called one last time when the writer stops.
     pub fn set_inline_writer(&self, notify: impl Fn() + Send + Sync + 'static) {
         self.shared.queue.lock().inline_writer.enable(Arc::new(notify));
     }
 
-    /// Writes the queue on this thread, blocking for one write and sync, and runs the callbacks before returning.
-    /// Defers to the writer thread if that is busy, the queue is large, or the round cannot be written quickly. Returns
-    /// `false` once the writer has stopped.
+    /// Writes the queued submissions on the calling thread, blocking for one write and sync, and runs their callbacks
+    /// before returning. Returns `false` once the writer has stopped.
+    ///
+    /// The work is left to the writer thread if that thread is busy, the queue is large, or the round cannot be written
+    /// quickly.
     pub fn write_inline(&self) -> bool {
-        let wake_thread = match self.shared.round_writer.try_lock() {
+        let should_wake_thread = match self.shared.round_writer.try_lock() {
             Some(mut round_writer) => match round_writer.as_mut() {
                 Some(writer_state) => writer_state.write_inline(&self.shared),
                 None => return false,
             },
             None => true,
         };
-        if wake_thread {
+        if should_wake_thread {
             // The writer thread checks the queue and starts waiting under this lock, so the wake-up cannot be lost.
             let _queue = self.shared.queue.lock();
             self.shared.writer_wakeup.notify_one();
@@ -252,28 +257,34 @@ impl WriterHandle {
     }
 
     /// Runs `write`, such as an index flush, with space from the reserve if the disk is full.
-    pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
-        self.shared.pool.reserve().with_free_space(write)
+    pub fn with_reserve_if_full<T>(&self, write: impl FnOnce() -> T) -> T {
+        self.shared.pool.space_reserve().with_free_space(write)
     }
 
-    /// Rolls to a new file and releases the compacted `files`. The flushed index must no longer refer to them.
-    /// `applied` holds each shard's applied seq. Returns the released files, to pass to [`WriterHandle::recycle`], or
-    /// `None` if the disk is full or the writer has stopped.
+    /// Starts a new volume file and releases the compacted `files`, to which the flushed index must no longer refer.
+    /// `applied` holds each shard's applied seq.
+    ///
+    /// Returns the released files, to pass to [`WriterHandle::recycle`], or `None` if the disk is full or the writer
+    /// has stopped.
     ///
     /// # Errors
     /// Fails if the disk fails. The writer thread then ends the process.
-    pub fn release(&self, files: &[(u64, u64)], applied: &[(ShardId, Seq)]) -> io::Result<Option<Vec<u64>>> {
+    pub fn release_files(
+        &self,
+        files: &[(u64, u64)],
+        applied: &[(ShardId, Seq)],
+    ) -> io::Result<Option<Vec<u64>>> {
         let mut round_writer = self.shared.round_writer.lock();
-        match round_writer.as_mut().map(|writer_state| writer_state.release(files, applied)) {
+        match round_writer.as_mut().map(|writer_state| writer_state.release_files(files, applied)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(released)) => Ok(Some(released)),
             Some(Err(error)) => Err(into_io_error(error)),
         }
     }
 
-    /// Writes compaction entries immediately, ahead of those waiting on a full disk. With `may_borrow`, one file may be
-    /// taken from the reserve until files are released. Returns their locations, or `None` if there is no space for
-    /// them either.
+    /// Writes compaction entries immediately, ahead of the queued entries that are waiting for disk space. If
+    /// `may_borrow` is set, the write may use one file's worth of reserved space until volume files are released.
+    /// Returns the entries' locations, or `None` if there is no space even for these entries.
     ///
     /// # Errors
     /// Fails if the disk fails. The writer thread then ends the process.
@@ -308,7 +319,7 @@ impl WriterHandle {
         self.shared.pool.file_bytes()
     }
 
-    /// See [`Volume::recycle`].
+    /// Reuses a released file as a spare, or deletes it, like [`Volume::recycle`].
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -322,8 +333,8 @@ impl WriterHandle {
     }
 
     /// Returns the number of files recycled since startup.
-    pub fn reused_files(&self) -> u64 {
-        self.shared.pool.reused_count()
+    pub fn reused_file_count(&self) -> u64 {
+        self.shared.pool.recycled_file_count()
     }
 
     /// Returns the number of non-empty rounds (one write and fsync each) since startup.
@@ -341,7 +352,7 @@ impl WriterHandle {
 
     /// Asks the writer to write its queue and stop. Later submissions are dropped.
     pub fn shutdown(&self) {
-        self.shared.queue.lock().stopping = true;
+        self.shared.queue.lock().is_stop_requested = true;
         self.shared.writer_wakeup.notify_one();
         self.shared.pool.stop();
     }
@@ -350,7 +361,7 @@ impl WriterHandle {
 impl Shared {
     fn is_stopping(&self) -> bool {
         let queue = self.queue.lock();
-        queue.stopping || queue.stopped
+        queue.is_stop_requested || queue.stopped
     }
 
     /// Closes the volume and discards unwritten submissions. Their callbacks are dropped outside the locks.
@@ -369,8 +380,8 @@ impl Shared {
         }
     }
 
-    /// Waits for submissions, but at most `idle_delay` if the last write still needs an empty round to confirm its
-    /// sync.
+    /// Waits for submissions. If the last round was not empty, returns at most `idle_delay` after that write, so that
+    /// the writer can confirm its sync with an empty round.
     fn wait_for_work(
         &self,
         mut queue: MutexGuard<'_, SubmissionQueue>,
@@ -408,7 +419,7 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
                     if shared.is_stopping() {
                         return Ok(());
                     }
-                    thread::sleep(config.full_retry_interval);
+                    thread::sleep(config.disk_full_retry_interval);
                     continue;
                 }
                 Err(error) => return Err(into_io_error(error)),
@@ -417,9 +428,10 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
             continue;
         }
         let last_round_is_empty = writer_state.last_round_is_empty();
-        let is_stopping = queue.stopping;
+        let is_stopping = queue.is_stop_requested;
         if is_stopping
-            || !last_round_is_empty && queue.last_write_at.is_none_or(|at| at.elapsed() >= config.idle_delay)
+            || !last_round_is_empty
+                && queue.last_write_at.is_none_or(|at| at.elapsed() >= config.empty_round_delay)
         {
             // Do not hold the queue lock during disk I/O.
             drop(queue);
@@ -431,7 +443,7 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
             continue;
         }
         drop(round_writer);
-        shared.wait_for_work(queue, last_round_is_empty, config.idle_delay);
+        shared.wait_for_work(queue, last_round_is_empty, config.empty_round_delay);
     }
 }
 
@@ -447,16 +459,16 @@ fn into_io_error(error: WriteError) -> io::Error {
 fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io::Error) + Send + Sync)) {
     let (mut filled_files, mut last_fill_at) = (0, Instant::now());
     while !shared.is_stopping() {
-        let is_below_target = shared.pool.wait_until_below_target(config.full_retry_interval);
-        if filled_files != shared.pool.filled_count() {
-            (filled_files, last_fill_at) = (shared.pool.filled_count(), Instant::now());
+        let is_below_target = shared.pool.wait_for_spare_shortage(config.disk_full_retry_interval);
+        if filled_files != shared.pool.filled_file_count() {
+            (filled_files, last_fill_at) = (shared.pool.filled_file_count(), Instant::now());
         }
         let mut result = Ok(());
         if last_fill_at.elapsed() >= STALE_DATA_ERASE_DELAY {
             last_fill_at = Instant::now();
-            result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_leftovers);
+            result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_recycled_data);
             // Delete the files outside the writer's lock, so that writes are not delayed.
-            result = result.and_then(|()| shared.pool.remove_recycled());
+            result = result.and_then(|()| shared.pool.remove_recycled_files());
         }
         if is_below_target {
             result = result.and_then(|()| shared.pool.fill(config.zeroing_duty_percent));
@@ -468,7 +480,7 @@ fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io:
                 shared.writer_wakeup.notify_one();
                 return on_fatal(error);
             }
-            Err(_) => thread::sleep(config.full_retry_interval),
+            Err(_) => thread::sleep(config.disk_full_retry_interval),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 use meridian_types::{Seq, ShardId};
 
 use super::inline::MAX_INLINE_BYTES;
-use super::{Flushed, Shared, Submission, into_io_error};
+use super::{FlushedSubmission, Shared, Submission, into_io_error};
 use crate::location::FrameLocation;
 use crate::record::Entry;
 use crate::volume::{StageResult, Volume, WriteError};
@@ -17,12 +17,13 @@ use crate::volume::{StageResult, Volume, WriteError};
 /// A submission that is not yet completely written.
 struct PendingSubmission {
     submission: Submission,
-    bytes: u64,
+    encoded_bytes: u64,
     /// Index of the first entry that is neither staged nor skipped.
     next_entry: usize,
-    /// Number of entries whose locations are known.
-    written_entries: usize,
-    /// Marks the frames that need not be written because a queued truncation drops them. Empty if there are none.
+    /// Number of this submission's entries whose locations in the volume are already known.
+    written_entry_count: usize,
+    /// For each entry, whether to skip writing it because a queued truncation drops the frame. Empty if no entry is
+    /// skipped.
     skipped_entries: Vec<bool>,
     locations: Vec<Option<FrameLocation>>,
 }
@@ -46,13 +47,14 @@ impl RoundWriter {
         self.pending_submissions.is_empty()
     }
 
-    /// Returns whether the last write round was an empty one, which proves that the write before it was synced.
+    /// Returns whether the last write round had no entries. Such a round is written as proof that the previous round
+    /// was synced.
     pub fn last_round_is_empty(&self) -> bool {
         self.volume.last_round_is_empty()
     }
 
-    /// Appends a write round without entries, as proof that the previous write was synced. A full disk is ignored,
-    /// because any later write gives the same proof.
+    /// Appends a round without entries, which proves to recovery that the previous round was synced. If the disk is
+    /// full, the empty round is skipped, because any later round proves that too.
     pub fn write_idle_round(&mut self) -> io::Result<()> {
         match self.volume.write_idle_round() {
             Ok(_) | Err(WriteError::NoSpace) => Ok(()),
@@ -61,16 +63,16 @@ impl RoundWriter {
     }
 
     /// See [`Volume::release`].
-    pub fn release(
+    pub fn release_files(
         &mut self,
         files: &[(u64, u64)],
         applied: &[(ShardId, Seq)],
     ) -> Result<Vec<u64>, WriteError> {
-        self.volume.release(files, applied)
+        self.volume.release_files(files, applied)
     }
 
     /// See [`Volume::erase_current_recycled_data`].
-    pub fn erase_leftovers(&mut self) -> Result<(), WriteError> {
+    pub fn erase_recycled_data(&mut self) -> Result<(), WriteError> {
         self.volume.erase_current_recycled_data()
     }
 
@@ -101,34 +103,35 @@ impl RoundWriter {
 
     fn enqueue(&mut self, submission: Submission) {
         let entry_count = submission.entries.len();
-        let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
-        let mut pending = PendingSubmission {
+        let encoded_bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
+        let mut pending_submission = PendingSubmission {
             submission,
-            bytes,
+            encoded_bytes,
             next_entry: 0,
-            written_entries: 0,
+            written_entry_count: 0,
             skipped_entries: Vec::new(),
             locations: vec![None; entry_count],
         };
         for index in 0..entry_count {
-            if let Entry::Truncation { shard, from } = pending.submission.entries[index] {
+            if let Entry::Truncation { shard, from } = pending_submission.submission.entries[index] {
                 self.pending_submissions.iter_mut().for_each(|earlier_submission| {
                     earlier_submission.skip_truncated_frames(shard, from, usize::MAX)
                 });
-                pending.skip_truncated_frames(shard, from, index);
+                pending_submission.skip_truncated_frames(shard, from, index);
             }
         }
-        self.pending_submissions.push_back(pending);
+        self.pending_submissions.push_back(pending_submission);
     }
 
-    /// Writes the queue if it is small and can be written quickly. Returns whether the writer thread must be woken.
+    /// Writes the queued submissions on the calling thread, if they are small and can be written quickly. Returns
+    /// whether the writer thread must be woken.
     pub fn write_inline(&mut self, shared: &Shared) -> bool {
         if !self.is_drained() {
             return true;
         }
         let mut queue = shared.queue.lock();
         if queue.stopped {
-            // The disk failed on another thread, so no submission may complete.
+            // Another thread saw the disk fail, so no queued submission may be written or reported as durable.
             return true;
         }
         if queue.submissions.is_empty() {
@@ -160,7 +163,7 @@ impl RoundWriter {
         self.round_locations.clear();
         let commit_result = self
             .volume
-            .reject_if_borrowed()
+            .reject_if_file_borrowed()
             .and_then(|()| self.volume.commit_round(&mut self.round_locations));
         shared.is_out_of_space.store(matches!(commit_result, Err(WriteError::NoSpace)), Ordering::Release);
         commit_result?;
@@ -190,12 +193,12 @@ impl RoundWriter {
     fn complete_submissions(&mut self, shared: &Shared) {
         let mut round_locations = self.round_locations.drain(..);
         for pending in &mut self.pending_submissions {
-            for index in pending.written_entries..pending.next_entry {
+            for index in pending.written_entry_count..pending.next_entry {
                 if !pending.is_skipped(index) {
                     pending.locations[index] = round_locations.next().flatten();
                 }
             }
-            pending.written_entries = pending.next_entry;
+            pending.written_entry_count = pending.next_entry;
             if pending.next_entry < pending.submission.entries.len() {
                 break;
             }
@@ -205,8 +208,8 @@ impl RoundWriter {
             .pending_submissions
             .pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
         {
-            shared.queued_bytes.fetch_sub(completed_submission.bytes, Ordering::Relaxed);
-            (completed_submission.submission.on_flushed)(Flushed {
+            shared.queued_bytes.fetch_sub(completed_submission.encoded_bytes, Ordering::Relaxed);
+            (completed_submission.submission.on_flushed)(FlushedSubmission {
                 locations: completed_submission.locations,
             });
         }
@@ -218,7 +221,8 @@ impl PendingSubmission {
         self.skipped_entries.get(index).copied().unwrap_or(false)
     }
 
-    /// Skips the shard's unstaged frames from seq `from` on, among the entries before `end_index`.
+    /// Marks the frames of `shard` from seq `from` onwards as skipped, so that truncated frames are not written. Only
+    /// entries before `end_index` that have not yet been added to a write round are affected.
     fn skip_truncated_frames(&mut self, shard: ShardId, from: Seq, end_index: usize) {
         let end_index = end_index.min(self.submission.entries.len());
         for index in self.next_entry..end_index {

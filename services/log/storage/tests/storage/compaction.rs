@@ -15,8 +15,8 @@ use meridian_storage::index::{
 };
 use meridian_storage::{
     ChainHash, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation,
-    PendingReplayPoints, PowerLoss, Recovered, ReplayPoint, SimDisk, StateRow, Volume, VolumeConfig,
-    WriteError,
+    PendingReplayPoints, PowerLossMode, RecoveredVolume, ReplayPoint, SimDisk, StateRow, Volume,
+    VolumeConfig, WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, Lane, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition,
@@ -30,7 +30,7 @@ const SEED_COUNT: u64 = 100;
 const RESTARTS_PER_SEED: u64 = 5;
 const RETAINED_STREAM: StreamId = StreamId(1);
 const TRIMMED_STREAM: StreamId = StreamId(2);
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 0, reserve_bytes: 0 };
 
 #[derive(Default)]
@@ -60,14 +60,15 @@ struct Harness {
 #[test]
 fn retained_data_survives_compaction_and_power_cuts() {
     let mut coverage = Coverage::default();
-    for seed in seeds() {
+    for seed in seeds_to_run() {
         let mut harness = Harness::new(seed, std::mem::take(&mut coverage));
         for _ in 0..RESTARTS_PER_SEED {
             harness.run_until_crash();
             if harness.rng.random_bool(0.5) {
                 harness.index.flush().expect("a flush");
             }
-            let power_loss_modes = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
+            let power_loss_modes =
+                [PowerLossMode::KeepNone, PowerLossMode::KeepAll, PowerLossMode::KeepRandom];
             let power_loss = power_loss_modes[harness.rng.random_range(0..3)];
             harness.crash(Some(power_loss));
         }
@@ -97,11 +98,12 @@ fn retained_data_survives_compaction_and_power_cuts() {
     );
 }
 
-/// Kills the process or cuts the power at each disk operation of compaction and release in turn.
+/// Crashes at each disk operation in turn while files are compacted and released. Each crash is tested both as a killed
+/// process and as a power loss.
 #[test]
 fn survives_crash_at_each_compaction_step() {
-    let seed = seeds().start;
-    for power_loss in [None, Some(PowerLoss::KeepNone), Some(PowerLoss::KeepRandom)] {
+    let seed = seeds_to_run().start;
+    for power_loss in [None, Some(PowerLossMode::KeepNone), Some(PowerLossMode::KeepRandom)] {
         for step in 1.. {
             let mut harness = Harness::new(seed, Coverage::default());
             let mut volume = harness.recover();
@@ -110,7 +112,7 @@ fn survives_crash_at_each_compaction_step() {
                 harness.append_then_truncate(&mut volume).expect("append and truncate");
             }
             harness.trim(TRIMMED_STREAM, 20);
-            harness.disk.crash_at(harness.disk.op_count() + step);
+            harness.disk.crash_at_operation(harness.disk.op_count() + step);
             let result = harness.compact(&mut volume, 1);
             if !harness.disk.crashed() {
                 assert!(
@@ -147,7 +149,10 @@ fn compaction_bounds_volume_size() {
         shards().flat_map(|shard| harness.live_frames(shard)).map(|frame| frame.encoded_len() as u64).sum();
     let stored_bytes = volume.reader().stored_bytes();
     // Allow for overhead, because each write is padded to whole blocks and these frames are small.
-    assert!(stored_bytes < 3 * live_bytes + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live_bytes}");
+    assert!(
+        stored_bytes < 3 * live_bytes + 8 * VOLUME_CONFIG.file_bytes,
+        "{stored_bytes} bytes hold {live_bytes}"
+    );
 }
 
 /// A replica that was removed from its replica set may hold frames that are never applied. Once truncated, those frames
@@ -174,8 +179,8 @@ fn truncated_frames_do_not_pin_file() {
     assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
 }
 
-/// A replay point (where recovery may start) is never saved if frames before it were truncated instead of applied. It
-/// must not block later replay points.
+/// A replay point (where recovery may start) is never saved if frames before the point were truncated instead of
+/// applied. Such a point must not prevent later replay points from being saved.
 #[test]
 fn truncated_frames_do_not_block_replay_points() {
     for files in [1, 300] {
@@ -184,19 +189,19 @@ fn truncated_frames_do_not_block_replay_points() {
         let frame = next_frame(removed_shard(), &[], &mut harness.rng);
         volume.write_round(&[Entry::Frame(frame)]).expect("write round");
         for _ in 0..files {
-            volume.release(&[], &[]).expect("roll to a new file");
+            volume.release_files(&[], &[]).expect("roll to a new file");
         }
         let replay_points = volume.replay_points();
         replay_points.save_to(&harness.index, false).expect("an index");
         let count_skipped_files = |harness: &Harness| {
-            let saved_point = ReplayPoint::load(&harness.index).expect("an index");
-            harness.open(saved_point.as_ref()).1.files_skipped
+            let saved_replay_point = ReplayPoint::load(&harness.index).expect("an index");
+            harness.open(saved_replay_point.as_ref()).1.files_skipped
         };
         assert_eq!(count_skipped_files(&harness), 0, "it may yet be committed");
         volume
             .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
             .expect("write truncation");
-        volume.release(&[], &[]).expect("roll to a new file");
+        volume.release_files(&[], &[]).expect("roll to a new file");
         replay_points.save_to(&harness.index, false).expect("an index");
         assert_eq!(count_skipped_files(&harness), files + 1);
         assert_eq!(replay_points.pending_count(), 0, "earlier replay points are obsolete");
@@ -212,7 +217,7 @@ fn truncation_survives_restart_at_replay_point() {
     let frame = next_frame(removed_shard(), &[], &mut harness.rng);
     volume.write_round(&[Entry::Frame(frame)]).expect("write round");
     let (frame_file, _) = volume.reader().write_position();
-    volume.release(&[], &[]).expect("roll to a new file");
+    volume.release_files(&[], &[]).expect("roll to a new file");
     let (truncation_file, _) = volume.reader().write_position();
     volume
         .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
@@ -220,12 +225,12 @@ fn truncation_survives_restart_at_replay_point() {
     drop(volume);
 
     let (mut volume, _) = harness.open(None);
-    volume.release(&[], &[]).expect("roll to a new file");
+    volume.release_files(&[], &[]).expect("roll to a new file");
     volume.replay_points().save_to(&harness.index, false).expect("an index");
     drop(volume);
 
-    let saved_point = ReplayPoint::load(&harness.index).expect("an index");
-    let (mut volume, recovered) = harness.open(saved_point.as_ref());
+    let saved_replay_point = ReplayPoint::load(&harness.index).expect("an index");
+    let (mut volume, recovered) = harness.open(saved_replay_point.as_ref());
     assert_eq!(recovered.files_skipped, 2);
     let reader = volume.reader();
     let plan_compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
@@ -239,8 +244,8 @@ fn truncation_survives_restart_at_replay_point() {
     assert!(plan_compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
     let last_round =
         plan_compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
-    let released = volume.release(&[(truncation_file, last_round)], &[]).expect("release file");
-    assert_eq!(released, [truncation_file]);
+    let released_files = volume.release_files(&[(truncation_file, last_round)], &[]).expect("release file");
+    assert_eq!(released_files, [truncation_file]);
     volume.recycle(truncation_file).expect("recycle file");
     drop(volume);
     let (_, recovered) = harness.open(None);
@@ -250,8 +255,8 @@ fn truncation_survives_restart_at_replay_point() {
     );
 }
 
-/// A checkpoint frame may replace two frames of which only the first was deleted from disk. The second frame's chain
-/// hash then does not match the frame before it on disk, which must not count as damage.
+/// A checkpoint may replace two frames, of which only the first was deleted from disk. The second frame's chain hash
+/// then does not follow from the preceding frame on disk. Recovery must not treat that mismatch as damage.
 #[test]
 fn checkpoint_may_cover_frame_still_on_disk() {
     let mut harness = Harness::new(7, Coverage::default());
@@ -259,20 +264,20 @@ fn checkpoint_may_cover_frame_still_on_disk() {
     let uncommitted_frame = next_frame(removed_shard(), &[], &mut harness.rng);
     let first_frame = next_frame(removed_shard(), &[], &mut harness.rng);
     let second_frame = next_frame(removed_shard(), std::slice::from_ref(&first_frame), &mut harness.rng);
-    let mut checkpoint = DroppedRun::new(&first_frame.header, Timestamp(1));
-    checkpoint.add(&second_frame.header, Timestamp(1));
+    let mut dropped_run = DroppedRun::new(&first_frame.header, Timestamp(1));
+    dropped_run.add(&second_frame.header, Timestamp(1));
 
     volume.write_round(&[Entry::Frame(uncommitted_frame)]).expect("write round");
-    volume.release(&[], &[]).expect("roll to a new file");
+    volume.release_files(&[], &[]).expect("roll to a new file");
     let (truncation_file, _) = volume.reader().write_position();
     let truncation = Entry::Truncation { shard: removed_shard(), from: Seq(1) };
     volume.write_round(&[truncation, Entry::Frame(first_frame)]).expect("write truncation");
-    volume.release(&[], &[]).expect("roll to a new file");
+    volume.release_files(&[], &[]).expect("roll to a new file");
     let last_round = volume.next_round() - 1;
-    let entries = [Entry::Frame(second_frame), Entry::Moved(checkpoint.to_checkpoint())];
+    let entries = [Entry::Frame(second_frame), Entry::Moved(dropped_run.to_checkpoint())];
     let locations = volume.write_round(&entries).expect("write round");
     assert_eq!(
-        volume.release(&[(truncation_file, last_round)], &[]).expect("release file"),
+        volume.release_files(&[(truncation_file, last_round)], &[]).expect("release file"),
         [truncation_file]
     );
     volume.recycle(truncation_file).expect("recycle file");
@@ -281,7 +286,7 @@ fn checkpoint_may_cover_frame_still_on_disk() {
     let (_, recovered) = harness.open(None);
     let recovered_shard = &recovered.shards[&removed_shard()];
     assert!(recovered.damage.is_empty() && recovered_shard.missing_seqs.is_empty(), "{recovered:?}");
-    assert_eq!((recovered_shard.unsure_from, recovered_shard.end_seq), (None, Seq(2)));
+    assert_eq!((recovered_shard.in_doubt_from, recovered_shard.end_seq), (None, Seq(2)));
     assert_eq!(recovered_shard.frames, [(Seq(1), locations[1].expect("a place"))], "the checkpoint alone");
 }
 
@@ -290,7 +295,7 @@ fn removed_shard() -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARD_COUNT) }
 }
 
-fn seeds() -> std::ops::Range<u64> {
+fn seeds_to_run() -> std::ops::Range<u64> {
     let single_seed = std::env::var("MERIDIAN_SEED").ok().and_then(|seed| seed.parse().ok());
     single_seed.map_or(0..SEED_COUNT, |seed: u64| seed..seed + 1)
 }
@@ -307,7 +312,7 @@ impl Harness {
     fn new(seed: u64, coverage: Coverage) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        DiskIdentity::format_with_secret(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
         let kv_store = Arc::new(MemoryKeyValue::new());
         let index = Index::open(kv_store.clone()).expect("create index");
         let (rng, replay_points) = (StdRng::seed_from_u64(seed), PendingReplayPoints::default());
@@ -316,14 +321,15 @@ impl Harness {
     }
 
     /// Opens the volume without the replay that a shard does at startup.
-    fn open(&self, replay_point: Option<&ReplayPoint>) -> (Volume, Recovered) {
+    fn open(&self, replay_point: Option<&ReplayPoint>) -> (Volume, RecoveredVolume) {
         let disk = Arc::new(self.disk.clone());
-        Volume::open_at(disk, CONFIG, replay_point, &|_| Seq::ZERO).expect("open volume")
+        Volume::open_from_replay_point(disk, VOLUME_CONFIG, replay_point, &|_| Seq::ZERO)
+            .expect("open volume")
     }
 
     fn run_until_crash(&mut self) {
         let mut volume = self.recover();
-        self.disk.crash_at(self.disk.op_count() + self.rng.random_range(20..250));
+        self.disk.crash_at_operation(self.disk.op_count() + self.rng.random_range(20..250));
         loop {
             if self.append(&mut volume).is_err() {
                 return;
@@ -349,7 +355,8 @@ impl Harness {
         self.append_to(volume, shards())
     }
 
-    /// Writes uncommitted frames, then frames of other shards, and then truncates the uncommitted ones.
+    /// Writes uncommitted frames to a random shard, appends frames to other shards, and then truncates the first
+    /// shard's uncommitted frames.
     fn append_then_truncate(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
         let shard_ids: Vec<ShardId> = shards().collect();
         let index = self.rng.random_range(0..shard_ids.len());
@@ -456,13 +463,13 @@ impl Harness {
         self.index.flush().expect("a flush");
         let applied_seqs: Vec<_> =
             self.index.applied_marks().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
-        let released = volume.release(&compacted_files, &applied_seqs)?;
-        self.coverage.released_files += released.len() as u64;
+        let released_files = volume.release_files(&compacted_files, &applied_seqs)?;
+        self.coverage.released_files += released_files.len() as u64;
         if self.rng.random_bool(0.7) {
             self.replay_points.save_to(&self.index, false).expect("save replay point");
             self.index.flush().expect("a flush");
         }
-        for file in released {
+        for file in released_files {
             volume.recycle(file).map_err(WriteError::Fatal)?;
             self.index.remove_file(file).expect("an index");
         }
@@ -472,7 +479,7 @@ impl Harness {
     }
 
     /// Cuts the power with the given data loss, or only kills the process if `loss` is `None`.
-    fn crash(&mut self, power_loss: Option<PowerLoss>) {
+    fn crash(&mut self, power_loss: Option<PowerLossMode>) {
         match power_loss {
             Some(power_loss) => self.disk.lose_power(power_loss),
             None => self.disk.kill(),
@@ -489,19 +496,23 @@ impl Harness {
             self.index = Index::open(self.kv_store.clone()).expect("create index");
             self.coverage.recoveries_without_index += 1;
         }
-        let applied = |shard| {
+        let applied_seq_of = |shard| {
             self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq)
         };
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
-        let open_result =
-            Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
+        let open_result = Volume::open_from_replay_point(
+            Arc::new(self.disk.clone()),
+            VOLUME_CONFIG,
+            replay_point.as_ref(),
+            &applied_seq_of,
+        );
         let (volume, recovered) = open_result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         self.coverage.partial_recoveries += u64::from(recovered.files_skipped > 0);
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
         self.replay_points = volume.replay_points();
         for (shard, recovered_shard) in &recovered.shards {
             assert!(
-                recovered_shard.unsure_from.is_none() && recovered_shard.missing_seqs.is_empty(),
+                recovered_shard.in_doubt_from.is_none() && recovered_shard.missing_seqs.is_empty(),
                 "seed {seed}: {shard}: {recovered_shard:?}"
             );
         }
@@ -514,7 +525,8 @@ impl Harness {
                 .applied_mark(shard)
                 .expect("a mark")
                 .map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
-            // The log may be longer than the model's, because a write in flight at the power cut may have survived.
+            // The recovered log may be longer than the expected `log`, because a write that was in flight at the power
+            // cut may have survived.
             assert!(
                 applied_mark.0 >= log.len() as u64,
                 "seed {seed}: {shard} has {applied_mark} of {}",
@@ -523,7 +535,7 @@ impl Harness {
             let mut next_seq = Seq(1);
             for (first_seq, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
                 assert_eq!(first_seq, next_seq, "seed {seed}: {shard} has a hole");
-                let frame = reader.read_expecting(location, shard, first_seq);
+                let frame = reader.read_expected_frame(location, shard, first_seq);
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first_seq}: {error}"));
                 if frame.header.kind != FrameKind::Checkpoint {
                     match log.get(first_seq.0 as usize - 1) {
@@ -531,8 +543,9 @@ impl Harness {
                             assert_eq!(frame, *written_frames, "seed {seed}: {shard} {first_seq}")
                         }
                         None => {
-                            let reappeared = self.truncated_chain_hashes.contains(&frame.header.chain_hash.0);
-                            assert!(!reappeared, "seed {seed}: {shard} {first_seq} was truncated");
+                            let was_truncated =
+                                self.truncated_chain_hashes.contains(&frame.header.chain_hash.0);
+                            assert!(!was_truncated, "seed {seed}: {shard} {first_seq} was truncated");
                             log.push(frame.clone());
                         }
                     }
@@ -563,11 +576,11 @@ impl Harness {
                 let start_offset = if stream == RETAINED_STREAM {
                     Offset::ZERO
                 } else {
-                    lane_state.map_or(end_offset, |lane_state| lane_state.start)
+                    lane_state.map_or(end_offset, |lane_state| lane_state.start_offset)
                 };
                 assert!(
                     stream == TRIMMED_STREAM
-                        || lane_state.is_none_or(|lane_state| lane_state.start == start_offset),
+                        || lane_state.is_none_or(|lane_state| lane_state.start_offset == start_offset),
                     "seed {seed}: {shard}"
                 );
                 let retained_frames =
@@ -581,7 +594,7 @@ impl Harness {
                     "seed {seed}: {shard} {stream}"
                 );
                 for indexed_frame in indexed_frames {
-                    let frame = reader.read_expecting(indexed_frame.location, shard, indexed_frame.seq);
+                    let frame = reader.read_expected_frame(indexed_frame.location, shard, indexed_frame.seq);
                     assert!(frame.is_ok(), "seed {seed}: {shard} {stream} {frame:?}");
                 }
             }
@@ -590,12 +603,12 @@ impl Harness {
     }
 
     /// Replays the recovered frames into the index, as a shard does at startup.
-    fn replay(&self, recovered: &Recovered, volume: &Volume) {
+    fn replay(&self, recovered: &RecoveredVolume, volume: &Volume) {
         let reader = volume.reader();
         for (&shard, recovered_shard) in &recovered.shards {
             for &(seq, location) in &recovered_shard.moved_frames {
                 let indexed_location = self.index.location(shard, seq).expect("a place");
-                let frame = reader.read_expecting(location, shard, seq).expect("read rewritten frame");
+                let frame = reader.read_expected_frame(location, shard, seq).expect("read rewritten frame");
                 let Some(indexed_location) =
                     indexed_location.filter(|indexed_location| *indexed_location != location)
                 else {
@@ -611,11 +624,11 @@ impl Harness {
                     };
                     self.index.apply_compaction(shard, &result, Timestamp(1)).expect("an index");
                 } else {
-                    self.index.relocate(shard, &[(frame.header, location)]).expect("an index");
+                    self.index.relocate_frames(shard, &[(frame.header, location)]).expect("an index");
                 }
             }
             for &(seq, location) in &recovered_shard.frames {
-                let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
+                let frame = reader.read_expected_frame(location, shard, seq).expect("read recovered frame");
                 if frame.header.kind == FrameKind::Checkpoint {
                     self.index
                         .skip_dropped_run(
@@ -635,10 +648,11 @@ impl Harness {
     }
 
     fn live_frames(&self, shard: ShardId) -> Vec<&Frame> {
-        let start =
-            |frame: &Frame| self.index.lane(frame.header.lane()).expect("a lane").expect("a lane").start;
+        let lane_start_of = |frame: &Frame| {
+            self.index.lane(frame.header.lane()).expect("a lane").expect("a lane").start_offset
+        };
         let events = self.logs[&shard].iter().filter(|frame| frame.header.kind == FrameKind::Events);
-        events.filter(|frame| frame.header.next_offset() > start(frame)).collect()
+        events.filter(|frame| frame.header.next_offset() > lane_start_of(frame)).collect()
     }
 }
 
@@ -721,7 +735,8 @@ fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     }
 }
 
-/// Assigns a producer: one publishes throughout with occasional new epochs, and the others publish a few batches each.
+/// Derives a frame's producer from its seq. Producer 0 writes every third frame and occasionally starts a new epoch.
+/// The other producers each write a short run of frames.
 fn producer_of(header: &FrameHeader) -> ProducerBatch {
     let seq = header.seq.0;
     let (id, epoch) = if seq.is_multiple_of(3) { (0, seq / 50) } else { (1 + seq / 40, 0) };

@@ -47,7 +47,7 @@ fn check_conformance(disk: &dyn Disk) {
 
     // Zero ranges in the middle and at the end of the file.
     for (position, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
-        file.zero(position, len).unwrap();
+        file.zero_range(position, len).unwrap();
         file.sync_data().unwrap();
         expected_contents[position as usize..(position + len) as usize].fill(0);
         let mut read_buf = vec![1; 4 * BLOCK_BYTES];
@@ -93,12 +93,12 @@ fn check_uncached_writes_are_visible(disk: &dyn Disk) {
     let writer = disk.open_uncached("two").unwrap();
     let mut read_buf = vec![0; 16 * BLOCK_BYTES];
     let mut expected_contents = vec![1; 16 * BLOCK_BYTES];
-    for position in [0, 3, 7, 14] {
+    for first_block in [0, 3, 7, 14] {
         reader.read_at(&mut read_buf, 0).unwrap();
         assert_eq!(read_buf, expected_contents);
-        writer.write_at(aligned_blocks, (position * BLOCK_BYTES) as u64).unwrap();
+        writer.write_at(aligned_blocks, (first_block * BLOCK_BYTES) as u64).unwrap();
         writer.sync_data().unwrap();
-        expected_contents[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(7);
+        expected_contents[first_block * BLOCK_BYTES..(first_block + 2) * BLOCK_BYTES].fill(7);
     }
     // Unaligned writes also succeed.
     writer.write_at(b"here", 5001).unwrap();
@@ -110,17 +110,17 @@ fn check_uncached_writes_are_visible(disk: &dyn Disk) {
         assert_eq!(read_buf, expected_contents);
     }
     // The volume's data files may be written with or without the page cache. Readers must see the writes either way.
-    let rounds_file = disk.open_for_synced_writes("two").unwrap();
+    let synced_write_file = disk.open_for_synced_writes("two").unwrap();
     let mut backing_buffer = vec![0u8; 3 * BLOCK_BYTES];
     let aligned_start = backing_buffer.as_ptr().align_offset(BLOCK_BYTES);
     for round in 0..100 {
-        let position = round * 5 % 14;
+        let first_block = round * 5 % 14;
         let aligned_blocks = &mut backing_buffer[aligned_start..][..2 * BLOCK_BYTES];
         aligned_blocks.fill(round as u8);
-        rounds_file.write_at(aligned_blocks, (position * BLOCK_BYTES) as u64).unwrap();
-        rounds_file.sync_data().unwrap();
-        expected_contents[position * BLOCK_BYTES..(position + 2) * BLOCK_BYTES].fill(round as u8);
-        for file in [&reader, &rounds_file] {
+        synced_write_file.write_at(aligned_blocks, (first_block * BLOCK_BYTES) as u64).unwrap();
+        synced_write_file.sync_data().unwrap();
+        expected_contents[first_block * BLOCK_BYTES..(first_block + 2) * BLOCK_BYTES].fill(round as u8);
+        for file in [&reader, &synced_write_file] {
             file.read_at(&mut read_buf, 0).unwrap();
             assert_eq!(read_buf, expected_contents);
             file.read_at_uncached(&mut read_buf, 0).unwrap();
@@ -145,7 +145,7 @@ fn real_disk_conforms() {
     check_uncached_writes_are_visible(&disk);
 }
 
-/// Uses an in-memory file system, where support for direct I/O depends on the kernel.
+/// Runs the conformance checks on an in-memory file system, which lacks direct I/O on some kernels.
 #[test]
 fn real_disk_conforms_without_direct_io() {
     let dir =
@@ -160,8 +160,8 @@ fn real_disk_conforms_without_direct_io() {
 fn directory_lock_is_exclusive() {
     let dir = tempfile::tempdir().unwrap();
     let lock_holder = RealDisk::open(dir.path()).unwrap();
-    let second_open = RealDisk::open(dir.path()).map(drop).map_err(|error| error.kind());
-    assert_eq!(second_open, Err(ErrorKind::WouldBlock));
+    let second_open_result = RealDisk::open(dir.path()).map(drop).map_err(|error| error.kind());
+    assert_eq!(second_open_result, Err(ErrorKind::WouldBlock));
     drop(lock_holder);
     RealDisk::open(dir.path()).unwrap();
 }

@@ -56,13 +56,13 @@ proptest! {
     fn rejects_modified_frame(frame in frame_strategy(), flip in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
         let encoded = frame.to_bytes();
         prop_assert_eq!(Frame::parse(encoded.clone()).unwrap(), frame);
-        let mut flipped = encoded.to_vec();
-        flipped[flip.index(encoded.len())] ^= 1 << bit;
-        prop_assert!(Frame::parse(Bytes::from(flipped)).is_err());
+        let mut corrupted_bytes = encoded.to_vec();
+        corrupted_bytes[flip.index(encoded.len())] ^= 1 << bit;
+        prop_assert!(Frame::parse(Bytes::from(corrupted_bytes)).is_err());
         prop_assert!(Frame::parse(encoded.slice(..cut.index(encoded.len()))).is_err());
-        let mut longer = encoded.to_vec();
-        longer.push(0);
-        prop_assert!(Frame::parse(Bytes::from(longer)).is_err());
+        let mut with_trailing_byte = encoded.to_vec();
+        with_trailing_byte.push(0);
+        prop_assert!(Frame::parse(Bytes::from(with_trailing_byte)).is_err());
     }
 
     #[test]
@@ -79,15 +79,15 @@ proptest! {
         }
         let mut bytes = round.seal(&secret, 3, number, 4096).to_vec();
         prop_assert_eq!(bytes.len() as u64, round.padded_len());
-        let covered = 64 + round.body_len();
-        prop_assert!(bytes[covered..].iter().all(|byte| *byte == 0));
-        let valid = |bytes: &[u8]| {
+        let checksummed_len = 64 + round.body_len();
+        prop_assert!(bytes[checksummed_len..].iter().all(|byte| *byte == 0));
+        let is_valid_round = |bytes: &[u8]| {
             RoundHeader::decode(bytes, &secret, 3, 4096)
-                .is_ok_and(|header| CrcSeed::new(&secret, 3).crc(&bytes[64..covered]) == header.body_crc)
+                .is_ok_and(|header| CrcSeed::new(&secret, 3).crc(&bytes[64..checksummed_len]) == header.body_crc)
         };
-        prop_assert!(valid(&bytes));
-        bytes[flip.index(covered)] ^= 1 << bit;
-        prop_assert!(!valid(&bytes));
+        prop_assert!(is_valid_round(&bytes));
+        bytes[flip.index(checksummed_len)] ^= 1 << bit;
+        prop_assert!(!is_valid_round(&bytes));
     }
 
     /// A volume with arbitrary contents either opens or returns an error.
@@ -101,7 +101,7 @@ proptest! {
         let (volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
         let secret = volume.identity().secret;
         let (file, next) = (disk.open(&file_name(1)).unwrap(), volume.next_round());
-        // Write rounds with valid CRCs but arbitrary entries and lengths.
+        // Add rounds to the file that have valid CRCs, but arbitrary entries and lengths.
         for (i, (body, len)) in bodies.iter().enumerate() {
             let byte_offset = (2 + i as u64) * 4096;
             let seed = CrcSeed::new(&secret, 1);

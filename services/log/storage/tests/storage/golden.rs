@@ -74,7 +74,10 @@ fn frame_encoding_is_stable() {
         assert_golden(&format!("frame_{kind:?}").to_lowercase(), &frame.to_bytes());
         assert_eq!(Frame::parse(frame.to_bytes()).unwrap(), frame);
         let is_checkpoint = kind == FrameKind::Checkpoint;
-        assert!(frame.follows(ChainHash([0xee; 16])) && frame.follows(ChainHash::GENESIS) == is_checkpoint);
+        assert!(
+            frame.directly_follows(ChainHash([0xee; 16]))
+                && frame.directly_follows(ChainHash::GENESIS) == is_checkpoint
+        );
     }
 }
 
@@ -156,30 +159,31 @@ fn moved_frame_encoding_is_stable() {
 fn file_header_encoding_is_stable() {
     let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let header = FileHeader {
-        number: 0x0102_0304_0506_0708,
+        file_number: 0x0102_0304_0506_0708,
         generation: 0x090a_0b0c_0d0e_0f10,
         first_round: 0x1112_1314_1516_1718,
-        len: 0x191a_1b1c_1d1e_1f20,
+        file_len_bytes: 0x191a_1b1c_1d1e_1f20,
         released_files: ReleasedFiles::default(),
     };
     assert_golden("file_header", &header.encode(&secret));
     assert_eq!(FileHeader::decode(&header.encode(&secret), &secret), Ok(header));
 }
 
-/// A header that lists released files is stored twice.
+/// Pins the encoding of a file header that lists released files. Such a header is stored twice, so the test compares
+/// two blocks.
 #[test]
 fn released_files_encoding_is_stable() {
     let disk = formatted_disk(1);
     let config =
         VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
-    assert!(volume.release(&[], &[]).unwrap().is_empty());
-    assert_eq!(volume.release(&[(1, 1)], &[]).unwrap(), [1]);
+    assert!(volume.release_files(&[], &[]).unwrap().is_empty());
+    assert_eq!(volume.release_files(&[(1, 1)], &[]).unwrap(), [1]);
     let file = disk.contents("volume-0000000000000003.rounds").unwrap();
     assert_golden("file_header_released", &file[..2 * 4096]);
 }
 
-/// Pins the file names and contents of a whole volume.
+/// The file names and contents of a whole volume must match the golden (checked-in reference) data.
 #[test]
 fn volume_layout_is_stable() {
     let disk = formatted_disk(1);

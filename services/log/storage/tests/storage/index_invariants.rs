@@ -5,8 +5,8 @@ use std::sync::{Arc, Barrier};
 use crate::index_model::{Workload, applied_mark_of, lanes_in, shards};
 use bytes::Bytes;
 use meridian_storage::index::{
-    CursorKind, Family, FrameEffects, Index, IndexError, KeyValue, KvBatch, MemoryKeyValue, RowError,
-    TransactionStep, Usage, keys,
+    CursorKind, Family, FrameEffects, Index, IndexError, KeyValueStore, KvBatch, MemoryKeyValue, RowError,
+    TransactionStep, UsageRow, keys,
 };
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameLocation};
 use meridian_types::{Offset, ProducerEpoch, ProducerId, Seq, ShardNo, TenantId, Timestamp};
@@ -27,13 +27,13 @@ fn single_lane_frames(workload: &mut Workload, count: usize) -> Vec<FrameEffects
     let lane_frames = frames.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
     let mut rechained_frames = Vec::new();
     for frame in lane_frames.take(count) {
-        push_chained(&mut rechained_frames, frame.clone());
+        push_chained_frame(&mut rechained_frames, frame.clone());
     }
     rechained_frames
 }
 
 /// Appends `frame` with the next seq and a matching chain.
-fn push_chained(frames: &mut Vec<FrameEffects>, frame: FrameEffects) {
+fn push_chained_frame(frames: &mut Vec<FrameEffects>, frame: FrameEffects) {
     let (seq, chain_hash) = frames
         .last()
         .map_or((Seq(1), ChainHash::GENESIS), |last| (last.header.seq.next(), last.header.chain_hash));
@@ -96,15 +96,15 @@ fn applying_invalid_frames_leaves_index_unchanged() {
         let mut run = valid_frames[..3].to_vec();
         let mut bad_frame = valid_frames[3].clone();
         change(&mut bad_frame.header);
-        push_chained(&mut run, bad_frame);
+        push_chained_frame(&mut run, bad_frame);
         run[2..].to_vec()
     };
     let frames_with_gap = with_altered_header(&|header| header.base_offset = header.base_offset.plus(1));
     let frames_with_overlap = with_altered_header(&|header| header.base_offset.0 -= 1);
     let frames_without_events = with_altered_header(&|header| header.events = 0);
     let other_shard_frames = with_altered_header(&|header| header.shard = ShardNo(header.shard.0 ^ 1));
-    let mut with_broken_chain = valid_frames[2..].to_vec();
-    with_broken_chain[1].header.chain_hash = ChainHash([9; 16]);
+    let mut frames_with_broken_chain = valid_frames[2..].to_vec();
+    frames_with_broken_chain[1].header.chain_hash = ChainHash([9; 16]);
     let (end, seq) = (valid_frames[3].header.base_offset, Seq(4));
 
     let cases = [
@@ -124,7 +124,7 @@ fn applying_invalid_frames_leaves_index_unchanged() {
             other_shard_frames.clone(),
             IndexError::WrongShard { shard, got: other_shard_frames[1].header.shard_id(), seq },
         ),
-        (with_broken_chain, IndexError::ChainMismatch { shard, seq }),
+        (frames_with_broken_chain, IndexError::ChainMismatch { shard, seq }),
     ];
     for (run, expected) in cases {
         assert_eq!(index.apply(shard, &run), Err(expected));
@@ -146,7 +146,7 @@ fn rejects_lane_in_second_shard() {
     let mut moved_frames = Vec::new();
     let mut frame = valid_frames[1].clone();
     frame.header.shard = ShardNo(home_shard.no.0 ^ 1);
-    push_chained(&mut moved_frames, frame.clone());
+    push_chained_frame(&mut moved_frames, frame.clone());
     let other_shard = frame.header.shard_id();
     let error = IndexError::LaneShardMismatch {
         lane: frame.header.lane(),
@@ -165,17 +165,17 @@ fn finds_first_batch_at_or_after_time() {
         frame.max_timestamp = Timestamp(time);
     }
     let lane = frames[0].header.lane();
-    let offset_at = |time| index.offset_at_time(lane, Timestamp(time)).expect("an offset");
-    assert_eq!(offset_at(0), None, "nothing is applied");
+    let find_offset_at_time = |time| index.offset_at_time(lane, Timestamp(time)).expect("an offset");
+    assert_eq!(find_offset_at_time(0), None, "nothing is applied");
     index.apply(frames[0].header.shard_id(), &frames).expect("the frames");
     let base_offset_of = |number: usize| Some(frames[number].header.base_offset);
     // The batches with timestamps 50 and 200 come after batches with higher timestamps, so no time lookup returns
     // them.
     let expected = [(0, 0), (50, 0), (51, 0), (100, 0), (101, 3), (200, 3), (300, 3)];
     for (time, number) in expected {
-        assert_eq!(offset_at(time), base_offset_of(number), "time {time}");
+        assert_eq!(find_offset_at_time(time), base_offset_of(number), "time {time}");
     }
-    assert_eq!(offset_at(301), None);
+    assert_eq!(find_offset_at_time(301), None);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn concurrent_threads_apply_each_frame_once() {
         shards.iter().map(|&shard| workload.frames(shard, Seq(1), 200).to_vec()).collect();
     // Two threads race to apply each shard's frames. Exactly one thread must succeed for each group of frames.
     let start_barrier = Barrier::new(2 * shards.len());
-    let applied_runs: usize = std::thread::scope(|scope| {
+    let applied_run_count: usize = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..2 * shards.len())
             .map(|worker| {
                 let (shard, frames) = (shards[worker / 2], &frames_by_shard[worker / 2]);
@@ -227,8 +227,8 @@ fn concurrent_threads_apply_each_frame_once() {
                     let apply_with_retry = |run: &[FrameEffects]| loop {
                         match index.apply(shard, run) {
                             Ok(()) => return true,
-                            // Retry while earlier frames are missing, and give up if the other thread has already
-                            // applied these.
+                            // Retry until the preceding frames are applied. Give up if the other thread has already
+                            // applied this run of frames.
                             Err(IndexError::OutOfOrder { expected, got: actual_seq, .. })
                                 if expected < actual_seq =>
                             {
@@ -244,7 +244,7 @@ fn concurrent_threads_apply_each_frame_once() {
             .collect();
         workers.into_iter().map(|worker| worker.join().expect("a worker")).sum()
     });
-    assert_eq!(applied_runs, shards.len() * 200 / 5);
+    assert_eq!(applied_run_count, shards.len() * 200 / 5);
     workload.check_index(&index);
 }
 
@@ -265,11 +265,14 @@ fn stores_cursors_by_kind_and_name() {
 #[test]
 fn rejects_newer_format_without_writing() {
     let kv = Arc::new(MemoryKeyValue::new());
-    put(&*kv, Family::Default, keys::FORMAT_KEY, &(keys::LATEST_FORMAT + 1).to_le_bytes());
+    put(&*kv, Family::Default, keys::FORMAT_KEY, &(keys::LATEST_INDEX_FORMAT + 1).to_le_bytes());
     let error = Index::open(kv.clone()).err();
     assert_eq!(
         error,
-        Some(IndexError::NewerFormat { found: keys::LATEST_FORMAT + 1, supported: keys::LATEST_FORMAT })
+        Some(IndexError::NewerFormat {
+            found: keys::LATEST_INDEX_FORMAT + 1,
+            supported: keys::LATEST_INDEX_FORMAT
+        })
     );
     kv.crash();
     assert_eq!(kv.get(Family::Default, keys::FORMAT_KEY), Ok(None), "the refusal has flushed");
@@ -306,7 +309,12 @@ fn rewrite_as_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
                 &location.byte_offset.to_le_bytes(),
                 &location.len.to_le_bytes(),
             ];
-            put(kv, Family::Places, &keys::location(shard, seq), &[&[1], file, offset_bytes, len].concat());
+            put(
+                kv,
+                Family::Places,
+                &keys::frame_location(shard, seq),
+                &[&[1], file, offset_bytes, len].concat(),
+            );
         }
         for lane in lanes_in(shard) {
             for frame in index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") {
@@ -359,7 +367,7 @@ fn upgrades_format_1_index() {
                     )
                 })
                 .collect();
-            index.relocate(shard, &relocations).expect("relocate applied frames");
+            index.relocate_frames(shard, &relocations).expect("relocate applied frames");
             let locations = index.locations(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(locations.len(), frames.len());
             for (number, ((seq, location), frame)) in locations.into_iter().zip(&frames).enumerate() {
@@ -387,7 +395,8 @@ fn upgrades_format_1_index() {
                 FrameLocation { file_number: 5000, ..event_frame.location },
             );
             let state_before = index.locations(shard, Seq(1), usize::MAX);
-            let error = index.relocate(shard, &[(frames[1].header, wrong_relocation.1), wrong_relocation]);
+            let error =
+                index.relocate_frames(shard, &[(frames[1].header, wrong_relocation.1), wrong_relocation]);
             assert_eq!(error, Err(IndexError::NotApplied { shard, seq }), "seed {seed}");
             assert_eq!(index.locations(shard, Seq(1), usize::MAX), state_before);
         }
@@ -427,10 +436,10 @@ fn empty_index_returns_nothing() {
     assert_eq!(index.read_lane(lane, Offset(5), 9), Ok(Vec::new()));
     assert_eq!(index.applied_mark(shards()[0]), Ok(None));
     assert_eq!(index.durable_mark(shards()[0]), None);
-    assert_eq!(index.usage(TenantId::DEFAULT, lane.stream), Ok(Usage::default()));
+    assert_eq!(index.usage(TenantId::DEFAULT, lane.stream), Ok(UsageRow::default()));
 }
 
-fn put(kv: &dyn KeyValue, family: Family, key: &[u8], value: &[u8]) {
+fn put(kv: &dyn KeyValueStore, family: Family, key: &[u8], value: &[u8]) {
     let mut batch = KvBatch::default();
     batch.put(family, key, value);
     kv.write(batch).expect("a write");

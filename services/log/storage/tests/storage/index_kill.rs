@@ -1,11 +1,11 @@
 //! Kills a process with SIGKILL while it applies frames to a real RocksDB.
 //!
-//! The child applies a known workload, flushes occasionally and reports its progress. The parent kills it at a random
-//! moment and checks that the marks are at least the last flushed ones and that every row matches them. The next child
-//! continues from there.
+//! The child applies a known workload, flushes occasionally and reports its progress. The parent kills the child at a
+//! random moment. It then checks that each shard's applied seq is at least the last flushed one, and that every index
+//! row matches the applied seqs. The next child continues from those seqs.
 //!
-//! The test runs itself as the child. `INDEX_KILLS` sets the number of kills, and `INDEX_KILL_SEED` the seed, which is
-//! printed.
+//! The test runs itself as the child. `INDEX_KILLS` sets the number of kills. `INDEX_KILL_SEED` sets the seed, which
+//! the test prints.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -21,10 +21,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Environment variable that marks the child process. Its value is "SEED KILL_NUMBER DIR".
-const CHILD_ENV: &str = "MERIDIAN_TEST_INDEX_CHILD";
+const CHILD_PROCESS_ENV_VAR: &str = "MERIDIAN_TEST_INDEX_CHILD";
 /// The line that separates the output of the test harness from that of the child.
 const START_MARKER: &str = "started";
-const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Each shard's applied seq, keyed by its index in [`shards`] to keep the output lines short.
 type AppliedSeqs = BTreeMap<usize, Seq>;
@@ -33,7 +33,7 @@ fn parse_number(text: &str) -> u64 {
     text.parse().expect("a number")
 }
 
-fn env_or(name: &str, default: impl FnOnce() -> u64) -> u64 {
+fn env_number_or(name: &str, default: impl FnOnce() -> u64) -> u64 {
     std::env::var(name).map_or_else(|_| default(), |text| parse_number(&text))
 }
 
@@ -45,7 +45,8 @@ fn open_index(dir: &Path) -> Index {
     Index::open(Arc::new(kv)).expect("open index")
 }
 
-/// Applies and flushes until it is killed.
+/// Runs in the child process: applies random frames to the index and flushes the index, until the parent kills the
+/// process.
 fn run_child(dir: &Path, seed: u64, kill_number: u64) -> ! {
     let index = open_index(dir);
     let mut workload = Workload::new(seed);
@@ -78,20 +79,20 @@ fn run_child(dir: &Path, seed: u64, kill_number: u64) -> ! {
 
 #[test]
 fn flushed_rows_survive_kills() {
-    if let Ok(arguments) = std::env::var(CHILD_ENV) {
+    if let Ok(arguments) = std::env::var(CHILD_PROCESS_ENV_VAR) {
         let arguments: Vec<&str> = arguments.splitn(3, ' ').collect();
         run_child(Path::new(arguments[2]), parse_number(arguments[0]), parse_number(arguments[1]));
     }
-    let kill_count = env_or("INDEX_KILLS", || 25);
-    let seed = env_or("INDEX_KILL_SEED", rand::random);
+    let kill_count = env_number_or("INDEX_KILLS", || 25);
+    let seed = env_number_or("INDEX_KILL_SEED", rand::random);
     println!("index_kill: {kill_count} kills, INDEX_KILL_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().expect("create temp dir");
     let mut workload = Workload::new(seed);
     let (mut marks_at_open, mut marks_rolled_back, mut marks_past_flush) = (AppliedSeqs::new(), 0, 0);
     for kill_number in 0..kill_count {
-        // Most child processes are killed only after they have applied a frame, however slow the machine. The others
-        // may be killed while opening the index.
+        // In most runs, wait for the child process to apply a frame before killing it, so that a slow machine still
+        // tests recovery of applied frames. In the other runs, the kill may come while the child opens the index.
         let wait_for_first_apply = rng.random_bool(0.8);
         let kill_delay = Duration::from_millis(rng.random_range(0..250));
         let (applied_marks, flushed_marks) =
@@ -107,7 +108,8 @@ fn flushed_rows_survive_kills() {
                 recovered_seq >= durable_seq,
                 "{context}: {recovered_seq} is applied, {durable_seq} was flushed"
             );
-            // Allow up to 30 more frames, because the child may have applied them without yet reporting it.
+            // The recovered seq may exceed the reported seq by up to 30, because the child process may have been
+            // killed after applying frames but before reporting them.
             let reported_seq = shard_seq_in(&applied_marks).max(durable_seq);
             assert!(
                 recovered_seq.0 <= reported_seq.0 + 30,
@@ -138,7 +140,7 @@ fn run_and_kill(
     let program = std::env::current_exe().expect("this program");
     let mut child = Command::new(program)
         .args(["--exact", "index_kill::flushed_rows_survive_kills", "--nocapture", "--test-threads", "1"])
-        .env(CHILD_ENV, format!("{seed} {kill_number} {}", dir.display()))
+        .env(CHILD_PROCESS_ENV_VAR, format!("{seed} {kill_number} {}", dir.display()))
         .stdout(Stdio::piped())
         .spawn()
         .expect("a child");
@@ -162,15 +164,15 @@ fn run_and_kill(
                 _ => panic!("unexpected output from the child: {progress_line:?}"),
             };
             reported_seqs.insert(parse_number(words[1]) as usize, Seq(parse_number(words[2])));
-            // The parent waits only for the first line.
+            // Ignore a send error, because the parent process waits only for the child's first line of progress.
             let _ = progress_tx.send(());
             progress_line.clear();
         }
         (applied_marks, flushed_marks)
     });
-    if wait_for_first_apply && progress_rx.recv_timeout(FIRST_LINE_TIMEOUT).is_err() {
+    if wait_for_first_apply && progress_rx.recv_timeout(FIRST_APPLY_TIMEOUT).is_err() {
         let _ = child.kill();
-        panic!("the child has applied nothing in {FIRST_LINE_TIMEOUT:?} (seed {seed}, kill {kill_number})");
+        panic!("the child has applied nothing in {FIRST_APPLY_TIMEOUT:?} (seed {seed}, kill {kill_number})");
     }
     let deadline = Instant::now() + kill_delay;
     while Instant::now() < deadline {

@@ -1,9 +1,10 @@
-//! Tests the index together with the volume across power cuts, without compaction (fault 31 of the fault model).
+//! Tests the index together with the volume across power cuts, without compaction (fault 31 in
+//! docs/internals/invariants.md).
 //!
 //! The volume runs on the simulated disk and the index on the in-memory store. Synced frames are applied immediately,
 //! late, or never if they are truncated first. The index is flushed at random, even between the power cut and the
-//! process exit. After each power cut, the index is not ahead of the volume, every indexed location holds the right
-//! frame, and unapplied frames are replayed.
+//! process exit. After each power cut, the test checks that the index is not ahead of the volume, that every indexed
+//! location holds the right frame, and that unapplied frames are replayed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,7 +15,7 @@ use meridian_storage::index::{CursorKind, FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
     ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PendingReplayPoints,
-    PowerLoss, Promise, ReadError, ReplayPoint, SimDisk, Volume, VolumeConfig, WriteError,
+    PowerLossMode, Promise, ReadError, ReplayPoint, SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition, RegionId,
@@ -26,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 const SHARD_COUNT: u16 = 3;
 const SEED_COUNT: u64 = 500;
 const RESTARTS_PER_SEED: u64 = 4;
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// A shard's synced or replayed frames, by seq.
@@ -96,12 +97,15 @@ fn rejects_location_of_another_frame() {
         .flat_map(|(&shard, log)| log.iter().map(move |(&seq, &(_, location))| (shard, seq, location)))
         .collect();
     for &(shard, seq, location) in &locations {
-        let unknown_file = FrameLocation { file_number: location.file_number + 99, ..location };
-        assert!(matches!(reader.read_expecting(unknown_file, shard, seq), Err(ReadError::OutOfBounds(_))));
+        let unknown_file_location = FrameLocation { file_number: location.file_number + 99, ..location };
+        assert!(matches!(
+            reader.read_expected_frame(unknown_file_location, shard, seq),
+            Err(ReadError::OutOfBounds(_))
+        ));
         let misaligned_location = FrameLocation { byte_offset: location.byte_offset + 8, ..location };
-        assert!(reader.read_expecting(misaligned_location, shard, seq).is_err());
+        assert!(reader.read_expected_frame(misaligned_location, shard, seq).is_err());
         for &(other_shard, other_seq, _) in &locations {
-            let read_result = reader.read_expecting(location, other_shard, other_seq);
+            let read_result = reader.read_expected_frame(location, other_shard, other_seq);
             if (other_shard, other_seq) == (shard, seq) {
                 assert_eq!(read_result.expect("read matching frame").header.seq, seq);
             } else {
@@ -111,7 +115,7 @@ fn rejects_location_of_another_frame() {
     }
 }
 
-/// With an invalid replay point, recovery reads everything and finds any damage.
+/// Recovery ignores an invalid replay point and reads the whole volume, so it finds any damage.
 #[test]
 fn ignores_invalid_replay_point() {
     type Sabotage = fn(&Harness) -> bool;
@@ -142,9 +146,14 @@ fn ignores_invalid_replay_point() {
         let replay_point = ReplayPoint::load(&harness.index).expect("an index");
         let recover_from = |replay_point: Option<&ReplayPoint>| {
             let applied_seq_of = |shard| harness.applied_seq(shard);
-            Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point, &applied_seq_of)
-                .expect(case)
-                .1
+            Volume::open_from_replay_point(
+                Arc::new(harness.disk.clone()),
+                VOLUME_CONFIG,
+                replay_point,
+                &applied_seq_of,
+            )
+            .expect(case)
+            .1
         };
         let (partial_recovery, full_recovery) = (recover_from(replay_point.as_ref()), recover_from(None));
         assert_eq!(
@@ -153,19 +162,23 @@ fn ignores_invalid_replay_point() {
             "{case}"
         );
         assert_eq!(partial_recovery.files_skipped > 0, case == "nothing", "{case}");
-        let damaging_cases =
+        let corruption_cases =
             ["a file is lost", "a header is damaged", "the file to begin at has another header"];
         assert_eq!(
             !partial_recovery.damage.is_empty(),
-            damaging_cases.contains(&case),
+            corruption_cases.contains(&case),
             "{case}: {:?}",
             partial_recovery.damage
         );
 
-        // The replay point is also ignored if the index is behind it.
+        // The replay point is also ignored if the index has not applied all the frames before that point.
         let nothing_applied = |_: ShardId| Seq::ZERO;
-        let open_result =
-            Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point.as_ref(), &nothing_applied);
+        let open_result = Volume::open_from_replay_point(
+            Arc::new(harness.disk.clone()),
+            VOLUME_CONFIG,
+            replay_point.as_ref(),
+            &nothing_applied,
+        );
         assert_eq!(open_result.expect(case).1.files_skipped, 0, "{case}");
     }
 }
@@ -174,7 +187,7 @@ impl Harness {
     fn new(seed: u64, coverage: Coverage) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        DiskIdentity::format_with_secret(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
         let kv_store = Arc::new(MemoryKeyValue::new());
         let index = Index::open(kv_store.clone()).expect("create index");
         Self {
@@ -193,12 +206,14 @@ impl Harness {
         self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq)
     }
 
-    /// Runs one process until the disk crashes.
+    /// Simulates one run of a node: recovers the volume, then applies and appends frames until the simulated disk
+    /// crashes.
     fn run_until_crash(&mut self) {
         let mut volume = self.recover();
-        self.disk.crash_at(self.disk.op_count() + self.rng.random_range(1..60));
+        self.disk.crash_at_operation(self.disk.op_count() + self.rng.random_range(1..60));
         loop {
-            // Apply before appending, because frames that are being truncated must not be applied.
+            // Apply frames before calling `append`, which may truncate unapplied frames. A frame that is being
+            // truncated must not be applied.
             for shard in shards() {
                 if self.rng.random_bool(0.4) {
                     self.apply(shard);
@@ -268,12 +283,13 @@ impl Harness {
     }
 
     fn lose_power(&mut self) {
-        // The process has not noticed the volume's failure yet, and can still flush the index to its own disk.
+        // Sometimes flush the index before the crash. This is possible because the index has its own disk, and the
+        // process has not yet noticed the volume's failure.
         if self.rng.random_bool(0.5) {
             self.index.flush().expect("a flush");
         }
-        let power_loss =
-            [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][self.rng.random_range(0..3)];
+        let power_loss = [PowerLossMode::KeepNone, PowerLossMode::KeepAll, PowerLossMode::KeepRandom]
+            [self.rng.random_range(0..3)];
         self.disk.lose_power(power_loss);
         self.kv_store.crash();
         self.index = Index::open(self.kv_store.clone()).expect("reopen index after crash");
@@ -286,10 +302,10 @@ impl Harness {
         let disk = || Arc::new(self.disk.clone());
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let (_, full_recovery) =
-            Volume::open(disk(), CONFIG, &applied_seq_of).expect("open volume after power cut");
+            Volume::open(disk(), VOLUME_CONFIG, &applied_seq_of).expect("open volume after power cut");
         // Recovery from a replay point must match a full recovery.
         let (partial_volume, partial_recovery) =
-            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied_seq_of)
+            Volume::open_from_replay_point(disk(), VOLUME_CONFIG, replay_point.as_ref(), &applied_seq_of)
                 .expect("open volume at replay point");
         assert_eq!(partial_recovery.shards, full_recovery.shards, "seed {}, {replay_point:?}", self.seed);
         assert_eq!(partial_recovery.promises, full_recovery.promises, "seed {}, {replay_point:?}", self.seed);
@@ -299,7 +315,7 @@ impl Harness {
             (partial_volume, partial_recovery)
         } else {
             drop(partial_volume);
-            Volume::open(disk(), CONFIG, &applied_seq_of).expect("reopen volume")
+            Volume::open(disk(), VOLUME_CONFIG, &applied_seq_of).expect("reopen volume")
         };
         self.replay_points = volume.replay_points();
         let reader = volume.reader();
@@ -318,9 +334,12 @@ impl Harness {
             assert_eq!(locations.len() as u64, mark.seq.0, "seed {seed}: {shard}");
             let mut chain_hash = ChainHash::GENESIS;
             for (seq, location) in locations {
-                let frame = reader.read_expecting(location, shard, seq);
+                let frame = reader.read_expected_frame(location, shard, seq);
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {seq}: {error}"));
-                assert!(frame.follows(chain_hash), "seed {seed}: {shard} {seq} is of another history");
+                assert!(
+                    frame.directly_follows(chain_hash),
+                    "seed {seed}: {shard} {seq} is of another history"
+                );
                 chain_hash = frame.header.chain_hash;
                 self.coverage.frames_read += 1;
             }
@@ -332,7 +351,7 @@ impl Harness {
             let mut log: ShardLog = previous_logs.get(&shard).cloned().unwrap_or_default();
             log.retain(|seq, _| *seq <= applied_seq_of(shard));
             for &(seq, location) in &recovered_shard.frames {
-                let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
+                let frame = reader.read_expected_frame(location, shard, seq).expect("read recovered frame");
                 log.insert(seq, (frame.header, location));
                 self.coverage.replayed_frames += 1;
             }

@@ -6,8 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::{VolumeModel, export_files, formatted_disk, frame, seeds, shard, snapshot_dir};
-use meridian_storage::index::{Index, KeyValue as _, RocksConfig, RocksKeyValue};
+use crate::common::{
+    VolumeModel, copy_files_to_dir, formatted_disk, frame, seeds_to_run, shard, snapshot_dir,
+};
+use meridian_storage::index::{Index, KeyValueStore as _, RocksConfig, RocksKeyValue};
 use meridian_storage::inspect::{StoredIndex, StoredVolume, list_files, scan_file};
 use meridian_storage::{
     AppliedMark, ChainHash, DamageKind, Disk as _, DiskIdentity, DroppedRun, Entry, FrameEffects,
@@ -18,18 +20,18 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
 fn open_volume(disk: &Arc<SimDisk>) -> Volume {
-    Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().0
+    Volume::open(disk.clone(), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap().0
 }
 
 fn export_read_only(disk: &SimDisk) -> (TempDir, Arc<ReadOnlyDisk>) {
     let dir = tempfile::tempdir().unwrap();
-    export_files(disk, dir.path());
-    let read_only = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
-    (dir, read_only)
+    copy_files_to_dir(disk, dir.path());
+    let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
+    (dir, read_only_disk)
 }
 
 fn inspect_volume(disk: &Arc<ReadOnlyDisk>) -> Result<StoredVolume, VolumeError> {
@@ -39,7 +41,7 @@ fn inspect_volume(disk: &Arc<ReadOnlyDisk>) -> Result<StoredVolume, VolumeError>
 /// After any truncations and rewrites, the shard and lane summaries describe the surviving frames.
 #[test]
 fn summarises_surviving_frames() {
-    for seed in seeds(50) {
+    for seed in seeds_to_run(50) {
         let mut rng = Rng::seed_from_u64(seed);
         let disk = formatted_disk(seed);
         let (mut volume, mut model, mut truncations) =
@@ -87,11 +89,11 @@ fn summarises_surviving_frames() {
             assert!(lane.is_none_or(|(_, report)| report.start == Offset(10)));
         }
         // A scan of the individual entries agrees with the summary.
-        let secret = DiskIdentity::read(&*read_only).unwrap().secret;
+        let disk_secret = DiskIdentity::read(&*read_only).unwrap().secret;
         let scanned_files = list_files(&read_only)
             .unwrap()
             .into_iter()
-            .map(|file| scan_file(&read_only, &secret, file).unwrap());
+            .map(|file| scan_file(&read_only, &disk_secret, file).unwrap());
         let rounds: Vec<_> = scanned_files.flat_map(|file| file.rounds).collect();
         assert!(rounds.iter().all(|round| round.is_intact && round.unreadable_entries() == 0));
         let frames = rounds.iter().flat_map(|round| &round.entries);
@@ -100,7 +102,7 @@ fn summarises_surviving_frames() {
     }
 }
 
-/// Once their original file is gone, compacted frames are known only from their copies.
+/// Inspection must find frames in the copies that compaction wrote, because the original file has been deleted.
 #[test]
 fn reports_lanes_of_compacted_frames() {
     let disk = formatted_disk(1);
@@ -113,12 +115,12 @@ fn reports_lanes_of_compacted_frames() {
         frames.push(next_frame);
     }
     let (file, _) = volume.reader().write_position();
-    volume.release(&[], &[]).unwrap();
+    volume.release_files(&[], &[]).unwrap();
     let last_round = volume.next_round() - 1;
     // The first frame is dropped and replaced by a checkpoint.
     let checkpoint = DroppedRun::new(&frames[0].header, Timestamp(1)).to_checkpoint();
     volume.write_round(&[checkpoint, frames[1].clone(), frames[2].clone()].map(Entry::Moved)).unwrap();
-    assert_eq!(volume.release(&[(file, last_round)], &[]).unwrap(), [file]);
+    assert_eq!(volume.release_files(&[(file, last_round)], &[]).unwrap(), [file]);
     volume.recycle(file).unwrap();
 
     let summarise_lanes = || {
@@ -191,11 +193,17 @@ fn reports_damage_in_files_that_startup_skips() {
     assert_eq!((report.full_recovery.files_skipped, report.full_recovery.damage.len()), (0, 1));
     assert_eq!(report.full_recovery.shards[&shard(0)].missing_seqs, [Seq(1)..=Seq(1)]);
     assert_eq!(report.contents.shards[&shard(0)].matches_index, Some(true));
-    let recovered =
-        Volume::open_at(disk.clone(), CONFIG, stored_index.replay_point.as_ref(), &|_| Seq(30)).unwrap().1;
+    let recovered = Volume::open_from_replay_point(
+        disk.clone(),
+        VOLUME_CONFIG,
+        stored_index.replay_point.as_ref(),
+        &|_| Seq(30),
+    )
+    .unwrap()
+    .1;
     assert_eq!(report.startup_recovery, recovered, "as a start has it");
 
-    // Use an index that belongs to another log.
+    // Give the index a different chain hash, as if the index belonged to another log.
     let foreign_index =
         AppliedMark { chain_hash: ChainHash::GENESIS, ..stored_index.applied_marks[&shard(0)] };
     let foreign_index =
@@ -211,9 +219,9 @@ fn reports_torn_tail_like_recovery() {
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 5000]);
     let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
     drop(volume);
-    disk.zero(&meridian_storage::volume::file_name(1), location.byte_offset + 4096, 4096);
+    disk.zero_range(&meridian_storage::volume::file_name(1), location.byte_offset + 4096, 4096);
     let report = inspect_volume(&export_read_only(&disk).1).unwrap();
-    let recovered = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().1;
+    let recovered = Volume::open(disk.clone(), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap().1;
     assert!(recovered.torn_tail.is_some() && recovered.damage.is_empty());
     assert_eq!(report.startup_recovery, recovered);
 }
@@ -245,13 +253,13 @@ fn reports_missing_file_numbers() {
     assert_eq!(missing_after_removing(&[1]), [[1..=1]]);
     assert_eq!(missing_after_removing(&[2, 3]), [[2..=3]]);
     assert_eq!(missing_after_removing(&[2, 4]), [[2..=2], [4..=4]]);
-    // Lose a round inside an existing file, next to a missing file.
-    disk.zero(&meridian_storage::volume::file_name(3), 5 * 4096, 4096);
+    // Zero one write round in file 3, then remove the adjacent file 4. The two losses must be reported separately.
+    disk.zero_range(&meridian_storage::volume::file_name(3), 5 * 4096, 4096);
     let report = missing_after_removing(&[4]);
     assert!(report.len() == 2 && report[0].is_empty() && report[1] == [4..=4], "{report:?}");
 }
 
-/// A start would upgrade the index's format; inspection must not.
+/// Starting a node upgrades an index of an older format. Inspection must leave the index unchanged.
 #[test]
 fn does_not_upgrade_older_index() {
     let dir = tempfile::tempdir().unwrap();
@@ -279,7 +287,7 @@ fn set_read_only(path: &Path, is_read_only: bool) {
 }
 
 #[test]
-fn works_read_only_and_fails_like_startup() {
+fn inspection_is_read_only_and_fails_like_startup() {
     let disk = formatted_disk(1);
     let mut volume = open_volume(&disk);
     volume

@@ -16,11 +16,11 @@ fn lane() -> Lane {
     Lane { stream: StreamId(7), partition: Partition(0), origin: SHARD.origin }
 }
 
-fn location(seq: Seq) -> FrameLocation {
+fn frame_location_for(seq: Seq) -> FrameLocation {
     FrameLocation { file_number: 1, byte_offset: 4096 * seq.0, len: 100 }
 }
 
-/// Builds chained headers whose HLC time equals their seq.
+/// Builds `count` frame headers that form a valid hash chain. Each header's HLC time equals its seq.
 fn build_headers(count: u64) -> Vec<FrameHeader> {
     let mut chain_hash = ChainHash::GENESIS;
     let build_header = |seq| {
@@ -40,9 +40,9 @@ fn build_headers(count: u64) -> Vec<FrameHeader> {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        let build_header = Frame::build(header_fields, chain_hash, Bytes::from_static(b"ten events")).header;
-        chain_hash = build_header.chain_hash;
-        build_header
+        let header = Frame::build(header_fields, chain_hash, Bytes::from_static(b"ten events")).header;
+        chain_hash = header.chain_hash;
+        header
     };
     (1..=count).map(build_header).collect()
 }
@@ -55,7 +55,7 @@ fn index_with_gap(extra_frames: u64) -> Index {
     let frame_effects = |seq: u64, time| FrameEffects {
         transaction: None,
         header: headers[seq as usize - 1],
-        location: location(Seq(seq)),
+        location: frame_location_for(Seq(seq)),
         producer: None,
         max_timestamp: Timestamp(time),
         state_rows: None,
@@ -64,10 +64,10 @@ fn index_with_gap(extra_frames: u64) -> Index {
     // On the source replica, one checkpoint frame covers frames 1 to 6.
     let mut dropped_run = DroppedRun::new(&headers[0], Timestamp(1));
     (2..=6).for_each(|seq| dropped_run.add(&headers[seq as usize - 1], Timestamp(seq)));
-    let dropped_run = dropped_run.for_replica(Seq(4), |_, _| Some(Offset::ZERO));
-    let skip_counts = index.skip_dropped_run(SHARD, &dropped_run, location(Seq(4))).unwrap();
+    let dropped_run = dropped_run.trim_for_replica(Seq(4), |_, _| Some(Offset::ZERO));
+    let skip_counts = index.skip_dropped_run(SHARD, &dropped_run, frame_location_for(Seq(4))).unwrap();
     assert_eq!(
-        (skip_counts.events, skip_counts.bytes),
+        (skip_counts.events, skip_counts.skipped_bytes),
         (3 * EVENTS_PER_FRAME, 30),
         "what it had is not counted again"
     );
@@ -82,11 +82,15 @@ fn lane_can_start_inside_gap() {
         let index = index_with_gap(extra_frames);
         let now = Timestamp(100);
         assert_eq!(index.trim(lane(), Offset(45), now).unwrap().events, 3 * EVENTS_PER_FRAME);
-        assert_eq!(index.lane(lane()).unwrap().unwrap().start, Offset(45), "{extra_frames} frames follow");
+        assert_eq!(
+            index.lane(lane()).unwrap().unwrap().start_offset,
+            Offset(45),
+            "{extra_frames} frames follow"
+        );
         index.trim(lane(), Offset(u64::MAX), now).unwrap();
         let lane_state = index.lane(lane()).unwrap().unwrap();
         assert_eq!(
-            (lane_state.start, lane_state.end),
+            (lane_state.start_offset, lane_state.end),
             (Offset(60 + extra_frames * EVENTS_PER_FRAME), Offset(60 + extra_frames * EVENTS_PER_FRAME))
         );
     }
@@ -106,5 +110,9 @@ fn reports_skipped_bytes_and_trimmed_lanes() {
     index.trim(lane(), Offset(u64::MAX), Timestamp(100)).unwrap();
     assert_eq!(index.lane_changes().take_changed(SHARD), Some([lane()].into()));
     let lane_state = index.lane(lane()).unwrap().unwrap();
-    assert_eq!((lane_state.total_bytes, lane_state.start), (70, lane_state.end), "what it adds up to stays");
+    assert_eq!(
+        (lane_state.total_bytes, lane_state.start_offset),
+        (70, lane_state.end),
+        "what it adds up to stays"
+    );
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::{export_files, formatted_disk, frame, seeds, shard};
+use crate::common::{copy_files_to_dir, formatted_disk, frame, seeds_to_run, shard};
 use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::RoundHeader;
 use meridian_storage::volume::{file_name, file_number};
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLoss, Promise, ReadOnlyDisk,
-    Recovered, SimDisk, Volume, VolumeConfig, VolumeSecret, WriteError,
+    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLossMode, Promise, ReadOnlyDisk,
+    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeSecret, WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -17,7 +17,8 @@ use rand::{RngExt, SeedableRng};
 
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 0, reserve_bytes: 0 };
-/// Payload size at which a write takes two blocks and the second block starts with its promise record.
+/// A payload size chosen so that one volume write takes two blocks, and the write's `Promise` record starts the second
+/// block.
 const PAYLOAD_BYTES: usize = BLOCK_BYTES - 64 - 88;
 
 /// The acknowledged contents of one shard's log.
@@ -25,7 +26,7 @@ struct TestLog {
     disk: Arc<SimDisk>,
     frames: Vec<Frame>,
     promise: Option<Promise>,
-    /// The highest seq in any released file.
+    /// The seq that is reported to the volume as applied. It covers every frame in the released files.
     applied_seq: Seq,
 }
 
@@ -43,20 +44,21 @@ impl TestLog {
     }
 
     /// Builds the entries of the next write: two frames, and a leader-epoch promise to go between them.
-    fn next_round(&self, payload_bytes: usize) -> (Vec<Frame>, Promise) {
+    fn build_next_round(&self, payload_bytes: usize) -> (Vec<Frame>, Promise) {
         let mut chain_hash = self.frames.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
-        let mut next = |seq: u64| {
-            let next = frame(shard_id(), Seq(seq), LogEpoch(1), chain_hash, vec![seq as u8; payload_bytes]);
-            chain_hash = next.header.chain_hash;
-            next
+        let mut next_frame = |seq: u64| {
+            let new_frame =
+                frame(shard_id(), Seq(seq), LogEpoch(1), chain_hash, vec![seq as u8; payload_bytes]);
+            chain_hash = new_frame.header.chain_hash;
+            new_frame
         };
         let log_len = self.frames.len() as u64;
-        let frames = vec![next(log_len + 1), next(log_len + 2)];
+        let frames = vec![next_frame(log_len + 1), next_frame(log_len + 2)];
         (frames, Promise { shard: shard_id(), epoch: LeaderEpoch(log_len as u32 + 2), boot: Boot(1) })
     }
 
-    fn write(&mut self, volume: &mut Volume, payload_bytes: usize) -> Result<(), WriteError> {
-        let (frames, promise) = self.next_round(payload_bytes);
+    fn write_next_round(&mut self, volume: &mut Volume, payload_bytes: usize) -> Result<(), WriteError> {
+        let (frames, promise) = self.build_next_round(payload_bytes);
         let [first, second] = [0, 1].map(|index| Entry::Frame(frames[index].clone()));
         volume.write_round(&[first, Entry::Promise(promise), second])?;
         self.frames.extend(frames);
@@ -64,36 +66,38 @@ impl TestLog {
         Ok(())
     }
 
-    /// Releases all files except the current one, as if all their frames were dropped.
-    fn release(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
+    /// Releases all volume files except the current one for removal, as compaction does once a file's frames have all
+    /// been deleted.
+    fn release_old_files(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
         let reader = volume.reader();
-        let mut files = reader.all_files();
+        let mut files = reader.file_numbers_and_lengths();
         files.pop();
         let with_last_round = |(file, _): (u64, u64)| {
-            let scanned = reader.scan(file).ok().flatten()?;
-            let previous_round = scanned.header.ok()?.first_round - 1;
-            Some((file, scanned.rounds.last().map_or(previous_round, |round| round.header.round_number)))
+            let scanned_file = reader.scan(file).ok().flatten()?;
+            let previous_round = scanned_file.header.ok()?.first_round - 1;
+            Some((file, scanned_file.rounds.last().map_or(previous_round, |round| round.header.round_number)))
         };
         let files: Vec<(u64, u64)> = files.into_iter().filter_map(with_last_round).collect();
         self.applied_seq = Seq(self.frames.len() as u64);
-        for file in volume.release(&files, &[(shard_id(), self.applied_seq)])? {
+        for file in volume.release_files(&files, &[(shard_id(), self.applied_seq)])? {
             volume.recycle(file).map_err(WriteError::Fatal)?;
         }
         Ok(())
     }
 
-    fn open(&self) -> (Volume, Recovered) {
+    fn open(&self) -> (Volume, RecoveredVolume) {
         let applied_seq = self.applied_seq;
         Volume::open(self.disk.clone(), CONFIG, &|_| applied_seq).expect("open volume")
     }
 
     /// Returns whether the recovered state matches this log exactly.
-    fn matches_recovered(&self, volume: &Volume, recovered: &Recovered) -> bool {
+    fn matches_recovered(&self, volume: &Volume, recovered: &RecoveredVolume) -> bool {
         assert!(recovered.damage.is_empty() && !recovered.has_hidden_entries, "{:?}", recovered.damage);
         let recovered_state = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
-        assert!(recovered_state.missing_seqs.is_empty() && recovered_state.unsure_from.is_none());
-        let read_frame =
-            |(seq, location): &(Seq, _)| volume.reader().read_expecting(*location, shard_id(), *seq).ok();
+        assert!(recovered_state.missing_seqs.is_empty() && recovered_state.in_doubt_from.is_none());
+        let read_frame = |(seq, location): &(Seq, _)| {
+            volume.reader().read_expected_frame(*location, shard_id(), *seq).ok()
+        };
         let frames: Option<Vec<Frame>> = recovered_state.frames.iter().map(read_frame).collect();
         frames.as_deref() == Some(&self.frames[self.applied_seq.0 as usize..])
             && recovered.promises.get(&shard_id()).copied() == self.promise
@@ -105,22 +109,22 @@ impl TestLog {
         let file_numbers = file_names.iter().filter_map(|name| file_number(name));
         let rounds = file_numbers.flat_map(|number| {
             let bytes = self.disk.contents(&file_name(number)).expect("a file");
-            let round =
+            let decode_round_at =
                 |offset| RoundHeader::decode_any_generation(&bytes[offset..], &secret(), offset as u64).ok();
-            let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK_BYTES).filter_map(round).collect();
+            let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK_BYTES).filter_map(decode_round_at).collect();
             rounds.into_iter().filter(move |round| round.generation != number)
         });
         rounds.count()
     }
 }
 
-/// Inspects the disk as `disk check` does, which must agree with a start.
-fn inspect(disk: &SimDisk) -> Recovered {
+/// Inspects the disk as `disk check` does. The result must match what recovery finds when a node starts.
+fn inspect_volume(disk: &SimDisk) -> RecoveredVolume {
     let dir = tempfile::tempdir().expect("create a directory");
-    export_files(disk, dir.path());
-    let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
+    copy_files_to_dir(disk, dir.path());
+    let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
     let recovered_state =
-        StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
+        StoredVolume::read(&read_only_disk, &StoredIndex::default(), &|_| {}).expect("inspect volume");
     assert!(recovered_state.contents.corrupt_frames.is_empty());
     recovered_state.full_recovery
 }
@@ -129,7 +133,7 @@ fn inspect(disk: &SimDisk) -> Recovered {
 #[test]
 fn stale_writes_in_recycled_files_never_reappear() {
     let (mut runs_with_leftovers, mut torn_writes, mut surviving_writes) = (0, 0, 0);
-    for seed in seeds(120) {
+    for seed in seeds_to_run(120) {
         let mut rng = Rng::seed_from_u64(seed);
         let mut log = TestLog::new(seed);
         for _ in 0..6 {
@@ -138,40 +142,40 @@ fn stale_writes_in_recycled_files_never_reappear() {
                 // The write in flight at the crash survived whole, so add it to the model.
                 let payload_bytes =
                     recovered.shards[&shard_id()].last_header.expect("a frame").payload_len as usize;
-                let (frames, promise) = log.next_round(payload_bytes);
+                let (frames, promise) = log.build_next_round(payload_bytes);
                 log.frames.extend(frames);
                 log.promise = Some(promise);
                 assert!(log.matches_recovered(&volume, &recovered), "seed {seed}: {recovered:?}");
                 surviving_writes += 1;
             }
             torn_writes += usize::from(recovered.torn_tail.is_some());
-            log.disk.crash_at(log.disk.op_count() + rng.random_range(40..250));
+            log.disk.crash_at_operation(log.disk.op_count() + rng.random_range(40..250));
             let mut payload_bytes = PAYLOAD_BYTES;
             loop {
                 if rng.random_bool(0.1) {
                     payload_bytes = [PAYLOAD_BYTES, 0, 700, 2000][rng.random_range(0..4)];
                 }
                 let result = match rng.random_range(0..12) {
-                    0 => log.release(&mut volume),
+                    0 => log.release_old_files(&mut volume),
                     1 => volume.write_idle_round().map(drop),
                     2 if rng.random_bool(0.1) => volume.erase_recycled_data(),
-                    _ => log.write(&mut volume, payload_bytes),
+                    _ => log.write_next_round(&mut volume, payload_bytes),
                 };
                 if result.is_err() {
                     break;
                 }
             }
             assert!(log.disk.crashed(), "seed {seed}");
-            let power_loss =
-                [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][rng.random_range(0..3)];
+            let power_loss = [PowerLossMode::KeepNone, PowerLossMode::KeepAll, PowerLossMode::KeepRandom]
+                [rng.random_range(0..3)];
             log.disk.lose_power(power_loss);
             runs_with_leftovers += usize::from(log.count_stale_rounds() > 0);
         }
         if seed.is_multiple_of(50) {
-            let inspected = inspect(&log.disk);
+            let inspected_state = inspect_volume(&log.disk);
             let recovered_state =
                 Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
-            assert_eq!(inspected, recovered_state, "seed {seed}");
+            assert_eq!(inspected_state, recovered_state, "seed {seed}");
         }
     }
     println!("used again {runs_with_leftovers}, torn {torn_writes}, survived {surviving_writes}");
@@ -183,14 +187,14 @@ fn stale_writes_in_recycled_files_never_reappear() {
 }
 
 /// Builds a log whose newest file has been recycled twice. Also returns that file's number and previous contents.
-fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
+fn build_recycled_file_log() -> (TestLog, u64, Vec<u8>) {
     let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
     loop {
         for _ in 0..30 {
-            log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+            log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
-        log.release(&mut volume).expect("release files");
+        log.release_old_files(&mut volume).expect("release files");
         let file_names = log.disk.list().expect("list files");
         let spare_files: BTreeMap<String, Vec<u8>> = file_names
             .into_iter()
@@ -201,7 +205,7 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
         let (mut current_file, synced_len) = volume.reader().write_position();
         assert!(synced_len <= CONFIG.file_bytes);
         while volume.reader().write_position().0 == current_file {
-            log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+            log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
         current_file = volume.reader().write_position().0;
         let new_contents = log.disk.contents(&file_name(current_file)).expect("a file");
@@ -218,7 +222,7 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
         };
         if let Some(old_contents) = spare_files.values().find(is_same_file) {
             for _ in 0..2 {
-                log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+                log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
             }
             assert_eq!(volume.reader().write_position().0, current_file);
             volume.write_idle_round().expect("write idle round");
@@ -227,40 +231,45 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
     }
 }
 
-/// A disk that acknowledges and then drops a write exposes the old data, which may be intact older entries.
+/// If the disk acknowledges a write to a recycled file but drops it, the file's old entries remain intact in that
+/// block. Recovery must not accept those entries as current.
 #[test]
 fn stale_entries_are_not_accepted_after_lost_write() {
-    let (log, file, old_contents) = log_in_recycled_file();
+    let (log, file, old_contents) = build_recycled_file_log();
     let name = file_name(file);
     let new_contents = log.disk.contents(&name).expect("a file");
-    let is_written = |block: &usize| {
+    let has_block_changed = |block: &usize| {
         new_contents[block * BLOCK_BYTES..][..BLOCK_BYTES]
             != old_contents[block * BLOCK_BYTES..][..BLOCK_BYTES]
     };
-    let blocks: Vec<usize> = (2..new_contents.len() / BLOCK_BYTES).filter(is_written).collect();
-    assert!(blocks.len() >= 6);
-    let intact_frames = inspect(&log.disk).shards[&shard_id()].frames.clone();
+    let written_blocks: Vec<usize> =
+        (2..new_contents.len() / BLOCK_BYTES).filter(has_block_changed).collect();
+    assert!(written_blocks.len() >= 6);
+    let intact_frames = inspect_volume(&log.disk).shards[&shard_id()].frames.clone();
     let mut blocks_with_stale_record = 0;
     // Skip the last block (an empty write round), because recovery can detect a lost write only if a later write
     // follows.
-    for block in &blocks[..blocks.len() - 1] {
+    for block in &written_blocks[..written_blocks.len() - 1] {
         let offset = block * BLOCK_BYTES;
         blocks_with_stale_record += usize::from(old_contents[offset] == 0x81);
         let write_block = |bytes: &[u8]| {
-            let open = log.disk.open(&name).expect("a file");
-            open.write_at(&bytes[offset..offset + BLOCK_BYTES], offset as u64).expect("write block");
+            let open_file = log.disk.open(&name).expect("a file");
+            open_file.write_at(&bytes[offset..offset + BLOCK_BYTES], offset as u64).expect("write block");
         };
         write_block(&old_contents);
-        let inspected = inspect(&log.disk);
+        let inspected_state = inspect_volume(&log.disk);
         write_block(&new_contents);
         assert!(
-            inspected.has_hidden_entries && !inspected.damage.is_empty(),
+            inspected_state.has_hidden_entries && !inspected_state.damage.is_empty(),
             "block {block}: {:?}",
-            inspected.damage
+            inspected_state.damage
         );
-        let recovered_state = &inspected.shards[&shard_id()];
-        let promise = inspected.promises.get(&shard_id()).copied();
-        assert!(promise == log.promise || recovered_state.promise_hidden, "block {block}: {promise:?}");
+        let recovered_state = &inspected_state.shards[&shard_id()];
+        let recovered_promise = inspected_state.promises.get(&shard_id()).copied();
+        assert!(
+            recovered_promise == log.promise || recovered_state.promise_maybe_lost,
+            "block {block}: {recovered_promise:?}"
+        );
         // Only the frames of the dropped write are lost, and the loss is reported.
         let lost_seqs: Vec<Seq> = intact_frames
             .iter()
@@ -274,13 +283,13 @@ fn stale_entries_are_not_accepted_after_lost_write() {
         for seq in lost_seqs {
             let is_missing = recovered_state.missing_seqs.iter().any(|missing| missing.contains(&seq));
             assert!(
-                is_missing || recovered_state.unsure_from.is_some_and(|from| from <= seq),
+                is_missing || recovered_state.in_doubt_from.is_some_and(|from| from <= seq),
                 "block {block}: {seq}"
             );
         }
     }
     assert!(blocks_with_stale_record > 0, "the test aims right");
-    assert!(inspect(&log.disk).damage.is_empty());
+    assert!(inspect_volume(&log.disk).damage.is_empty());
 }
 
 /// Deleted events are erased from the disk even if nothing more is written.
@@ -288,43 +297,44 @@ fn stale_entries_are_not_accepted_after_lost_write() {
 fn erases_old_data_from_recycled_files() {
     let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
-    let mut had_leftovers = false;
+    let mut had_stale_rounds = false;
     for round in 0..200 {
-        log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+        log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
         if round % 30 == 0 {
-            log.release(&mut volume).expect("release files");
+            log.release_old_files(&mut volume).expect("release files");
         }
-        had_leftovers |= log.count_stale_rounds() > 0;
+        had_stale_rounds |= log.count_stale_rounds() > 0;
         // Only the current file may still contain data from before it was recycled.
         let newest_file = volume.reader().write_position().0;
-        for (file, _) in volume.reader().all_files() {
-            let scanned = log.disk.contents(&file_name(file)).expect("a file");
+        for (file, _) in volume.reader().file_numbers_and_lengths() {
+            let file_contents = log.disk.contents(&file_name(file)).expect("a file");
             let end = volume.reader().scan(file).expect("a file").expect("a file");
             let end = end.rounds.last().map_or(2 * BLOCK_BYTES, |last| last.end_byte() as usize);
-            assert!(file == newest_file || scanned[end..].iter().all(|byte| *byte == 0), "file {file}");
+            assert!(file == newest_file || file_contents[end..].iter().all(|byte| *byte == 0), "file {file}");
         }
     }
-    assert!(had_leftovers);
-    log.release(&mut volume).expect("release files");
+    assert!(had_stale_rounds);
+    log.release_old_files(&mut volume).expect("release files");
     volume.erase_recycled_data().expect("erase leftovers");
     assert_eq!(log.count_stale_rounds(), 0);
     assert!(log.disk.list().expect("list files").iter().all(|name| !name.ends_with("-used")));
-    log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
-    log.disk.lose_power(PowerLoss::KeepNone);
+    log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
+    log.disk.lose_power(PowerLossMode::KeepNone);
     let (volume, recovered) = log.open();
     assert!(log.matches_recovered(&volume, &recovered));
 }
 
-/// The list of released files is stored twice, so one damaged block does not make their rounds appear lost.
+/// A volume file's header stores the list of released files twice. If one copy is damaged, recovery must not report the
+/// rounds of the released files as lost.
 #[test]
 fn released_list_survives_damaged_header_copy() {
     let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
     for _ in 0..30 {
-        log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+        log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
     }
-    log.release(&mut volume).expect("release files");
-    log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+    log.release_old_files(&mut volume).expect("release files");
+    log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
     let name = file_name(volume.reader().write_position().0);
     drop(volume);
     for header_copy_start in [0, BLOCK_BYTES as u64] {
@@ -340,14 +350,14 @@ fn released_list_survives_damaged_header_copy() {
 #[test]
 fn stale_records_do_not_complete_torn_write() {
     let promises_for_epoch = |epoch| -> Vec<Entry> {
-        let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(epoch), boot: Boot(1) };
-        (0..40).map(promise).map(Entry::Promise).collect()
+        let new_promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(epoch), boot: Boot(1) };
+        (0..40).map(new_promise).map(Entry::Promise).collect()
     };
     let file = file_name(1);
-    for seed in seeds(200) {
+    for seed in seeds_to_run(200) {
         let disk = formatted_disk(seed);
         let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
-        // Blocks 0 and 1 are the file's header and an empty round.
+        // Blocks 0 and 1 hold the file's header and an empty round, so this round starts at block 2.
         volume.write_round(&promises_for_epoch(1)).unwrap();
         volume.write_round(&promises_for_epoch(2)).unwrap();
         let leftover_block = disk.contents(&file).unwrap()[2 * BLOCK_BYTES..3 * BLOCK_BYTES].to_vec();
@@ -357,10 +367,10 @@ fn stale_records_do_not_complete_torn_write() {
             .and_then(|()| raw_file.sync_data())
             .unwrap();
 
-        disk.crash_at(disk.op_count() + 1 + seed % 4);
+        disk.crash_at_operation(disk.op_count() + 1 + seed % 4);
         let _ = volume.write_round(&promises_for_epoch(3));
         drop(volume);
-        disk.lose_power(PowerLoss::KeepRandom);
+        disk.lose_power(PowerLossMode::KeepRandom);
         let (_, recovered) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
         let epochs: Vec<u32> = recovered.promises.values().map(|promise| promise.epoch.0).collect();
         assert!(epochs == [2; 40] || epochs == [3; 40], "seed {seed}: {epochs:?}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::{
-    Entry, Flushed, Frame, SimDisk, Submission, Volume, VolumeConfig, VolumeReader, VolumeWriter,
+    Entry, FlushedSubmission, Frame, SimDisk, Submission, Volume, VolumeConfig, VolumeReader, VolumeWriter,
     WriterConfig, WriterHandle,
 };
 use meridian_types::{LogEpoch, Seq};
@@ -45,7 +45,7 @@ impl RunningWriter {
     }
 
     /// Submits frames and returns a receiver that fires once all are stored.
-    fn publish(&self, frames: &[Frame]) -> Receiver<Flushed> {
+    fn publish(&self, frames: &[Frame]) -> Receiver<FlushedSubmission> {
         let (sender, receiver) = channel();
         let entries = frames.iter().cloned().map(Entry::Frame).collect();
         let on_flushed = Box::new(move |flushed| drop(sender.send(flushed)));
@@ -62,7 +62,7 @@ impl RunningWriter {
     }
 }
 
-fn is_blocked(flush_rx: &Receiver<Flushed>) -> bool {
+fn is_blocked(flush_rx: &Receiver<FlushedSubmission>) -> bool {
     flush_rx.recv_timeout(Duration::from_millis(250)).is_err()
 }
 
@@ -99,7 +99,7 @@ fn blocked_writes_do_not_use_borrowed_file() {
     );
     assert!(is_blocked(&flush_rx), "a publish must not use the lent file");
     assert_eq!(
-        writer.handle.release(&[], &[]).unwrap(),
+        writer.handle.release_files(&[], &[]).unwrap(),
         Some(vec![]),
         "a file is available for further writes"
     );
@@ -123,10 +123,10 @@ fn borrowed_file_stays_reserved_after_restart() {
     assert!(is_blocked(&flush_rx) && writer.handle.is_full());
     let (last_file, _) = writer.reader.write_position();
     while writer.reader.write_position().0 == last_file {
-        let moved_entries = Entry::Moved(frames[0].clone());
+        let moved_entry = Entry::Moved(frames[0].clone());
         writer
             .handle
-            .write_priority_entries(&[moved_entries], true)
+            .write_priority_entries(&[moved_entry], true)
             .unwrap()
             .expect("a file should be borrowed");
     }
@@ -149,8 +149,11 @@ fn borrowed_file_stays_reserved_after_restart() {
             (file, writer.reader.scan(file).unwrap().unwrap().rounds.last().unwrap().header.round_number)
         })
         .collect();
-    let released_files =
-        writer.handle.release(&files, &[]).unwrap().expect("release should always have a file to roll to");
+    let released_files = writer
+        .handle
+        .release_files(&files, &[])
+        .unwrap()
+        .expect("release should always have a file to roll to");
     assert_eq!(released_files.len(), files.len());
     assert!(is_blocked(&flush_rx));
     for file in released_files {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::{VolumeModel, export_files, formatted_disk, seeds, shard};
+use crate::common::{VolumeModel, copy_files_to_dir, formatted_disk, seeds_to_run, shard};
 use meridian_storage::inspect::{SealedFilesReport, StoredIndex, StoredVolume};
 use meridian_storage::volume::file_name;
 use meridian_storage::{BLOCK_BYTES, Entry, ReadOnlyDisk, SimDisk, Volume, VolumeConfig};
@@ -11,12 +11,12 @@ use meridian_types::{LogEpoch, Seq};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
 /// Writes several files. Returns the open volume and the current file's number.
 fn write_volume(rng: &mut Rng, disk: &Arc<SimDisk>) -> (Volume, u64) {
-    let mut volume = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().0;
+    let mut volume = Volume::open(disk.clone(), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap().0;
     let (mut model, mut last_file) = (VolumeModel::default(), 0);
     while last_file < 4 {
         let frame =
@@ -34,26 +34,38 @@ fn open_read_only(dir: &Path) -> Arc<ReadOnlyDisk> {
 
 #[test]
 fn reports_damage_like_recovery_and_ignores_current_file() {
-    for seed in seeds(60) {
+    for seed in seeds_to_run(60) {
         let mut rng = Rng::seed_from_u64(seed);
         let disk = formatted_disk(seed);
         let (volume, last_file) = write_volume(&mut rng, &disk);
         let dir = tempfile::tempdir().unwrap();
         // Simulate a write in progress in the current file.
-        disk.zero(&file_name(last_file), BLOCK_BYTES as u64 * rng.random_range(1..4), 2 * BLOCK_BYTES as u64);
-        export_files(&disk, dir.path());
+        disk.zero_range(
+            &file_name(last_file),
+            BLOCK_BYTES as u64 * rng.random_range(1..4),
+            2 * BLOCK_BYTES as u64,
+        );
+        copy_files_to_dir(&disk, dir.path());
         let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
         assert_eq!((report.file_count as u64, report.damage), (last_file - 1, vec![]), "seed {seed}");
         assert!(report.missing_files.is_empty(), "seed {seed}: {:?}", report.missing_files);
 
-        disk.flip_bits(&file_name(rng.random_range(1..last_file)), rng.random_range(0..CONFIG.file_bytes), 1);
-        export_files(&disk, dir.path());
-        let read_only = open_read_only(dir.path());
-        let recovered =
-            StoredVolume::read(&read_only, &StoredIndex::default(), &|_| {}).unwrap().full_recovery;
+        disk.flip_bits(
+            &file_name(rng.random_range(1..last_file)),
+            rng.random_range(0..VOLUME_CONFIG.file_bytes),
+            1,
+        );
+        copy_files_to_dir(&disk, dir.path());
+        let read_only_disk = open_read_only(dir.path());
+        let full_recovery =
+            StoredVolume::read(&read_only_disk, &StoredIndex::default(), &|_| {}).unwrap().full_recovery;
         let expected: Vec<_> =
-            recovered.damage.into_iter().filter(|damage| damage.file < last_file).collect();
-        assert_eq!(SealedFilesReport::read(&read_only, &|_| {}).unwrap().damage, expected, "seed {seed}");
+            full_recovery.damage.into_iter().filter(|damage| damage.file < last_file).collect();
+        assert_eq!(
+            SealedFilesReport::read(&read_only_disk, &|_| {}).unwrap().damage,
+            expected,
+            "seed {seed}"
+        );
         drop(volume);
     }
 }
@@ -64,7 +76,7 @@ fn ignores_files_removed_during_scan() {
     let (_volume, last_file) = write_volume(&mut Rng::seed_from_u64(1), &disk);
     disk.flip_bits(&file_name(1), BLOCK_BYTES as u64 + 20, 1);
     let dir = tempfile::tempdir().unwrap();
-    export_files(&disk, dir.path());
+    copy_files_to_dir(&disk, dir.path());
     assert_eq!(SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap().damage.len(), 1);
     let remove_files = |_| {
         for file in 1..3 {
@@ -81,7 +93,7 @@ fn reports_unreleased_file_as_missing() {
     let disk = formatted_disk(1);
     let (_volume, last_file) = write_volume(&mut Rng::seed_from_u64(1), &disk);
     let dir = tempfile::tempdir().unwrap();
-    export_files(&disk, dir.path());
+    copy_files_to_dir(&disk, dir.path());
     std::fs::remove_file(dir.path().join(file_name(2))).unwrap();
     let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
     assert_eq!((report.file_count as u64, report.damage), (last_file - 2, vec![]));

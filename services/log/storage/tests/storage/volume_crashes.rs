@@ -7,9 +7,9 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::common::{VolumeModel, formatted_disk, seeds, shard};
+use crate::common::{VolumeModel, formatted_disk, seeds_to_run, shard};
 use meridian_storage::{
-    Disk, DiskFile, Entry, PowerLoss, Promise, SimDisk, Volume, VolumeConfig, VolumeError, WriteError,
+    Disk, DiskFile, Entry, PowerLossMode, Promise, SimDisk, Volume, VolumeConfig, VolumeError, WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -22,13 +22,13 @@ struct Coverage {
     acknowledged_writes: u64,
     torn_writes: u64,
     surviving_unacked_writes: u64,
-    crashed_in_open: u64,
-    crashed_in_write: u64,
+    crashes_during_open: u64,
+    crashes_during_write: u64,
     sync_errors: u64,
     write_errors: u64,
     no_space_errors: u64,
     truncations: u64,
-    rolled_files: u64,
+    file_rollovers: u64,
 }
 
 struct Harness {
@@ -90,8 +90,9 @@ impl Harness {
         coverage.torn_writes += u64::from(recovered.torn_tail.is_some());
         let reader = volume.reader();
         if let Some(difference) = self.acked_model.first_difference(&recovered, &reader, &applied_seq_of) {
-            let in_flight = self.in_flight_model.take();
-            match in_flight.map(|model| (model.first_difference(&recovered, &reader, &applied_seq_of), model))
+            let in_flight_model = self.in_flight_model.take();
+            match in_flight_model
+                .map(|model| (model.first_difference(&recovered, &reader, &applied_seq_of), model))
             {
                 Some((None, model)) => {
                     coverage.surviving_unacked_writes += 1;
@@ -172,9 +173,9 @@ impl Harness {
                 }
                 Err(WriteError::TooLarge { .. }) => {}
                 Err(WriteError::Fatal(_)) => {
-                    let mut model = self.acked_model.clone();
-                    model.apply(&entries, None);
-                    self.in_flight_model = Some(model);
+                    let mut in_flight_model = self.acked_model.clone();
+                    in_flight_model.apply(&entries, None);
+                    self.in_flight_model = Some(in_flight_model);
                     // After a fatal error, the volume rejects writes even though the disk works again.
                     let retry_result = volume.write_round(&entries);
                     assert!(
@@ -190,29 +191,29 @@ impl Harness {
         }
     }
 
-    fn run_one_process(&mut self, coverage: &mut Coverage) {
+    fn simulate_process_lifetime(&mut self, coverage: &mut Coverage) {
         let fault_kind = self.rng.random_range(0..5);
         match fault_kind {
-            0 => self.disk.crash_at(self.disk.op_count() + self.rng.random_range(1..60)),
+            0 => self.disk.crash_at_operation(self.disk.op_count() + self.rng.random_range(1..60)),
             1 => self.disk.fail_sync(self.rng.random_range(0..20)),
             2 => self.disk.fail_write(self.rng.random_range(0..20)),
             _ => {}
         }
         if let Some(mut volume) = self.open(coverage) {
             self.write(&mut volume, coverage);
-            coverage.crashed_in_write += u64::from(self.disk.crashed());
+            coverage.crashes_during_write += u64::from(self.disk.crashed());
             coverage.sync_errors += u64::from(fault_kind == 1 && self.in_flight_model.is_some());
             coverage.write_errors += u64::from(fault_kind == 2 && self.in_flight_model.is_some());
         } else {
             assert!(fault_kind < 3, "seed {}: open failed on a disk without trouble", self.seed);
-            coverage.crashed_in_open += 1;
+            coverage.crashes_during_open += 1;
         }
         self.disk.set_capacity(u64::MAX);
         match self.rng.random_range(0..5) {
             0 | 1 => self.disk.kill(),
-            2 => self.disk.lose_power(PowerLoss::KeepNone),
-            3 => self.disk.lose_power(PowerLoss::KeepAll),
-            _ => self.disk.lose_power(PowerLoss::KeepRandom),
+            2 => self.disk.lose_power(PowerLossMode::KeepNone),
+            3 => self.disk.lose_power(PowerLossMode::KeepAll),
+            _ => self.disk.lose_power(PowerLossMode::KeepRandom),
         }
     }
 }
@@ -221,14 +222,15 @@ impl Harness {
     fn run(mut self, coverage: &mut Coverage) {
         let seed = self.seed;
         for _ in 0..6 {
-            self.run_one_process(coverage);
+            self.simulate_process_lifetime(coverage);
         }
         assert!(self.open(coverage).is_some(), "seed {seed}: a disk without trouble opens");
-        // The recovered state must not depend on the page cache.
-        self.disk.lose_power(PowerLoss::KeepNone);
+        // Discard all unsynced data and reopen, to check that recovery did not rely on data that was only in the page
+        // cache.
+        self.disk.lose_power(PowerLossMode::KeepNone);
         assert!(self.open(coverage).is_some(), "seed {seed}");
         let file_names = self.disk.list().unwrap();
-        coverage.rolled_files +=
+        coverage.file_rollovers +=
             file_names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
     }
 }
@@ -236,7 +238,7 @@ impl Harness {
 #[test]
 fn recovers_exactly_the_acknowledged_writes() {
     let mut coverage = Coverage::default();
-    for seed in seeds(2_000) {
+    for seed in seeds_to_run(2_000) {
         Harness::new(seed, None).run(&mut coverage);
     }
     println!("{coverage:?}");
@@ -246,13 +248,13 @@ fn recovers_exactly_the_acknowledged_writes() {
             coverage.acknowledged_writes,
             coverage.torn_writes,
             coverage.surviving_unacked_writes,
-            coverage.crashed_in_open,
-            coverage.crashed_in_write,
+            coverage.crashes_during_open,
+            coverage.crashes_during_write,
             coverage.sync_errors,
             coverage.write_errors,
             coverage.no_space_errors,
             coverage.truncations,
-            coverage.rolled_files,
+            coverage.file_rollovers,
         ];
         assert!(
             coverage_counts.iter().all(|count| *count > 50),
@@ -374,14 +376,14 @@ fn model_detects_injected_disk_bugs() {
 fn survives_crash_at_each_step_of_file_roll() {
     let config =
         VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
-    let applied = |_: ShardId| Seq::ZERO;
-    for seed in seeds(12) {
+    let applied_seq_of = |_: ShardId| Seq::ZERO;
+    for seed in seeds_to_run(12) {
         for step in 1.. {
             let disk = formatted_disk(seed * 1000 + step);
-            disk.crash_at(disk.op_count() + step);
+            disk.crash_at_operation(disk.op_count() + step);
             let mut model = VolumeModel::default();
-            let mut in_flight = None;
-            if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &applied) {
+            let mut in_flight_model = None;
+            if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &applied_seq_of) {
                 for _ in 0..14 {
                     let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]))];
                     let mut updated_model = model.clone();
@@ -389,14 +391,15 @@ fn survives_crash_at_each_step_of_file_roll() {
                     match volume.write_round(&entries) {
                         Ok(locations) => model.apply(&entries, Some(&locations)),
                         Err(_) => {
-                            in_flight = Some(updated_model);
+                            in_flight_model = Some(updated_model);
                             break;
                         }
                     }
                 }
             }
-            let crashed = disk.crashed();
-            let power_loss_modes = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
+            let has_crashed = disk.crashed();
+            let power_loss_modes =
+                [PowerLossMode::KeepNone, PowerLossMode::KeepAll, PowerLossMode::KeepRandom];
             match (seed % 4) as usize {
                 3 => disk.kill(),
                 n => disk.lose_power(power_loss_modes[n]),
@@ -404,24 +407,25 @@ fn survives_crash_at_each_step_of_file_roll() {
             // Restart twice and write into a new file, to check that the numbering of files and write rounds
             // continues.
             for restart in 0..2 {
-                let (mut volume, recovered) = Volume::open(disk.clone(), config, &applied)
+                let (mut volume, recovered) = Volume::open(disk.clone(), config, &applied_seq_of)
                     .unwrap_or_else(|error| panic!("seed {seed}, step {step}: {error}"));
                 let reader = volume.reader();
-                if let Some(difference) = model.first_difference(&recovered, &reader, &applied) {
-                    model =
-                        in_flight.take().unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
-                    let difference = model.first_difference(&recovered, &reader, &applied);
+                if let Some(difference) = model.first_difference(&recovered, &reader, &applied_seq_of) {
+                    model = in_flight_model
+                        .take()
+                        .unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
+                    let difference = model.first_difference(&recovered, &reader, &applied_seq_of);
                     assert_eq!(difference, None, "seed {seed}, step {step}, life {restart}");
                 }
-                in_flight = None;
+                in_flight_model = None;
                 for _ in 0..8 {
                     let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(2), vec![8; 3000]))];
                     let locations = volume.write_round(&entries).unwrap();
                     model.apply(&entries, Some(&locations));
                 }
-                disk.lose_power(PowerLoss::KeepNone);
+                disk.lose_power(PowerLossMode::KeepNone);
             }
-            if !crashed {
+            if !has_crashed {
                 assert!(step > 20, "the steps of three rolls were gone through");
                 break;
             }
@@ -434,18 +438,18 @@ fn survives_crash_at_each_step_of_file_roll() {
 fn truncated_frame_never_reappears() {
     let config =
         VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
-    let applied = |_: ShardId| Seq(2);
-    for seed in seeds(30) {
+    let applied_seq_of = |_: ShardId| Seq(2);
+    for seed in seeds_to_run(30) {
         for step in 1..40 {
             let disk = formatted_disk(seed);
-            let (mut volume, _) = Volume::open(disk.clone(), config, &applied).unwrap();
-            let mut model = VolumeModel::default();
+            let (mut volume, _) = Volume::open(disk.clone(), config, &applied_seq_of).unwrap();
+            let mut in_flight_model = VolumeModel::default();
             let mut epoch = 1;
             let mut in_flight = None;
-            disk.crash_at(disk.op_count() + step);
+            disk.crash_at_operation(disk.op_count() + step);
             'writes: for _ in 0..4 {
                 let mut rounds = Vec::new();
-                let mut updated_model = model.clone();
+                let mut updated_model = in_flight_model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
                     let frame = Entry::Frame(updated_model.next_frame(
@@ -470,10 +474,10 @@ fn truncated_frame_never_reappears() {
                     rounds.extend([vec![truncation], vec![replacement]]);
                 }
                 for round in rounds {
-                    let mut updated_model = model.clone();
+                    let mut updated_model = in_flight_model.clone();
                     updated_model.apply(&round, None);
                     match volume.write_round(&round) {
-                        Ok(locations) => model.apply(&round, Some(&locations)),
+                        Ok(locations) => in_flight_model.apply(&round, Some(&locations)),
                         Err(_) => {
                             in_flight = Some(updated_model);
                             break 'writes;
@@ -481,13 +485,14 @@ fn truncated_frame_never_reappears() {
                     }
                 }
             }
-            disk.lose_power(PowerLoss::KeepRandom);
-            let (volume, recovered) = Volume::open(disk.clone(), config, &applied).unwrap();
-            let difference = model.first_difference(&recovered, &volume.reader(), &applied);
+            disk.lose_power(PowerLossMode::KeepRandom);
+            let (volume, recovered) = Volume::open(disk.clone(), config, &applied_seq_of).unwrap();
+            let difference = in_flight_model.first_difference(&recovered, &volume.reader(), &applied_seq_of);
             if let Some(difference) = difference {
-                let model = in_flight.unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
+                let in_flight_model =
+                    in_flight.unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
                 assert_eq!(
-                    model.first_difference(&recovered, &volume.reader(), &applied),
+                    in_flight_model.first_difference(&recovered, &volume.reader(), &applied_seq_of),
                     None,
                     "seed {seed}, step {step}"
                 );

@@ -1,12 +1,12 @@
 //! Tests the detection of damage to synced data (faults 4 and 6), and of forged or stale bytes.
 //!
-//! After any damage, each acknowledged frame is intact, reported as missing, or within its shard's unsure range. The
-//! log is never silently shortened, and wrong data is never served.
+//! After any damage, each acknowledged frame is intact, reported as missing, or within the range of seqs that its shard
+//! reports as in doubt. The log is never silently shortened, and wrong data is never served.
 
 use std::sync::Arc;
 
 use crate::common::{
-    VOLUME_SECRET, VolumeModel, export_files, formatted_disk, frame, header_fields, seeds, shard,
+    VOLUME_SECRET, VolumeModel, copy_files_to_dir, formatted_disk, frame, header_fields, seeds_to_run, shard,
     snapshot_dir,
 };
 use bytes::Bytes;
@@ -15,8 +15,8 @@ use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
     BLOCK_BYTES, ChainHash, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation,
-    PowerLoss, Promise, ReadError, ReadOnlyDisk, Recovered, SimDisk, Volume, VolumeConfig, VolumeError,
-    VolumeReader, VolumeSecret,
+    PowerLossMode, Promise, ReadError, ReadOnlyDisk, RecoveredVolume, SimDisk, Volume, VolumeConfig,
+    VolumeError, VolumeReader, VolumeSecret,
 };
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -25,7 +25,7 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
-fn open_volume(disk: &Arc<SimDisk>) -> (Volume, Recovered) {
+fn open_volume(disk: &Arc<SimDisk>) -> (Volume, RecoveredVolume) {
     Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open damaged volume")
 }
 
@@ -36,7 +36,7 @@ fn volume_files(disk: &SimDisk) -> Vec<String> {
 fn secret() -> VolumeSecret {
     let disk = SimDisk::new(0);
     let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-    DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, VOLUME_SECRET).unwrap().secret
+    DiskIdentity::format_with_secret(&disk, cluster, NodeId(1), uuid, VOLUME_SECRET).unwrap().secret
 }
 
 /// The rounds in a file, in order.
@@ -82,7 +82,7 @@ fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
             round_entries.push(entry);
         }
         let locations = volume.write_round(&round_entries).unwrap();
-        // Record the locations of the frames that are still in the model.
+        // Record the location of each written frame in the model, unless the model no longer has the frame.
         for (entry, location) in round_entries.iter().zip(locations) {
             if let Entry::Frame(frame) = entry
                 && let Some(log) = model.shards.get_mut(&frame.header.shard_id())
@@ -99,7 +99,7 @@ fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
 /// Checks that every acknowledged frame and promise is either intact or reported as damaged.
 fn check_intact_or_reported(
     model: &VolumeModel,
-    recovered: &Recovered,
+    recovered: &RecoveredVolume,
     reader: &VolumeReader,
 ) -> Result<(), String> {
     for (id, promise) in &model.promises {
@@ -114,7 +114,7 @@ fn check_intact_or_reported(
             }
             return Err(format!("{id} was lost silently"));
         };
-        let is_unsure = |seq: Seq| recovered_shard.unsure_from.is_some_and(|from| from <= seq);
+        let is_in_doubt = |seq: Seq| recovered_shard.in_doubt_from.is_some_and(|from| from <= seq);
         for (frame, _) in log {
             let seq = frame.header.seq;
             let location = recovered_shard
@@ -123,10 +123,10 @@ fn check_intact_or_reported(
                 .find(|(frame_seq, _)| *frame_seq == seq)
                 .map(|(_, location)| *location);
             let is_reported =
-                recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq)) || is_unsure(seq);
-            match location.map(|location| reader.read_expecting(location, *id, seq)) {
+                recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq)) || is_in_doubt(seq);
+            match location.map(|location| reader.read_expected_frame(location, *id, seq)) {
                 Some(Ok(read)) if read == *frame => {}
-                Some(Ok(_)) if is_unsure(seq) => {}
+                Some(Ok(_)) if is_in_doubt(seq) => {}
                 None if is_reported => {}
                 other => {
                     return Err(format!("{id}:{seq} of {}: {other:?} in {recovered_shard:?}", log.len()));
@@ -134,7 +134,7 @@ fn check_intact_or_reported(
             }
         }
         if let Some((seq, _)) =
-            recovered_shard.frames.iter().find(|(seq, _)| seq.0 > log.len() as u64 && !is_unsure(*seq))
+            recovered_shard.frames.iter().find(|(seq, _)| seq.0 > log.len() as u64 && !is_in_doubt(*seq))
         {
             return Err(format!("{id}:{seq} was truncated and is back"));
         }
@@ -145,29 +145,29 @@ fn check_intact_or_reported(
 /// Inspects the volume read-only, and checks that this changes nothing.
 fn inspect(disk: &SimDisk) -> StoredVolume {
     let dir = tempfile::tempdir().unwrap();
-    export_files(disk, dir.path());
+    copy_files_to_dir(disk, dir.path());
     let snapshot_before = snapshot_dir(dir.path());
-    let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
-    let inspected =
-        StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
+    let stored_volume = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
+    let stored_volume =
+        StoredVolume::read(&stored_volume, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
     assert!(snapshot_before == snapshot_dir(dir.path()), "a look changes nothing");
-    inspected
+    stored_volume
 }
 
 #[test]
 fn reports_mid_log_damage_without_truncating() {
     let (mut payload_hits, mut hidden, mut unsure, mut headers, mut lost_files, mut harmless_runs) =
         (0, 0, 0, 0, 0, 0);
-    for seed in seeds(3_000) {
+    for seed in seeds_to_run(3_000) {
         let mut rng = Rng::seed_from_u64(seed);
         let (disk, model) = build_volume(seed, &mut rng);
         let file_names = volume_files(&disk);
         let file_index = rng.random_range(0..file_names.len());
         let (name, is_last) = (&file_names[file_index], file_index + 1 == file_names.len());
         let file_rounds = round_headers(&disk, name);
-        let damageable_end = file_rounds.last().map_or(BLOCK_BYTES as u64, |last| {
+        let damageable_end = file_rounds.last().map_or(BLOCK_BYTES as u64, |last_header| {
             // Exclude the last (empty) write round, because recovery can detect damage only if a later write follows.
-            if is_last { last.byte_offset } else { last.byte_offset + last.padded_len() }
+            if is_last { last_header.byte_offset } else { last_header.byte_offset + last_header.padded_len() }
         });
         let file_number = file_index as u64 + 1;
         let mut damaged_frame = None;
@@ -185,7 +185,7 @@ fn reports_mid_log_damage_without_truncating() {
                     rng.random_range(1..damageable_end / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
                 let damaged_block_count =
                     rng.random_range(1..4).min((damageable_end - byte_offset) / BLOCK_BYTES as u64);
-                disk.zero(name, byte_offset, damaged_block_count * BLOCK_BYTES as u64);
+                disk.zero_range(name, byte_offset, damaged_block_count * BLOCK_BYTES as u64);
             }
             _ if damageable_end > BLOCK_BYTES as u64 => {
                 let byte_offset = rng.random_range(BLOCK_BYTES as u64..damageable_end);
@@ -203,13 +203,13 @@ fn reports_mid_log_damage_without_truncating() {
             }
             _ => continue,
         }
-        disk.lose_power(PowerLoss::KeepNone);
+        disk.lose_power(PowerLossMode::KeepNone);
         // Inspection uses real files and is slow, so run it for only some seeds.
-        let inspected = seed.is_multiple_of(30).then(|| inspect(&disk));
+        let inspection = seed.is_multiple_of(30).then(|| inspect(&disk));
         let (mut volume, recovered) = open_volume(&disk);
-        if let Some(inspected) = inspected {
+        if let Some(inspection) = inspection {
             assert_eq!(
-                (&inspected.startup_recovery, &inspected.full_recovery),
+                (&inspection.startup_recovery, &inspection.full_recovery),
                 (&recovered, &recovered),
                 "seed {seed}"
             );
@@ -219,7 +219,7 @@ fn reports_mid_log_damage_without_truncating() {
             .unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         assert_eq!(recovered.torn_tail, None, "seed {seed}: damage was taken for a torn tail");
         hidden += u64::from(recovered.has_hidden_entries);
-        unsure += recovered.shards.values().filter(|shard| shard.unsure_from.is_some()).count();
+        unsure += recovered.shards.values().filter(|shard| shard.in_doubt_from.is_some()).count();
         harmless_runs += u64::from(recovered.damage.is_empty());
         if let Some((id, seq)) = damaged_frame {
             // The write round's header is intact, so only the damaged frame is lost.
@@ -236,7 +236,7 @@ fn reports_mid_log_damage_without_truncating() {
             for (other, recovered_shard) in &recovered.shards {
                 let expected_missing_seqs: Vec<_> = (*other == id).then_some(seq..=seq).into_iter().collect();
                 assert_eq!(recovered_shard.missing_seqs, expected_missing_seqs, "seed {seed}: {other}");
-                assert_eq!(recovered_shard.unsure_from, None, "seed {seed}: {other}");
+                assert_eq!(recovered_shard.in_doubt_from, None, "seed {seed}: {other}");
                 assert_eq!(
                     recovered_shard.last_header,
                     model.shards[other].last().map(|(frame, _)| frame.header),
@@ -245,7 +245,8 @@ fn reports_mid_log_damage_without_truncating() {
             }
         }
 
-        // The volume stays writable across a roll, and reports the same damage when reopened.
+        // The volume stays writable, including when it rolls over to a new file, and reports the same damage when
+        // reopened.
         let mut written_frames: Vec<(ShardId, Frame)> = Vec::new();
         for _ in 0..8 {
             let id = shard(rng.random_range(0..3));
@@ -254,23 +255,24 @@ fn reports_mid_log_damage_without_truncating() {
                 .rev()
                 .find(|(shard_id, _)| *shard_id == id)
                 .map(|(_, frame)| frame.header);
-            let last = last_written.or_else(|| {
+            let last_header = last_written.or_else(|| {
                 recovered.shards.get(&id).and_then(|recovered_shard| recovered_shard.last_header)
             });
-            let (seq, chain_hash) =
-                last.map_or((Seq(1), ChainHash::GENESIS), |last| (last.seq.next(), last.chain_hash));
+            let (seq, chain_hash) = last_header.map_or((Seq(1), ChainHash::GENESIS), |last_header| {
+                (last_header.seq.next(), last_header.chain_hash)
+            });
             let next_frame = frame(id, seq, LogEpoch(1000), chain_hash, vec![3; 3000]);
             volume.write_round(&[Entry::Frame(next_frame.clone())]).unwrap();
             written_frames.push((id, next_frame));
         }
-        disk.lose_power(PowerLoss::KeepRandom);
+        disk.lose_power(PowerLossMode::KeepRandom);
         let (volume, reopened) = open_volume(&disk);
         let reader = volume.reader();
         for (id, frame) in written_frames {
             let recovered_shard = &reopened.shards[&id];
             let location = recovered_shard.frames.iter().find(|(seq, _)| *seq == frame.header.seq);
             let frame_read_back =
-                location.map(|(seq, location)| reader.read_expecting(*location, id, *seq).unwrap());
+                location.map(|(seq, location)| reader.read_expected_frame(*location, id, *seq).unwrap());
             assert_eq!(frame_read_back, Some(frame), "seed {seed}: written after the damage");
         }
         assert_eq!(reopened.damage, recovered.damage, "seed {seed}");
@@ -285,7 +287,7 @@ fn reports_mid_log_damage_without_truncating() {
     }
 }
 
-/// Fault 4: a damaged frame is never served, whichever of its bits flips.
+/// A damaged frame is never served, whichever of its bits flips.
 #[test]
 fn every_read_detects_bit_flips() {
     let disk = formatted_disk(1);
@@ -305,26 +307,35 @@ fn every_read_detects_bit_flips() {
             disk.flip_bits(&file_name(1), byte, 1 << bit);
         }
     }
-    assert_eq!(reader.read_expecting(location, shard(0), Seq(1)).unwrap(), first_frame);
+    assert_eq!(reader.read_expected_frame(location, shard(0), Seq(1)).unwrap(), first_frame);
     assert!(matches!(
-        reader.read_expecting(location, shard(0), Seq(2)),
+        reader.read_expected_frame(location, shard(0), Seq(2)),
         Err(ReadError::WrongFrame { found_seq: Seq(1), .. })
     ));
-    let mut out_of_bounds = location;
+    let mut out_of_bounds_location = location;
     for (file, byte_offset, len) in [
         (2, location.byte_offset, location.len),
         (1, 0, 88),
         (1, location.byte_offset + 4096, 88),
         (1, u64::MAX - 8, 88),
     ] {
-        (out_of_bounds.file_number, out_of_bounds.byte_offset, out_of_bounds.len) = (file, byte_offset, len);
-        assert!(matches!(reader.read(out_of_bounds), Err(ReadError::OutOfBounds(_))), "{out_of_bounds:?}");
+        (
+            out_of_bounds_location.file_number,
+            out_of_bounds_location.byte_offset,
+            out_of_bounds_location.len,
+        ) = (file, byte_offset, len);
+        assert!(
+            matches!(reader.read(out_of_bounds_location), Err(ReadError::OutOfBounds(_))),
+            "{out_of_bounds_location:?}"
+        );
         assert!(
             matches!(
-                reader.read_extent(out_of_bounds, out_of_bounds).read(out_of_bounds),
+                reader
+                    .read_extent(out_of_bounds_location, out_of_bounds_location)
+                    .read(out_of_bounds_location),
                 Err(ReadError::OutOfBounds(_))
             ),
-            "{out_of_bounds:?}"
+            "{out_of_bounds_location:?}"
         );
     }
 }
@@ -345,12 +356,12 @@ fn extent_reads_match_single_reads() {
     assert!(locations.last().unwrap().file_number > locations[0].file_number);
     let reader = volume.reader();
     for extent in locations.chunk_by(|a, b| a.file_number == b.file_number) {
-        let read = reader.read_extent(extent[0], *extent.last().unwrap());
+        let extent_read = reader.read_extent(extent[0], *extent.last().unwrap());
         for location in extent {
-            assert_eq!(read.read(*location).unwrap(), reader.read(*location).unwrap());
+            assert_eq!(extent_read.read(*location).unwrap(), reader.read(*location).unwrap());
         }
         // Frames outside the extent can still be read.
-        assert_eq!(read.read(locations[0]).unwrap(), reader.read(locations[0]).unwrap());
+        assert_eq!(extent_read.read(locations[0]).unwrap(), reader.read(locations[0]).unwrap());
     }
     // Only the damaged frame fails; its neighbours are still readable.
     disk.flip_bits(&file_name(locations[100].file_number), locations[100].byte_offset + 3, 1);
@@ -359,13 +370,14 @@ fn extent_reads_match_single_reads() {
         .copied()
         .filter(|location| location.file_number == locations[100].file_number)
         .collect();
-    let read = reader.read_extent(file[0], *file.last().unwrap());
+    let extent_read = reader.read_extent(file[0], *file.last().unwrap());
     for location in file {
-        assert_eq!(read.read(location).is_err(), location == locations[100], "{location:?}");
+        assert_eq!(extent_read.read(location).is_err(), location == locations[100], "{location:?}");
     }
 }
 
-/// If entries are hidden and a log starts above seq 1, the earlier frames are reported as missing.
+/// If damage makes entries unidentifiable and a shard's recovered log starts above seq 1, the earlier frames are
+/// reported as missing.
 #[test]
 fn reports_hidden_log_start_as_missing() {
     let disk = formatted_disk(1);
@@ -373,7 +385,8 @@ fn reports_hidden_log_start_as_missing() {
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
     let second_frame = frame(shard(0), Seq(2), LogEpoch(1), first_frame.header.chain_hash, vec![2; 10]);
     let location = volume.write_round(&[Entry::Frame(first_frame)]).unwrap()[0].unwrap();
-    // An `Entry::Doubt` records that frames may be lost. It accounts only for damage that existed when it was written.
+    // An `Entry::Doubt` records that frames may be lost. These two entries must not mask the damage below, which
+    // happens after they are written.
     volume.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(1)) }]).unwrap();
     volume.write_round(&[Entry::Frame(second_frame), Entry::Doubt { shard: shard(0), from: None }]).unwrap();
     drop(volume);
@@ -381,40 +394,40 @@ fn reports_hidden_log_start_as_missing() {
     disk.flip_bits(&file_name(1), location.byte_offset, 1);
     for applied in 0..=2 {
         let (_, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq(applied)).unwrap();
-        let missing = &recovered.shards[&shard(0)].missing_seqs;
+        let missing_seqs = &recovered.shards[&shard(0)].missing_seqs;
         assert_eq!(
-            (recovered.has_hidden_entries, missing),
+            (recovered.has_hidden_entries, missing_seqs),
             (true, &vec![Seq(1)..=Seq(1)]),
             "applied up to {applied}"
         );
     }
 }
 
-/// Recovery must report that damage may have hidden a promise, because later frames may be from earlier epochs and
-/// cannot rule it out.
+/// Recovery must report that a damaged area may have held a promise to ignore leaders of earlier epochs. Intact frames
+/// after the damage do not disprove such a promise, because their epochs can be lower than the promised epoch.
 #[test]
 fn reports_epoch_promise_possibly_lost_to_damage() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open_volume(&disk);
-    let promise =
+    let promise_entry =
         |epoch| Entry::Promise(Promise { shard: shard(0), epoch: LeaderEpoch(epoch), boot: Boot(1) });
-    volume.write_round(&[promise(6)]).unwrap();
+    volume.write_round(&[promise_entry(6)]).unwrap();
     let first_frame = frame(shard(0), Seq(1), LogEpoch(3), ChainHash::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first_frame)]).unwrap();
     volume.write_idle_round().unwrap();
-    let is_hidden = || open_volume(&disk).1.shards[&shard(0)].promise_hidden;
-    assert!(!is_hidden());
+    let is_promise_hidden = || open_volume(&disk).1.shards[&shard(0)].promise_maybe_lost;
+    assert!(!is_promise_hidden());
     let byte_offset = round_headers(&disk, &file_name(1))[1].byte_offset;
     disk.flip_bits(&file_name(1), byte_offset + 64, 1);
-    assert!(is_hidden());
+    assert!(is_promise_hidden());
     open_volume(&disk).0.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(2)) }]).unwrap();
-    assert!(is_hidden(), "it may have been damaged after that");
-    open_volume(&disk).0.write_round(&[promise(6)]).unwrap();
-    assert!(!is_hidden());
+    assert!(is_promise_hidden(), "it may have been damaged after that");
+    open_volume(&disk).0.write_round(&[promise_entry(6)]).unwrap();
+    assert!(!is_promise_hidden());
 }
 
-/// A replica that may have lost frames can truncate more than it lost. Frames that it then receives again must not be
-/// reported as missing.
+/// A replica that may have lost frames can also truncate intact frames. Frames that the replica then receives again
+/// must not be reported as missing.
 #[test]
 fn frame_refetched_after_possible_loss_is_not_missing() {
     let disk = formatted_disk(1);
@@ -442,7 +455,7 @@ fn frame_refetched_after_possible_loss_is_not_missing() {
         (
             recovered_shard.end_seq,
             recovered_shard.missing_seqs,
-            recovered_shard.unsure_from,
+            recovered_shard.in_doubt_from,
             recovered_shard.doubt_from
         ),
         (Seq(2), vec![], None, None)
@@ -457,17 +470,17 @@ fn falls_back_to_last_intact_applied_seq() {
     for seq in 1..=3 {
         let next_frame = frame(shard(0), Seq(seq), LogEpoch(1), chain_hash, vec![1; 10]);
         chain_hash = next_frame.header.chain_hash;
-        let applied = Entry::Applied { shard: shard(0), through: Seq(seq - 1) };
-        volume.write_round(&[Entry::Frame(next_frame), applied]).unwrap();
+        let applied_entry = Entry::Applied { shard: shard(0), through: Seq(seq - 1) };
+        volume.write_round(&[Entry::Frame(next_frame), applied_entry]).unwrap();
     }
     volume.write_idle_round().unwrap();
     drop(volume);
     let recover_seqs = || {
         let recovered_shard = open_volume(&disk).1.shards.remove(&shard(0)).unwrap();
-        (recovered_shard.end_seq, recovered_shard.applied_seq, recovered_shard.unsure_from)
+        (recovered_shard.end_seq, recovered_shard.applied_seq, recovered_shard.in_doubt_from)
     };
     assert_eq!(recover_seqs(), (Seq(3), Seq(2), None));
-    // Index 3 is the third write, because startup writes an empty round first.
+    // Round 0 is the empty round written at startup, so the test's third write is round 3.
     let third_write_start = round_headers(&disk, &file_name(1))[3].byte_offset;
     disk.flip_bits(&file_name(1), third_write_start + 64, 1);
     assert_eq!(recover_seqs(), (Seq(2), Seq(1), Some(Seq(1))));
@@ -489,7 +502,7 @@ fn reports_new_damage_before_old_doubt() {
     drop(volume);
     let (_, undamaged) = open_volume(&disk);
     assert_eq!(
-        (undamaged.shards[&shard(0)].missing_seqs.len(), undamaged.shards[&shard(0)].unsure_from),
+        (undamaged.shards[&shard(0)].missing_seqs.len(), undamaged.shards[&shard(0)].in_doubt_from),
         (0, None)
     );
     disk.flip_bits(&file_name(1), location.byte_offset, 1);
@@ -504,8 +517,8 @@ fn recover_with_forged_round(secret: &VolumeSecret) -> Option<Seq> {
     let (mut volume, _) = open_volume(&disk);
     let first_frame = frame(shard(0), Seq(1), LogEpoch(1), ChainHash::GENESIS, vec![1; 10]);
     volume.write_round(&[Entry::Frame(first_frame.clone())]).unwrap();
-    // The next real write starts at block 3, and its payload 152 bytes later. The forged write round starts at block
-    // 4, inside that payload.
+    // The next real write round starts at block 3, and its payload starts 152 bytes into that block. Place the forged
+    // write round at block 4, inside that payload.
     let (byte_offset, number) = (4 * BLOCK_BYTES as u64, volume.next_round() + 1);
     let mut forged_round = RoundBuilder::new(BLOCK_BYTES);
     let forged_frame = Frame::build(
@@ -521,7 +534,7 @@ fn recover_with_forged_round(secret: &VolumeSecret) -> Option<Seq> {
     let location = volume.write_round(&[Entry::Frame(carrier_frame)]).unwrap()[0].unwrap();
     assert_eq!(location.byte_offset, 3 * BLOCK_BYTES as u64 + 64, "the test aims right");
     volume.write_idle_round().unwrap();
-    disk.zero(&file_name(1), 3 * BLOCK_BYTES as u64, 512);
+    disk.zero_range(&file_name(1), 3 * BLOCK_BYTES as u64, 512);
     let (_, recovered) = open_volume(&disk);
     assert!(recovered.has_hidden_entries && recovered.torn_tail.is_none());
     recovered.shards[&shard(0)].last_header.map(|last| last.seq)
@@ -532,7 +545,7 @@ fn payload_cannot_forge_round_header_without_volume_secret() {
     let foreign_disk = SimDisk::new(0);
     let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
     let foreign_disk =
-        DiskIdentity::format_with(&foreign_disk, cluster, NodeId(1), uuid, *b"guessed by some1")
+        DiskIdentity::format_with_secret(&foreign_disk, cluster, NodeId(1), uuid, *b"guessed by some1")
             .unwrap()
             .secret;
     assert_eq!(recover_with_forged_round(&foreign_disk), Some(Seq(1)));
@@ -566,7 +579,7 @@ fn writes_from_earlier_file_use_count_as_free_space() {
             "generation {generation}"
         );
         assert!(recovered.damage.is_empty());
-        disk.zero(&file_name(1), byte_offset, BLOCK_BYTES as u64);
+        disk.zero_range(&file_name(1), byte_offset, BLOCK_BYTES as u64);
     }
 }
 
@@ -641,7 +654,7 @@ fn opens_and_reads_on_full_disk() {
     assert!(matches!(result, meridian_storage::WriteError::NoSpace));
     assert!(volume.is_full());
     for _ in 0..3 {
-        disk.lose_power(PowerLoss::KeepNone);
+        disk.lose_power(PowerLossMode::KeepNone);
         let (volume, recovered) = open_volume(&disk);
         assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
     }

@@ -8,26 +8,26 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{frame, seeds, shard};
+use crate::common::{frame, seeds_to_run, shard};
 use meridian_storage::{
-    ChainHash, DiskIdentity, Entry, Frame, RealDisk, Recovered, Submission, Volume, VolumeConfig,
+    ChainHash, DiskIdentity, Entry, Frame, RealDisk, RecoveredVolume, Submission, Volume, VolumeConfig,
     VolumeWriter, WriterConfig,
 };
 use meridian_types::{Boot, ClusterUuid, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-const CHILD_ENV: &str = "MERIDIAN_TEST_KILLED_CHILD";
+const CHILD_DIR_ENV_VAR: &str = "MERIDIAN_TEST_KILLED_CHILD";
 const SHARD_COUNT: u16 = 4;
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 512 * 1024, max_round_bytes: 64 * 1024, spare_files: 1, reserve_bytes: 0 };
 
-fn open_volume(dir: &Path) -> (Volume, Recovered) {
+fn open_volume(dir: &Path) -> (Volume, RecoveredVolume) {
     let disk = Arc::new(RealDisk::open(dir).unwrap());
-    Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap()
+    Volume::open(disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap()
 }
 
-/// Derives a payload from shard, seq and epoch, so that the parent can verify it.
+/// Derives a payload from the shard, seq and epoch, so that the parent process can verify what the child process wrote.
 fn payload(shard: ShardId, seq: Seq, epoch: LogEpoch) -> Vec<u8> {
     let mut rng = Rng::seed_from_u64(u64::from(shard.no.0) << 48 ^ u64::from(epoch.0) << 32 ^ seq.0);
     let len = rng.random_range(0..6000);
@@ -85,21 +85,22 @@ fn run_child(dir: &Path) {
     }
 }
 
-/// The parent's model of one shard.
+/// The state that the test process expects of one shard, which the killed child processes write.
 #[derive(Default)]
 struct ShardModel {
     /// The epoch of each seq, as last acknowledged or recovered.
     confirmed_epochs: BTreeMap<u64, u32>,
-    /// The current child's submissions: (first seq, last seq, truncates, acknowledged).
+    /// The writes that the current child process has submitted, each as (first seq, last seq, whether it truncates the
+    /// log, whether it was acknowledged).
     attempts: Vec<(u64, u64, bool, bool)>,
 }
 
 #[test]
 fn kill_minus_nine() {
-    if let Ok(dir) = std::env::var(CHILD_ENV) {
+    if let Ok(dir) = std::env::var(CHILD_DIR_ENV_VAR) {
         run_child(Path::new(&dir));
     }
-    let kill_count = seeds(32).end;
+    let kill_count = seeds_to_run(32).end;
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
     DiskIdentity::format(&disk, ClusterUuid::default(), NodeId(1)).unwrap();
@@ -113,14 +114,14 @@ fn kill_minus_nine() {
     for kill in 0..kill_count {
         let mut child_process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_kill::kill_minus_nine", "--nocapture", "--test-threads", "1"])
-            .env(CHILD_ENV, dir.path())
+            .env(CHILD_DIR_ENV_VAR, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child_process.stdout.take().unwrap());
-        // Every second child process is killed only after its first acknowledgement, however slow the disk. Some of
-        // the others are killed during recovery.
+        // Kill every second child process only after its first acknowledgement, so that even a slow disk produces
+        // acknowledged writes to check. Some of the other children are killed during recovery.
         let kill_after_ack = kill % 2 == 0;
         let kill_after_ready = kill_after_ack || rng.random_bool(0.8);
         let mut output = Vec::new();
@@ -138,7 +139,7 @@ fn kill_minus_nine() {
             output.push(line.trim_end().to_owned());
         }
         let kill_delay = Duration::from_micros(rng.random_range(0..30_000));
-        let reader = std::thread::spawn(move || {
+        let output_reader_thread = std::thread::spawn(move || {
             for line in lines.split(b'\n').map_while(Result::ok) {
                 output.push(String::from_utf8_lossy(&line).into_owned());
             }
@@ -147,7 +148,7 @@ fn kill_minus_nine() {
         std::thread::sleep(kill_delay);
         child_process.kill().unwrap();
         assert!(!child_process.wait().unwrap().success());
-        for line in reader.join().unwrap() {
+        for line in output_reader_thread.join().unwrap() {
             let Some((verb, arguments)) = line.split_once(' ') else { continue };
             let reported_numbers: Vec<u64> = arguments.split(' ').filter_map(|n| n.parse().ok()).collect();
             let [no, first_seq, last, truncates] = reported_numbers[..] else { continue };
@@ -192,14 +193,15 @@ fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, ki
         let log = logs.entry(no).or_default();
         let recovered_shard = recovered.shards.get(&id).cloned().unwrap_or_default();
         assert!(
-            recovered_shard.missing_seqs.is_empty() && recovered_shard.unsure_from.is_none(),
+            recovered_shard.missing_seqs.is_empty() && recovered_shard.in_doubt_from.is_none(),
             "{context}: {recovered_shard:?}"
         );
         let recovered_epochs: BTreeMap<u64, u32> = recovered_shard
             .frames
             .iter()
             .map(|(seq, location)| {
-                let frame: Frame = reader.read_expecting(*location, id, *seq).expect("read recovered frame");
+                let frame: Frame =
+                    reader.read_expected_frame(*location, id, *seq).expect("read recovered frame");
                 let frame_epoch = frame.header.log_epoch;
                 assert_eq!(
                     frame.payload,

@@ -10,8 +10,8 @@ use meridian_types::{ClusterUuid, LogEpoch, NodeId, Seq};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use uuid::Uuid;
 
-/// Set in the child process that runs the test alone.
-const CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
+/// Environment variable that tells the test that it is already running in its own child process.
+const CHILD_PROCESS_ENV_VAR: &str = "MERIDIAN_TEST_ISOLATED";
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 16 * 1024, spare_files: 1, reserve_bytes: 0 };
 /// Enough descriptors for the harness and one volume, but far fewer than the number of files.
@@ -21,10 +21,10 @@ const FILE_COUNT: u64 = 3 * FD_LIMIT;
 #[test]
 fn is_written_opened_and_read() {
     // The descriptor limit applies to the whole process, so the test runs in a child process.
-    if std::env::var_os(CHILD_ENV).is_none() {
+    if std::env::var_os(CHILD_PROCESS_ENV_VAR).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_many_files::is_written_opened_and_read"])
-            .env(CHILD_ENV, "1")
+            .env(CHILD_PROCESS_ENV_VAR, "1")
             .output()
             .unwrap();
         let child_stdout = String::from_utf8_lossy(&output.stdout);
@@ -57,6 +57,6 @@ fn is_written_opened_and_read() {
         let (volume, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
         assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
     }
-    let files = disk.list().unwrap().into_iter().filter(|name| name.ends_with(".rounds")).count();
-    assert!(files as u64 >= FILE_COUNT, "{files} files");
+    let volume_file_count = disk.list().unwrap().into_iter().filter(|name| name.ends_with(".rounds")).count();
+    assert!(volume_file_count as u64 >= FILE_COUNT, "{volume_file_count} files");
 }

@@ -1,4 +1,4 @@
-//! Tests frame repair (faults 4 and 6) and doubts across crashes.
+//! Tests frame repair (faults 4 and 6), and the records of possibly lost frames (`Doubt` records), across crashes.
 //!
 //! A damaged frame is always either quarantined or repaired. Wrong data is never served, and an acknowledged repair is
 //! never lost.
@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::{formatted_disk, frame, header_fields, seeds, shard};
+use crate::common::{formatted_disk, frame, header_fields, seeds_to_run, shard};
 use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered,
-    SimDisk, Volume, VolumeConfig, VolumeError,
+    BLOCK_BYTES, ChainHash, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLossMode,
+    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{LogEpoch, Offset, Seq, ShardId, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-const CONFIG: VolumeConfig =
+const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 1, reserve_bytes: 0 };
 
 /// A shard log that is stored in several disk writes and partly applied to an index.
@@ -33,11 +33,11 @@ impl Fixture {
         Index::open(self.kv_store.clone()).expect("an index")
     }
 
-    fn open(&self) -> Result<(Volume, Recovered, Index), VolumeError> {
+    fn open(&self) -> Result<(Volume, RecoveredVolume, Index), VolumeError> {
         let index = self.index();
         let applied_seq_of =
             |id| index.applied_mark(id).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
-        let (volume, recovered) = Volume::open(self.disk.clone(), CONFIG, &applied_seq_of)?;
+        let (volume, recovered) = Volume::open(self.disk.clone(), VOLUME_CONFIG, &applied_seq_of)?;
         Ok((volume, recovered, index))
     }
 
@@ -79,7 +79,7 @@ impl Fixture {
         let location = self.log[seq as usize - 1].1;
         if destroy_header {
             // Destroy the header of the frame's write round, so that recovery cannot identify any entry of that write.
-            self.disk.zero(
+            self.disk.zero_range(
                 &file_name(location.file_number),
                 location.byte_offset - location.byte_offset % BLOCK_BYTES as u64,
                 64,
@@ -96,15 +96,17 @@ impl Fixture {
     fn frame_locations(
         &self,
         volume: &Volume,
-        recovered: &Recovered,
+        recovered: &RecoveredVolume,
         index: &Index,
     ) -> BTreeMap<Seq, Option<FrameLocation>> {
         let recovered_shard = recovered.shards.get(&self.shard_id).cloned().unwrap_or_default();
         for (seq, location) in &recovered_shard.moved_frames {
-            let repaired_frame =
-                volume.reader().read_expecting(*location, self.shard_id, *seq).expect("read repaired frame");
+            let repaired_frame = volume
+                .reader()
+                .read_expected_frame(*location, self.shard_id, *seq)
+                .expect("read repaired frame");
             index
-                .relocate(self.shard_id, &[(repaired_frame.header, *location)])
+                .relocate_frames(self.shard_id, &[(repaired_frame.header, *location)])
                 .expect("relocate applied frame");
         }
         let recovered_locations: BTreeMap<Seq, FrameLocation> =
@@ -112,7 +114,7 @@ impl Fixture {
         (1..=self.log.len() as u64)
             .map(|seq| {
                 let seq = Seq(seq);
-                let is_unsure = recovered_shard.unsure_from.is_some_and(|from| from <= seq);
+                let is_unsure = recovered_shard.in_doubt_from.is_some_and(|from| from <= seq);
                 let is_missing =
                     is_unsure || recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq));
                 let location = index
@@ -132,9 +134,9 @@ impl Fixture {
     ) {
         for (seq, location) in frame_locations {
             if let Some(location) = location {
-                let read_back = volume.reader().read_expecting(*location, self.shard_id, *seq);
+                let reread_frame = volume.reader().read_expected_frame(*location, self.shard_id, *seq);
                 assert_eq!(
-                    read_back.ok().as_ref(),
+                    reread_frame.ok().as_ref(),
                     Some(&self.log[seq.0 as usize - 1].0),
                     "seed {seed}: {seq}"
                 );
@@ -146,18 +148,18 @@ impl Fixture {
 #[test]
 fn damaged_frame_is_always_quarantined_or_repaired() {
     let (mut crashed_runs, mut repaired, mut repaired_twice, mut rolled_back) = (0, 0, 0, 0);
-    for seed in seeds(400) {
+    for seed in seeds_to_run(400) {
         let mut rng = Rng::seed_from_u64(seed);
-        let applied = rng.random_range(4..12);
-        let flushed_count = rng.random_range(0..=applied);
-        let fixture = Fixture::new(seed, &mut rng, applied, applied, flushed_count);
-        let damaged_seqs: Vec<u64> = (1..applied).filter(|_| rng.random_bool(0.3)).collect();
+        let applied_count = rng.random_range(4..12);
+        let flushed_count = rng.random_range(0..=applied_count);
+        let fixture = Fixture::new(seed, &mut rng, applied_count, applied_count, flushed_count);
+        let damaged_seqs: Vec<u64> = (1..applied_count).filter(|_| rng.random_bool(0.3)).collect();
         for seq in &damaged_seqs {
             fixture.damage_frame(*seq, &mut rng, false);
         }
         // The damage is found while the process runs, so the index has lost nothing yet.
         let (mut volume, _, index) = fixture.open().expect("open damaged volume");
-        fixture.disk.crash_at(fixture.disk.op_count() + rng.random_range(1..12));
+        fixture.disk.crash_at_operation(fixture.disk.op_count() + rng.random_range(1..12));
         let repair_entries: Vec<Entry> =
             damaged_seqs.iter().map(|seq| Entry::Moved(fixture.log[*seq as usize - 1].0.clone())).collect();
         let repair_result = volume.write_round(&repair_entries);
@@ -170,15 +172,20 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
                 })
                 .collect();
             if rng.random_bool(0.7) {
-                index.relocate(fixture.shard_id, &relocations).expect("relocate applied frames");
+                index.relocate_frames(fixture.shard_id, &relocations).expect("relocate applied frames");
                 if rng.random_bool(0.5) {
                     index.flush().unwrap();
                 }
             }
             // The log continues after the repair.
             let (last, _) = fixture.log.last().expect("some");
-            let next_frame =
-                frame(fixture.shard_id, Seq(applied + 1), LogEpoch(1), last.header.chain_hash, vec![1; 50]);
+            let next_frame = frame(
+                fixture.shard_id,
+                Seq(applied_count + 1),
+                LogEpoch(1),
+                last.header.chain_hash,
+                vec![1; 50],
+            );
             let _ = volume.write_round(&[Entry::Frame(next_frame)]).and_then(|_| volume.write_idle_round());
         } else {
             crashed_runs += 1;
@@ -186,20 +193,21 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         drop((volume, index));
         fixture.kv_store.crash();
         fixture.disk.lose_power(
-            [PowerLoss::KeepRandom, PowerLoss::KeepNone, PowerLoss::KeepAll][rng.random_range(0..3)],
+            [PowerLossMode::KeepRandom, PowerLossMode::KeepNone, PowerLossMode::KeepAll]
+                [rng.random_range(0..3)],
         );
 
         let (volume, recovered, index) = fixture.open().expect("open damaged volume");
         let applied_mark =
             index.applied_mark(fixture.shard_id).unwrap().map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
         rolled_back += u64::from(
-            applied_mark < Seq(applied)
+            applied_mark < Seq(applied_count)
                 && repair_result.is_ok()
                 && damaged_seqs.iter().any(|seq| *seq > applied_mark.0),
         );
         let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
         fixture.check_frames_readable(seed, &volume, &frame_locations);
-        for seq in 1..=applied {
+        for seq in 1..=applied_count {
             let is_damaged = damaged_seqs.contains(&seq);
             let location = frame_locations[&Seq(seq)];
             if repair_result.is_ok() || !is_damaged {
@@ -254,19 +262,19 @@ fn rewritten_frames_replace_lost_writes() {
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
-            recovered_shard.missing_seqs.is_empty() && recovered_shard.unsure_from.is_none(),
+            recovered_shard.missing_seqs.is_empty() && recovered_shard.in_doubt_from.is_none(),
             "seed {seed}: {recovered_shard:?}"
         );
         // A rebuilt index replays all the frames.
         let (volume, recovered) =
-            Volume::open(fixture.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("a volume");
+            Volume::open(fixture.disk.clone(), VOLUME_CONFIG, &|_| Seq::ZERO).expect("a volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         let seqs: Vec<u64> = recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect();
         assert_eq!(seqs, (1..=10).collect::<Vec<_>>(), "seed {seed}");
         for (seq, location) in &recovered_shard.frames {
-            let read_back =
-                volume.reader().read_expecting(*location, fixture.shard_id, *seq).expect("a frame");
-            assert_eq!(read_back, fixture.log[seq.0 as usize - 1].0, "seed {seed}");
+            let reread_frame =
+                volume.reader().read_expected_frame(*location, fixture.shard_id, *seq).expect("a frame");
+            assert_eq!(reread_frame, fixture.log[seq.0 as usize - 1].0, "seed {seed}");
         }
     }
 }
@@ -301,7 +309,7 @@ fn possible_loss_record_covers_earlier_damage_until_cleared() {
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
             recovered_shard.missing_seqs.contains(&(Seq(8)..=Seq(8)))
-                && recovered_shard.unsure_from.is_some(),
+                && recovered_shard.in_doubt_from.is_some(),
             "{recovered_shard:?}"
         );
 
@@ -315,14 +323,14 @@ fn possible_loss_record_covers_earlier_damage_until_cleared() {
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(
-            (recovered_shard.doubt_from, recovered_shard.unsure_from),
+            (recovered_shard.doubt_from, recovered_shard.in_doubt_from),
             (Some(Seq(8)), None),
             "seed {seed}"
         );
         assert_eq!(recovered_shard.last_header.map(|last| last.seq), Some(Seq(7)), "seed {seed}");
         assert!(recovered_shard.missing_seqs.is_empty(), "seed {seed}: {recovered_shard:?}");
 
-        // The replica follows a new leader, whose history differs from here on.
+        // The replica follows a new leader, whose log differs from seq 8 on.
         let next_frame =
             frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain_hash, vec![9; 40]);
         volume.write_round(&[doubt_entry(Some(Seq(8))), Entry::Frame(next_frame.clone())]).unwrap();
@@ -336,7 +344,7 @@ fn possible_loss_record_covers_earlier_damage_until_cleared() {
         volume.write_round(&[doubt_entry(None)]).unwrap();
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!((recovered_shard.doubt_from, recovered_shard.unsure_from), (None, None), "seed {seed}");
+        assert_eq!((recovered_shard.doubt_from, recovered_shard.in_doubt_from), (None, None), "seed {seed}");
         assert!(recovered_shard.missing_seqs.is_empty(), "seed {seed}: {recovered_shard:?}");
     }
 }

@@ -13,10 +13,11 @@ use rand::{RngExt, SeedableRng};
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 4 << 20, max_round_bytes: 1 << 20, spare_files: 1, reserve_bytes: 0 };
 
-type FramePositions = Vec<(ShardId, Seq, FrameLocation)>;
+type WrittenFrameLocations = Vec<(ShardId, Seq, FrameLocation)>;
 
-/// Writes several files with frames of many sizes, some longer than a span.
-fn build_volume(disk: &Arc<SimDisk>) -> (Volume, FramePositions) {
+/// Writes several volume files with frames of many sizes. Some frames are longer than a span, the chunk of a file that
+/// is read and cached as a unit.
+fn build_volume(disk: &Arc<SimDisk>) -> (Volume, WrittenFrameLocations) {
     let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
     let mut rng = Rng::seed_from_u64(1);
     let (mut model, mut frames) = (VolumeModel::default(), Vec::new());
@@ -50,9 +51,9 @@ fn concurrent_span_reads_match_single_reads() {
                         frames.shuffle(&mut Rng::seed_from_u64(thread * 10 + pass));
                     }
                     for &(id, seq, location) in &frames {
-                        let expected_frame = reader.read_expecting(location, id, seq).unwrap();
+                        let expected_frame = reader.read_expected_frame(location, id, seq).unwrap();
                         if seq.0 % 3 == thread {
-                            reader.read_ahead();
+                            reader.prefetch_next_span();
                             span_reader = reader.span_reader();
                         }
                         assert_eq!(span_reader.read(location, id, seq).unwrap(), expected_frame);
@@ -94,7 +95,7 @@ fn damage_affects_only_the_damaged_frame() {
     let (id, seq, location) = frames[0];
     assert!(reader.span_reader().read(location, id, seq).is_ok());
     assert!(disk.flip_bits(&file_name(location.file_number), location.byte_offset + 40, 4));
-    assert!(reader.read_expecting(location, id, seq).is_err());
+    assert!(reader.read_expected_frame(location, id, seq).is_err());
     assert!(reader.span_reader().read(location, id, seq).is_ok(), "from memory");
     reader.evict_idle_spans();
     assert!(reader.cached_span_count() > 0, "it was used");

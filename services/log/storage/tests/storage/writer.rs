@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::{
-    Disk, Entry, Flushed, Frame, PowerLoss, SimDisk, Submission, Volume, VolumeConfig, VolumeWriter,
-    WriterConfig, WriterHandle,
+    Disk, Entry, FlushedSubmission, Frame, PowerLossMode, SimDisk, Submission, Volume, VolumeConfig,
+    VolumeWriter, WriterConfig, WriterHandle,
 };
 use meridian_types::{LogEpoch, Seq, ShardId};
 
 const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 * 4096, max_round_bytes: 8 * 4096, spare_files: 1, reserve_bytes: 0 };
-const TIMEOUT: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct WriterFixture {
     disk: Arc<SimDisk>,
@@ -34,7 +34,7 @@ enum WriteMode {
     Inline,
 }
 
-/// Runs each listed test in both write modes.
+/// Runs each listed test twice: with `WriteMode::Thread` and with `WriteMode::Inline`.
 macro_rules! test_both_modes {
     ($($test:ident),* $(,)?) => {
         mod thread_mode {
@@ -76,7 +76,7 @@ fn start_writer(disk: Arc<SimDisk>, mode: WriteMode) -> WriterFixture {
     WriterFixture { disk, handle, thread, fatal_errors }
 }
 
-fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receiver<Flushed> {
+fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receiver<FlushedSubmission> {
     let (sender, receiver) = channel();
     // The receiver may have been dropped.
     let on_flushed = Box::new(move |flushed| drop(sender.send(flushed)));
@@ -97,7 +97,7 @@ fn build_log(shard: ShardId, frame_count: u64, payload_bytes: usize) -> Vec<Fram
 fn wait_for(description: &str, condition: impl Fn() -> bool) {
     let started_at = Instant::now();
     while !condition() {
-        assert!(started_at.elapsed() < TIMEOUT, "{description} never happened");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{description} never happened");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -116,13 +116,13 @@ fn batches_submissions_into_few_rounds(mode: WriteMode) {
         for (id, log) in &logs {
             let (handle, acknowledged_count) = (fixture.handle.clone(), Arc::clone(&acknowledged_count));
             scope.spawn(move || {
-                let mut receivers = Vec::new();
+                let mut ack_receivers = Vec::new();
                 for frame in log {
-                    receivers.push(submit(&handle, *id, vec![Entry::Frame(frame.clone())]));
+                    ack_receivers.push(submit(&handle, *id, vec![Entry::Frame(frame.clone())]));
                 }
-                for receiver in receivers {
-                    let flushed = receiver.recv_timeout(TIMEOUT).unwrap();
-                    assert!(matches!(flushed.locations[..], [Some(_)]));
+                for receiver in ack_receivers {
+                    let flush_report = receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
+                    assert!(matches!(flush_report.locations[..], [Some(_)]));
                     acknowledged_count.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -134,7 +134,7 @@ fn batches_submissions_into_few_rounds(mode: WriteMode) {
     // Everything was acknowledged, so it must survive losing the page cache.
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
-    fixture.disk.lose_power(PowerLoss::KeepNone);
+    fixture.disk.lose_power(PowerLossMode::KeepNone);
     let (volume, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
     let model = VolumeModel {
         shards: logs
@@ -157,14 +157,14 @@ fn acknowledges_only_after_sync(mode: WriteMode) {
             let is_last_frame = frame.header.seq.0 == frame_count;
             let on_flushed = Box::new(move |_| {
                 if is_last_frame {
-                    disk.lose_power(PowerLoss::KeepNone);
+                    disk.lose_power(PowerLossMode::KeepNone);
                     sender.send(()).unwrap();
                 }
             });
             let entries = vec![Entry::Frame(frame.clone())];
             fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
         }
-        receiver.recv_timeout(TIMEOUT).unwrap();
+        receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
         fixture.handle.shutdown();
         fixture.thread.join().unwrap();
         let (_, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
@@ -172,21 +172,22 @@ fn acknowledges_only_after_sync(mode: WriteMode) {
     }
 }
 
-/// A failed fsync is never retried (fault 9 of the fault model).
+/// After a failed fsync, the writer stops and acknowledges nothing more. The fsync is never retried (fault 9 of the
+/// fault model).
 fn failed_sync_stops_writer_without_acknowledging(mode: WriteMode) {
     let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
-    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
+    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(WAIT_TIMEOUT).unwrap();
     // Wait for the file pool thread to finish, so that the injected sync failure hits the writer.
     wait_for_spare_file(&fixture);
     fixture.disk.fail_sync(0);
     let second_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
-    assert_eq!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string(), "simulated EIO");
+    assert_eq!(fixture.fatal_errors.recv_timeout(WAIT_TIMEOUT).unwrap().to_string(), "simulated EIO");
     fixture.thread.join().unwrap();
     // The disk works again, but the stopped writer must not acknowledge new submissions.
     let third_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert_eq!(second_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
-    assert_eq!(third_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert_eq!(second_ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert_eq!(third_ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
     assert!(fixture.fatal_errors.try_recv().is_err(), "the error is reported once");
 }
 
@@ -211,16 +212,17 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
     );
     fixture.disk.set_capacity(u64::MAX);
     for receiver in &receivers[..399] {
-        receiver.recv_timeout(TIMEOUT).unwrap();
+        receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
     }
-    last_ack.recv_timeout(TIMEOUT).unwrap();
+    last_ack.recv_timeout(WAIT_TIMEOUT).unwrap();
     wait_for("room again", || !fixture.handle.is_full());
     assert!(fixture.fatal_errors.try_recv().is_err());
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
 }
 
-/// Queued frames that a later truncation drops are never written (fault 35 of the fault model).
+/// Checks that a frame is never written if a truncation drops the frame while it is still queued (fault 35 in
+/// docs/internals/invariants.md).
 fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     let fixture = start_writer(formatted_disk(1), mode);
     let old_frames = build_log(shard(0), 6, 100);
@@ -237,7 +239,7 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     let mut model = VolumeModel::default();
     model.apply(&old_frames[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
     let replacement = model.next_frame(shard(0), LogEpoch(2), vec![9; 50]);
-    let truncation_ack = submit(
+    let truncation_ack_locations = submit(
         &fixture.handle,
         shard(0),
         vec![
@@ -247,18 +249,18 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
         ],
     );
     resume_tx.send(()).unwrap();
-    let third_ack = third_ack.recv_timeout(TIMEOUT).unwrap().locations;
+    let third_ack = third_ack.recv_timeout(WAIT_TIMEOUT).unwrap().locations;
     assert!(matches!(third_ack[..], [Some(_), None, None]), "{third_ack:?}");
-    assert!(other_shard_ack.recv_timeout(TIMEOUT).unwrap().locations.iter().all(Option::is_some));
-    let truncation_ack = truncation_ack.recv_timeout(TIMEOUT).unwrap().locations;
-    assert!(matches!(truncation_ack[..], [None, None, Some(_)]), "{truncation_ack:?}");
+    assert!(other_shard_ack.recv_timeout(WAIT_TIMEOUT).unwrap().locations.iter().all(Option::is_some));
+    let truncation_ack_locations = truncation_ack_locations.recv_timeout(WAIT_TIMEOUT).unwrap().locations;
+    assert!(matches!(truncation_ack_locations[..], [None, None, Some(_)]), "{truncation_ack_locations:?}");
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
     let (volume, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
     let recovered_shard = &recovered.shards[&shard(0)];
-    assert_eq!(recovered_shard.frames.last(), Some(&(Seq(4), truncation_ack[2].unwrap())));
+    assert_eq!(recovered_shard.frames.last(), Some(&(Seq(4), truncation_ack_locations[2].unwrap())));
     assert_eq!(volume.reader().read(third_ack[0].unwrap()).unwrap(), old_frames[2]);
-    assert_eq!(volume.reader().read(truncation_ack[2].unwrap()).unwrap(), replacement);
+    assert_eq!(volume.reader().read(truncation_ack_locations[2].unwrap()).unwrap(), replacement);
 }
 
 /// 20 ms after its last write, the writer appends one empty write round, which lets recovery tell a torn tail from
@@ -268,7 +270,7 @@ fn writes_one_empty_round_when_idle(mode: WriteMode) {
     let frame = build_log(shard(0), 1, 10).remove(0);
     wait_for_spare_file(&fixture);
     let disk_ops_before = fixture.disk.op_count();
-    submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(TIMEOUT).unwrap();
+    submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(WAIT_TIMEOUT).unwrap();
     // Expect four disk operations: a write and an fsync for the frame, and again for the empty write round.
     wait_for("the empty round", || fixture.disk.op_count() == disk_ops_before + 4);
     std::thread::sleep(Duration::from_millis(120));
@@ -281,24 +283,24 @@ fn writes_one_empty_round_when_idle(mode: WriteMode) {
 fn out_of_order_frame_is_fatal(mode: WriteMode) {
     let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
-    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
+    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(WAIT_TIMEOUT).unwrap();
     let out_of_order_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert!(fixture.fatal_errors.recv_timeout(TIMEOUT).unwrap().to_string().contains(&format!(
+    assert!(fixture.fatal_errors.recv_timeout(WAIT_TIMEOUT).unwrap().to_string().contains(&format!(
         "frame 3 of shard {}: it is out of order, because the last frame written is 1",
         shard(0)
     )));
-    assert_eq!(out_of_order_ack.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert_eq!(out_of_order_ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
     fixture.thread.join().unwrap();
 }
 
 /// Submits `frames` and returns the name of the thread that completed them.
-fn completing_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
+fn submit_and_name_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
     let (sender, receiver) = channel();
-    let report_thread =
+    let send_thread_name =
         move |_| sender.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
     let entries = frames.iter().cloned().map(Entry::Frame).collect();
-    handle.submit(Submission { shard: shard(0), entries, on_flushed: Box::new(report_thread) });
-    receiver.recv_timeout(TIMEOUT).unwrap()
+    handle.submit(Submission { shard: shard(0), entries, on_flushed: Box::new(send_thread_name) });
+    receiver.recv_timeout(WAIT_TIMEOUT).unwrap()
 }
 
 #[test]
@@ -307,18 +309,18 @@ fn performs_only_small_writes_inline() {
     let log = build_log(shard(0), 80, 1000);
     // Wait for the writer thread to park, because a running thread would take the submission from the inline writer.
     wait_for("the parking of the thread", || fixture.handle.is_parked());
-    assert_eq!(completing_thread(&fixture.handle, &log[..1]), "inline");
-    // Either thread may write these frames: the first write woke the writer thread, and a slow write pauses inline
-    // writing.
+    assert_eq!(submit_and_name_thread(&fixture.handle, &log[..1]), "inline");
+    // Do not check which thread writes these frames. The writer thread may take them instead of the caller, because
+    // the first write woke that thread, and because a slow write pauses inline writing.
     for frame in log[1..12].chunks(1) {
-        completing_thread(&fixture.handle, frame);
+        submit_and_name_thread(&fixture.handle, frame);
     }
-    assert_eq!(completing_thread(&fixture.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
+    assert_eq!(submit_and_name_thread(&fixture.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
     // The writer thread takes over, because the 256 KiB file has no space for two more maximum-size inline writes.
-    assert_eq!(completing_thread(&fixture.handle, &log[79..]), "volume-writer", "the next file is near");
+    assert_eq!(submit_and_name_thread(&fixture.handle, &log[79..]), "volume-writer", "the next file is near");
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
-    fixture.disk.lose_power(PowerLoss::KeepNone);
+    fixture.disk.lose_power(PowerLossMode::KeepNone);
     let (_, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
     assert_eq!(recovered.shards[&shard(0)].last_header, log.last().map(|frame| frame.header));
 }
@@ -330,9 +332,9 @@ fn notifies_inline_writer_on_shutdown() {
     fixture.handle.set_inline_writer(move || _ = notify_tx.send(()));
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
-    notify_rx.recv_timeout(TIMEOUT).unwrap();
+    notify_rx.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert!(!fixture.handle.write_inline());
-    assert!(notify_rx.recv_timeout(TIMEOUT).is_err(), "nobody can call any more");
+    assert!(notify_rx.recv_timeout(WAIT_TIMEOUT).is_err(), "nobody can call any more");
 }
 
 #[test]
@@ -348,7 +350,7 @@ fn busy_writer_thread_takes_new_submissions() {
     // The inline writer finds the volume locked and does not wait for it.
     assert!(small_write_ack.recv_timeout(Duration::from_millis(100)).is_err());
     resume_tx.send(()).unwrap();
-    small_write_ack.recv_timeout(TIMEOUT).unwrap();
+    small_write_ack.recv_timeout(WAIT_TIMEOUT).unwrap();
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
 }

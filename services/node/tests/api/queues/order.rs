@@ -23,27 +23,29 @@ async fn preserves_key_order_across_partition_increase() {
         }
         let keyed_event = |key: usize| v1::Event {
             key: Some(key.to_string().into()),
-            ..value_event(&format!("{step:02}"))
+            ..event_with_value(&format!("{step:02}"))
         };
         node.publish(publish_request("jobs", (0..key_count).map(keyed_event).collect())).await.unwrap();
     }
     let (mut values_by_key, mut count) = (BTreeMap::<_, Vec<Vec<u8>>>::new(), 0);
     while count < key_count * steps {
-        let leased = receive(queues(&node), v1::ReceiveRequest { max_events: 1_000, ..receive_request("a") })
-            .await
-            .unwrap();
-        assert!(!leased.is_empty(), "the queue stalled after {count} events");
-        count += leased.len();
+        let leased_events =
+            receive(queue_client(&node), v1::ReceiveRequest { max_events: 1_000, ..receive_request("a") })
+                .await
+                .unwrap();
+        assert!(!leased_events.is_empty(), "the queue stalled after {count} events");
+        count += leased_events.len();
         let mut settlements = Vec::new();
-        for leased in leased {
+        for leased_events in leased_events {
             values_by_key
-                .entry(leased.event.as_ref().unwrap().key.clone())
+                .entry(leased_events.event.as_ref().unwrap().key.clone())
                 .or_default()
-                .push(leased_value(&leased).to_vec());
-            settlements.push(v1::Settlement { lease: leased.lease, outcome: Some(Outcome::Done(true)) });
+                .push(leased_value(&leased_events).to_vec());
+            settlements
+                .push(v1::Settlement { lease: leased_events.lease, outcome: Some(Outcome::Done(true)) });
         }
         let (stream, group) = (Some(stream_ref("jobs")), "billing".to_owned());
-        queues(&node)
+        queue_client(&node)
             .settle(v1::SettleRequest { stream, group, settlements, ..Default::default() })
             .await
             .unwrap();
@@ -72,7 +74,8 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     for (partition, value) in [(0, "older"), (added_partition, "newer")] {
         // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        let event = v1::Event { key: Some("k".into()), partition: Some(partition), ..value_event(value) };
+        let event =
+            v1::Event { key: Some("k".into()), partition: Some(partition), ..event_with_value(value) };
         us.publish(publish_request("jobs", vec![event])).await.unwrap();
     }
     eu.restart().await;
@@ -90,18 +93,18 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
         }
         values
     };
-    let queue_values = async {
+    let receive_queue_values = async {
         let mut values = Vec::new();
         while values.len() < 2 {
-            let leased = receive_one(&eu, receive_request("a")).await;
-            values.push(leased_value(&leased).to_vec());
-            settle(queues(&eu), &leased, Outcome::Done(true)).await.unwrap();
+            let leased_event = receive_one(&eu, receive_request("a")).await;
+            values.push(leased_value(&leased_event).to_vec());
+            settle_event(queue_client(&eu), &leased_event, Outcome::Done(true)).await.unwrap();
         }
         values
     };
-    let (subscription_values, queue_values) =
-        tokio::join!(Box::pin(subscription_values), Box::pin(queue_values));
+    let (subscription_values, receive_queue_values) =
+        tokio::join!(Box::pin(subscription_values), Box::pin(receive_queue_values));
     let expected_values = ["older", "newer"].map(|value| value.as_bytes().to_vec());
     assert_eq!(subscription_values, expected_values);
-    assert_eq!(queue_values, expected_values);
+    assert_eq!(receive_queue_values, expected_values);
 }

@@ -8,7 +8,9 @@ async fn start_with_leased_job() -> (TestNode, TestNode, v1::LeasedEvent) {
     let (eu, us) = (nodes.remove(1), nodes.remove(0));
     us.create_stream("jobs", 1).await;
     us.publish_values("jobs", 0, &["done", "leased"]).await;
-    settle(queues(&us), &receive_one(&us, receive_request("a")).await, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&us), &receive_one(&us, receive_request("a")).await, Outcome::Done(true))
+        .await
+        .unwrap();
     let leased_job = receive_one(&us, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
     (us, eu, leased_job)
 }
@@ -17,21 +19,21 @@ async fn start_with_leased_job() -> (TestNode, TestNode, v1::LeasedEvent) {
 async fn other_region_rejects_regional_queue_worker() {
     let (us, eu, _) = start_with_leased_job().await;
     let response =
-        queues(&us).receive(v1::ReceiveRequest { wait_ms: 0, ..receive_request("a") }).await.unwrap();
+        queue_client(&us).receive(v1::ReceiveRequest { wait_ms: 0, ..receive_request("a") }).await.unwrap();
     let pinned_request = v1::ReceiveRequest { region: response.into_inner().region, ..receive_request("a") };
     wait_until("eu refuses the worker", async || {
-        let error = receive(queues(&eu), pinned_request.clone()).await.unwrap_err();
+        let error = receive(queue_client(&eu), pinned_request.clone()).await.unwrap_err();
         error.reason == Reason::NotLeader && error.message.contains("belongs to region us")
     })
     .await;
     let list_us_request = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
     wait_until("eu has the queue's row", async || {
-        !groups(&eu).list_groups(list_us_request.clone()).await.unwrap().into_inner().groups.is_empty()
+        !group_client(&eu).list_groups(list_us_request.clone()).await.unwrap().into_inner().groups.is_empty()
     })
     .await;
     let failover_request = v1::ReceiveRequest { failed_over: true, ..receive_request("a") };
     assert_reason(
-        receive(queues(&eu), failover_request).await,
+        receive(queue_client(&eu), failover_request).await,
         Reason::NotLeader,
         "it would repeat the history",
     );
@@ -48,12 +50,12 @@ async fn promoted_queue_fails_over() {
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
     let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
-    groups(&us).update_group(update_request).await.unwrap();
+    group_client(&us).update_group(update_request).await.unwrap();
     assert!(put_queue(&us, v1::QueueSettings { max_tries: 7, ..Default::default() }).await.existed);
     eu.publish_values("jobs", 0, &["new"]).await;
-    let us_queue_request = || v1::ReceiveRequest { region: "us".into(), ..receive_request("a") };
+    let make_us_queue_request = || v1::ReceiveRequest { region: "us".into(), ..receive_request("a") };
     for _ in 0..4 {
-        assert_eq!(receive(queues(&eu), us_queue_request()).await.unwrap(), [], "us has a worker");
+        assert_eq!(receive(queue_client(&eu), make_us_queue_request()).await.unwrap(), [], "us has a worker");
     }
 
     us.request_stop();
@@ -66,14 +68,15 @@ async fn promoted_queue_fails_over() {
     );
     let mut received_jobs = Vec::new();
     wait_until("eu takes over", async || {
-        received_jobs = receive(queues(&eu), v1::ReceiveRequest { max_events: 9, ..us_queue_request() })
-            .await
-            .unwrap_or_default();
+        received_jobs =
+            receive(queue_client(&eu), v1::ReceiveRequest { max_events: 9, ..make_us_queue_request() })
+                .await
+                .unwrap_or_default();
         !received_jobs.is_empty()
     })
     .await;
     assert_eq!(received_jobs.iter().map(leased_value).collect::<Vec<_>>(), [b"new"]);
-    settle(queues(&eu), &leased_job, Outcome::Done(true)).await.unwrap();
+    settle_event(queue_client(&eu), &leased_job, Outcome::Done(true)).await.unwrap();
     let group = get_group(&eu).await;
     assert_eq!((group.active_region.as_str(), group.queue.unwrap().max_tries), ("eu", 7));
 }
@@ -84,18 +87,18 @@ async fn former_active_region_stops_exporting_metrics() {
     let scope = v1::GroupScope::Global.into();
     let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
     let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
-    groups(&us).update_group(update_request).await.unwrap();
-    settle(queues(&us), &leased_job, Outcome::Done(true)).await.unwrap();
+    group_client(&us).update_group(update_request).await.unwrap();
+    settle_event(queue_client(&us), &leased_job, Outcome::Done(true)).await.unwrap();
     us.publish_values("jobs", 0, &["new"]).await;
     let lag_metric = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;
-    wait_until("us exports the lag", async || us.metric(lag_metric).await == 1).await;
+    wait_until("us exports the lag", async || us.read_metric(lag_metric).await == 1).await;
 
     wait_until("eu takes over", async || {
-        !receive(queues(&eu), receive_request("b")).await.unwrap_or_default().is_empty()
+        !receive(queue_client(&eu), receive_request("b")).await.unwrap_or_default().is_empty()
     })
     .await;
     wait_until("only eu exports the lag", async || {
-        (us.metric(lag_metric).await, eu.metric(lag_metric).await) == (0, 1)
+        (us.read_metric(lag_metric).await, eu.read_metric(lag_metric).await) == (0, 1)
     })
     .await;
 }

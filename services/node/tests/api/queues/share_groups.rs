@@ -8,15 +8,16 @@ async fn share_group_settings_are_validated_stored_and_deleted() {
     let put_settings = async |group: &str, lease_ms| {
         let settings = Some(v1::ShareGroupSettings { group: group.into(), lease_ms, max_tries: 0 });
         let request = v1::PutShareGroupSettingsRequest { tenant: String::new(), settings };
-        queues(&node)
+        queue_client(&node)
             .put_share_group_settings(request)
             .await
             .map(|response| response.get_ref().changed)
             .map_err(api_error)
     };
-    let lease_durations_ms = async |group: &str| {
+    let list_lease_durations_ms = async |group: &str| {
         let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: group.into() };
-        let rows = queues(&node).list_share_group_settings(request).await.unwrap().into_inner().settings;
+        let rows =
+            queue_client(&node).list_share_group_settings(request).await.unwrap().into_inner().settings;
         rows.iter().map(|row| row.lease_ms).collect::<Vec<_>>()
     };
     assert_eq!(put_settings("mails", 999).await.unwrap_err().reason, Reason::InvalidArgument);
@@ -25,9 +26,9 @@ async fn share_group_settings_are_validated_stored_and_deleted() {
     assert!(!put_settings("mails", 2000).await.unwrap(), "the settings are unchanged");
     put_settings("bills", 1000).await.unwrap();
     assert_eq!(
-        (lease_durations_ms("").await, lease_durations_ms("mails").await),
+        (list_lease_durations_ms("").await, list_lease_durations_ms("mails").await),
         (vec![1000, 2000], vec![2000])
     );
     put_settings("mails", 0).await.unwrap();
-    assert_eq!(lease_durations_ms("").await, [1000]);
+    assert_eq!(list_lease_durations_ms("").await, [1000]);
 }

@@ -50,12 +50,12 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the key is unknown or not valid at `now`.
-    pub fn principal_of(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
-        self.keys.get(&key.id()).ok_or(KeyAuthError::Unknown(key.id()))?.check(key, now)
+    pub fn authenticate_key(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
+        self.keys.get(&key.id()).ok_or(KeyAuthError::Unknown(key.id()))?.authenticate(key, now)
     }
 
-    /// Returns the key that a SCRAM proof was made with, even if it has expired, and the server signature. `None` if no
-    /// key of the principal matches.
+    /// Finds the principal's API key that matches a SCRAM proof, and returns that key with the server signature.
+    /// Expired keys match too. Returns `None` if no key matches.
     pub fn verify_scram_proof(&self, proof: &ScramProof) -> Option<(&Arc<StoredKey>, Signature)> {
         let mut principal_keys = self.keys().filter(|key| key.principal == proof.principal);
         principal_keys.find_map(|key| Some((key, key.scram.as_ref()?.verify_proof(proof)?)))
@@ -71,7 +71,7 @@ impl Access {
         permission: Permission,
         resource: &Resource,
     ) -> Result<(), AccessDenied> {
-        self.grants.decide(principal, permission, resource)
+        self.grants.authorize(principal, permission, resource)
     }
 
     pub fn grants(&self) -> &Grants {
@@ -112,7 +112,7 @@ impl Access {
     /// Returns the principal's current default tenant if adding `grant` would change that default, or `None` otherwise.
     pub fn tenant_displaced_by(&self, grant: &Grant) -> Option<TenantName> {
         let [current_tenant] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
-        // A principal with a grant on the whole cluster uses the default tenant.
+        // A grant on the whole cluster names no tenant, so treat it as a grant in the default tenant.
         let granted_tenant = grant.resource.tenant().cloned().unwrap_or_default();
         (granted_tenant != current_tenant && self.home_tenant(&grant.principal).is_none())
             .then_some(current_tenant)
@@ -207,7 +207,7 @@ impl Access {
     ) -> Result<bool, CatalogError> {
         let Some(home) = home else { return Ok(self.home_tenants.remove_mut(&principal)) };
         self.check_principal(&principal)?;
-        if self.home_tenant(&principal).is_some_and(|existing| home.automatic || *existing == home) {
+        if self.home_tenant(&principal).is_some_and(|existing| home.is_automatic || *existing == home) {
             return Ok(false);
         }
         self.home_tenants.insert_mut(principal, home);
@@ -215,13 +215,14 @@ impl Access {
     }
 
     pub(super) fn delete_grant(&mut self, grant: &Grant) -> bool {
-        let deleted = self.grants.remove(grant);
-        let is_home_without_grants =
-            |home: &HomeTenant| home.automatic && !self.grants.has_any_in(&grant.principal, &home.tenant);
-        if deleted && self.home_tenant(&grant.principal).is_some_and(is_home_without_grants) {
+        let was_deleted = self.grants.remove(grant);
+        let is_home_without_grants = |home: &HomeTenant| {
+            home.is_automatic && !self.grants.has_role_in_tenant(&grant.principal, &home.tenant)
+        };
+        if was_deleted && self.home_tenant(&grant.principal).is_some_and(is_home_without_grants) {
             self.home_tenants.remove_mut(&grant.principal);
         }
-        deleted
+        was_deleted
     }
 
     /// Removes the grants and home tenants that refer to a deleted tenant, so that a new tenant of that name inherits
@@ -255,7 +256,7 @@ impl Access {
     pub(super) fn record_key_use(&mut self, ids: &[KeyId], now: Timestamp) -> bool {
         let mut changed = false;
         for id in ids {
-            // Skip keys that were revoked in the meantime.
+            // Skip API keys that were revoked after their use was recorded.
             if let Some(key) =
                 self.key(*id).filter(|key| key.last_used.is_none_or(|last_used| last_used < now))
             {

@@ -7,7 +7,7 @@ use meridian_types::{TenantId, TenantName, Timestamp};
 
 use super::command::AccessChange;
 use super::error::{CatalogError, CatalogErrorCode as Code};
-use super::metering::Lifecycle;
+use super::metering::LifecycleChange;
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
@@ -121,7 +121,7 @@ impl Catalog {
         self.billing.outbox.check_capacity()?;
         let row = TenantRow { id: TenantId(self.next_tenant_id), name };
         self.next_tenant_id += 1;
-        self.billing.record_tenant(&row, Lifecycle::Created, now);
+        self.billing.record_tenant(&row, LifecycleChange::Created, now);
         self.insert_tenant(row);
         Ok(Outcome::AccessChanged(true))
     }
@@ -152,7 +152,7 @@ impl Catalog {
         self.share_groups.remove_tenant(id);
         self.billing.remove_tenant_quota(id);
         self.billing.remove_tenant_membership(id, now);
-        self.billing.record_tenant(&TenantRow { id, name: name.clone() }, Lifecycle::Deleted, now);
+        self.billing.record_tenant(&TenantRow { id, name: name.clone() }, LifecycleChange::Deleted, now);
         Ok(Outcome::AccessChanged(true))
     }
 }

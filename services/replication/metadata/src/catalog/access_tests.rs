@@ -37,7 +37,11 @@ fn create_account(name: &str) -> AccessChange {
 }
 
 /// Applies an access change in its encoded form and returns whether it changed anything.
-fn apply_access(catalog: &mut Catalog, now_ms: u64, change: AccessChange) -> Result<bool, CatalogErrorCode> {
+fn apply_access_change(
+    catalog: &mut Catalog,
+    now_ms: u64,
+    change: AccessChange,
+) -> Result<bool, CatalogErrorCode> {
     let command = command_at(now_ms, Change::ChangeAccess(change));
     let reply = StateMachine::apply(catalog, &command.to_bytes()).unwrap();
     match reply_from_bytes(&reply).unwrap() {
@@ -55,7 +59,7 @@ fn catalog_with_owner() -> Catalog {
         AccessChange::CreateApiKey(stored_key(1, "user:ada", None)),
     ];
     for change in changes {
-        assert_eq!(apply_access(&mut catalog, 5, change), Ok(true));
+        assert_eq!(apply_access_change(&mut catalog, 5, change), Ok(true));
     }
     catalog
 }
@@ -73,7 +77,7 @@ fn changes_are_idempotent_and_survive_snapshot() {
     ];
     for expected in [true, false] {
         for change in &changes {
-            assert_eq!(apply_access(&mut catalog, 9, change.clone()), Ok(expected), "{change:?}");
+            assert_eq!(apply_access_change(&mut catalog, 9, change.clone()), Ok(expected), "{change:?}");
         }
     }
     assert_eq!(catalog.access().key(KeyId(2)).unwrap().last_used, Some(Timestamp(9)));
@@ -84,7 +88,7 @@ fn changes_are_idempotent_and_survive_snapshot() {
         created_at: Timestamp(0),
     };
     assert_eq!(
-        apply_access(&mut catalog, 9, AccessChange::CreateServiceAccount(account_without_description)),
+        apply_access_change(&mut catalog, 9, AccessChange::CreateServiceAccount(account_without_description)),
         Ok(false)
     );
     assert_eq!(
@@ -96,46 +100,51 @@ fn changes_are_idempotent_and_survive_snapshot() {
     let billing_account = || principal_name("service:billing");
     for expected in [true, false] {
         assert_eq!(
-            apply_access(&mut catalog, 9, AccessChange::DeleteServiceAccount(billing_account())),
+            apply_access_change(&mut catalog, 9, AccessChange::DeleteServiceAccount(billing_account())),
             Ok(expected)
         );
         assert_eq!(
-            apply_access(&mut catalog, 9, AccessChange::DeleteTenant("shop".parse().unwrap())),
+            apply_access_change(&mut catalog, 9, AccessChange::DeleteTenant("shop".parse().unwrap())),
             Ok(expected)
         );
     }
     let access = catalog.access();
     assert!(
         access.key(KeyId(2)).is_none()
-            && !access.grants().has_any_in(&billing_account(), &"shop".parse().unwrap())
+            && !access.grants().has_role_in_tenant(&billing_account(), &"shop".parse().unwrap())
     );
 }
 
 #[test]
 fn rejects_removing_last_owner_with_valid_key() {
-    let owner_grant = || grant("user:ada", "owner", "cluster");
+    let build_owner_grant = || grant("user:ada", "owner", "cluster");
     let mut catalog = catalog_with_owner();
-    for change in [AccessChange::RevokeApiKey(KeyId(1)), AccessChange::DeleteGrant(owner_grant())] {
+    for change in [AccessChange::RevokeApiKey(KeyId(1)), AccessChange::DeleteGrant(build_owner_grant())] {
         let access_before = catalog.access().clone();
-        assert_eq!(apply_access(&mut catalog, 9, change), Err(CatalogErrorCode::LastOwner));
+        assert_eq!(apply_access_change(&mut catalog, 9, change), Err(CatalogErrorCode::LastOwner));
         assert_eq!(*catalog.access(), access_before);
     }
-    apply_access(&mut catalog, 9, AccessChange::CreateGrant(grant("user:bob", "owner", "cluster"))).unwrap();
+    apply_access_change(&mut catalog, 9, AccessChange::CreateGrant(grant("user:bob", "owner", "cluster")))
+        .unwrap();
     assert_eq!(
-        apply_access(&mut catalog, 9, AccessChange::RevokeApiKey(KeyId(1))),
+        apply_access_change(&mut catalog, 9, AccessChange::RevokeApiKey(KeyId(1))),
         Err(CatalogErrorCode::LastOwner),
         "an owner without a key can do nothing"
     );
-    apply_access(&mut catalog, 9, AccessChange::CreateApiKey(stored_key(2, "user:bob", Some(50)))).unwrap();
+    apply_access_change(&mut catalog, 9, AccessChange::CreateApiKey(stored_key(2, "user:bob", Some(50))))
+        .unwrap();
     let revoke_key_change = || AccessChange::RevokeApiKey(KeyId(1));
     assert_eq!(
-        apply_access(&mut catalog, 50, revoke_key_change()),
+        apply_access_change(&mut catalog, 50, revoke_key_change()),
         Err(CatalogErrorCode::LastOwner),
         "that key has expired"
     );
-    assert_eq!(apply_access(&mut catalog, 49, revoke_key_change()), Ok(true));
+    assert_eq!(apply_access_change(&mut catalog, 49, revoke_key_change()), Ok(true));
     // No owner has a valid key any more, so the last-owner check does not apply.
-    assert_eq!(apply_access(&mut catalog, 50, AccessChange::DeleteGrant(owner_grant())), Ok(true));
+    assert_eq!(
+        apply_access_change(&mut catalog, 50, AccessChange::DeleteGrant(build_owner_grant())),
+        Ok(true)
+    );
 }
 
 #[test]
@@ -157,19 +166,19 @@ fn rejects_invalid_or_dangling_references() {
         (AccessChange::DeleteTenant(tenant("default")), CatalogErrorCode::TenantInUse),
         (create_account("user:ada"), CatalogErrorCode::Malformed),
     ] {
-        assert_eq!(apply_access(&mut catalog, 9, change.clone()), Err(code), "{change:?}");
+        assert_eq!(apply_access_change(&mut catalog, 9, change.clone()), Err(code), "{change:?}");
     }
     let grant_on_missing_stream =
         AccessChange::CreateGrant(grant("user:bob", "viewer", "default/not-there-yet"));
-    assert_eq!(apply_access(&mut catalog, 9, grant_on_missing_stream), Ok(true));
+    assert_eq!(apply_access_change(&mut catalog, 9, grant_on_missing_stream), Ok(true));
 
-    apply_access(&mut catalog, 9, AccessChange::CreateTenant(tenant("shop"))).unwrap();
+    apply_access_change(&mut catalog, 9, AccessChange::CreateTenant(tenant("shop"))).unwrap();
     let shop_tenant_id = catalog.tenant_by_name(&tenant("shop")).unwrap().id;
     let request =
         CreateStream { tenant: shop_tenant_id, name: StreamName::new("x").unwrap(), settings: settings(1) };
     catalog.apply(command_at(9, Change::CreateStream(request))).unwrap();
     assert_eq!(
-        apply_access(&mut catalog, 9, AccessChange::DeleteTenant(tenant("shop"))),
+        apply_access_change(&mut catalog, 9, AccessChange::DeleteTenant(tenant("shop"))),
         Err(CatalogErrorCode::TenantInUse)
     );
 
@@ -178,11 +187,11 @@ fn rejects_invalid_or_dangling_references() {
         [("default/x@y", Err(CatalogErrorCode::FeatureLevel)), ("default/x", Ok(true))]
     {
         let change = AccessChange::CreateGrant(grant("user:bob", "consumer", resource));
-        assert_eq!(apply_access(&mut catalog, 9, change), expected, "{resource}");
+        assert_eq!(apply_access_change(&mut catalog, 9, change), expected, "{resource}");
     }
     catalog.feature_level = FeatureLevel::Access.number() - 1;
     assert_eq!(
-        apply_access(&mut catalog, 9, create_account("service:x")),
+        apply_access_change(&mut catalog, 9, create_account("service:x")),
         Err(CatalogErrorCode::FeatureLevel)
     );
 }
@@ -192,21 +201,31 @@ fn verifies_only_keys_created_with_scram() {
     let (mut catalog, billing_account) = (catalog_with_owner(), principal_name("service:billing"));
     let api_key_for = |id: u64| ApiKey::new(KeyId(id), [id as u8; 32]);
     let create_scram_key = |id| {
-        let scram = Some(Box::new(api_key_for(id).verifiers(&billing_account)));
-        AccessChange::CreateApiKey(StoredKey { scram, ..stored_key(id, "service:billing", None) })
+        let scram_verifiers = Some(Box::new(api_key_for(id).verifiers(&billing_account)));
+        AccessChange::CreateApiKey(StoredKey {
+            scram: scram_verifiers,
+            ..stored_key(id, "service:billing", None)
+        })
     };
     catalog.feature_level = FeatureLevel::Scram.number() - 1;
-    apply_access(&mut catalog, 9, create_account("service:billing")).unwrap();
-    assert_eq!(apply_access(&mut catalog, 9, create_scram_key(2)), Err(CatalogErrorCode::FeatureLevel));
+    apply_access_change(&mut catalog, 9, create_account("service:billing")).unwrap();
     assert_eq!(
-        apply_access(&mut catalog, 9, AccessChange::CreateApiKey(stored_key(2, "service:billing", None))),
+        apply_access_change(&mut catalog, 9, create_scram_key(2)),
+        Err(CatalogErrorCode::FeatureLevel)
+    );
+    assert_eq!(
+        apply_access_change(
+            &mut catalog,
+            9,
+            AccessChange::CreateApiKey(stored_key(2, "service:billing", None))
+        ),
         Ok(true)
     );
     catalog.feature_level = FeatureLevel::Scram.number();
     for change in
         [create_scram_key(3), create_scram_key(4), create_scram_key(5), AccessChange::RevokeApiKey(KeyId(5))]
     {
-        assert_eq!(apply_access(&mut catalog, 9, change), Ok(true));
+        assert_eq!(apply_access_change(&mut catalog, 9, change), Ok(true));
     }
     let restored_catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     let verify_scram_login = |name: &str, id, hash| {
@@ -231,19 +250,19 @@ fn verifies_only_keys_created_with_scram() {
 #[test]
 fn clears_home_tenant_with_its_tenant_grant_or_account() {
     use AccessChange::{CreateGrant, CreateTenant, DeleteGrant, DeleteServiceAccount, DeleteTenant};
-    let lender = "service:lender";
-    let loans_grant = || grant(lender, "publisher", "bank/loans");
-    let set_home_tenant = |tenant: &str, automatic| {
+    let lender_account = "service:lender";
+    let loans_grant = || grant(lender_account, "publisher", "bank/loans");
+    let set_home_tenant = |tenant: &str, is_automatic| {
         AccessChange::SetHomeTenant(
-            principal_name(lender),
-            Some(HomeTenant { tenant: tenant.parse().unwrap(), automatic }),
+            principal_name(lender_account),
+            Some(HomeTenant { tenant: tenant.parse().unwrap(), is_automatic }),
         )
     };
     let mut catalog = catalog_with_owner();
     for (step, home) in [
         (CreateTenant("bank".parse().unwrap()), None),
         (CreateTenant("shop".parse().unwrap()), None),
-        (create_account(lender), None),
+        (create_account(lender_account), None),
         (CreateGrant(loans_grant()), None),
         (set_home_tenant("bank", true), Some("bank")),
         (set_home_tenant("shop", true), Some("bank")),
@@ -253,24 +272,24 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
         (DeleteGrant(loans_grant()), Some("bank")),
         (DeleteTenant("bank".parse().unwrap()), None),
         (set_home_tenant("shop", false), Some("shop")),
-        (AccessChange::SetHomeTenant(principal_name(lender), None), None),
+        (AccessChange::SetHomeTenant(principal_name(lender_account), None), None),
         (set_home_tenant("shop", false), Some("shop")),
-        (DeleteServiceAccount(principal_name(lender)), None),
+        (DeleteServiceAccount(principal_name(lender_account)), None),
     ] {
-        apply_access(&mut catalog, 6, step.clone()).unwrap();
+        apply_access_change(&mut catalog, 6, step.clone()).unwrap();
         catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
         assert_eq!(
-            catalog.access().home_tenant(&principal_name(lender)).map(|home| home.tenant.as_str()),
+            catalog.access().home_tenant(&principal_name(lender_account)).map(|home| home.tenant.as_str()),
             home,
             "{step:?}"
         );
     }
     assert_eq!(
-        apply_access(&mut catalog, 7, set_home_tenant("shop", false)),
+        apply_access_change(&mut catalog, 7, set_home_tenant("shop", false)),
         Err(CatalogErrorCode::AccountNotFound)
     );
     assert_eq!(
-        apply_access(&mut catalog, 7, set_home_tenant("bank", false)),
+        apply_access_change(&mut catalog, 7, set_home_tenant("bank", false)),
         Err(CatalogErrorCode::TenantNotFound)
     );
 }
@@ -284,12 +303,16 @@ fn publishing_in_tenant_requires_publish_grant() {
         ("developer", "default/*", true),
         ("publisher", "cluster", true),
     ] {
-        apply_access(&mut catalog, 6, create_account("service:job")).unwrap();
-        apply_access(&mut catalog, 6, AccessChange::CreateGrant(grant("service:job", role, resource)))
+        apply_access_change(&mut catalog, 6, create_account("service:job")).unwrap();
+        apply_access_change(&mut catalog, 6, AccessChange::CreateGrant(grant("service:job", role, resource)))
             .unwrap();
         assert_eq!(catalog.can_publish_in("service:job", TenantId::DEFAULT), is_allowed, "{role} {resource}");
-        apply_access(&mut catalog, 6, AccessChange::DeleteServiceAccount(principal_name("service:job")))
-            .unwrap();
+        apply_access_change(
+            &mut catalog,
+            6,
+            AccessChange::DeleteServiceAccount(principal_name("service:job")),
+        )
+        .unwrap();
         assert!(!catalog.can_publish_in("service:job", TenantId::DEFAULT));
     }
 }

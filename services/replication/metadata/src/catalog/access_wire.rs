@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use meridian_access::{
-    Grant, HomeTenant, KeyHash, KeyId, PrincipalName, ScramVerifier, StoredKey, Verifiers,
+    Grant, HomeTenant, KeyHash, KeyId, PrincipalName, ScramVerifier, ScramVerifiers, StoredKey,
 };
 use meridian_types::Timestamp;
 use meridian_wire::v1;
@@ -38,7 +38,7 @@ impl From<&AccessChange> for v1::CatalogChangeAccess {
                 WireChange::NoteKeysUsed(v1::CatalogKeysUsed { ids: ids.iter().map(|id| id.0).collect() })
             }
             AccessChange::SetHomeTenant(principal, home) => {
-                WireChange::SetHomeTenant(home_to_wire(principal, home.as_ref()))
+                WireChange::SetHomeTenant(home_tenant_to_wire(principal, home.as_ref()))
             }
             AccessChange::ClearDescription(name) => WireChange::ClearDescription(name.to_string()),
         };
@@ -50,13 +50,13 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogChangeAccess) -> Result<Self, CatalogError> {
-        let empty_error = || {
+        let empty_change_error = || {
             CatalogError::new(
                 CatalogErrorCode::Malformed,
                 "invalid access control request: it does not specify an operation",
             )
         };
-        Ok(match wire.change.ok_or_else(empty_error)? {
+        Ok(match wire.change.ok_or_else(empty_change_error)? {
             WireChange::CreateTenant(name) => Self::CreateTenant(parse_field(&name)?),
             WireChange::DeleteTenant(name) => Self::DeleteTenant(parse_field(&name)?),
             WireChange::CreateServiceAccount(row) => Self::CreateServiceAccount(row.try_into()?),
@@ -72,7 +72,7 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
                 Self::SetHomeTenant(parse_field(&row.principal)?, None)
             }
             WireChange::SetHomeTenant(row) => {
-                let (principal, home) = home_from_wire(&row)?;
+                let (principal, home) = home_tenant_from_wire(&row)?;
                 Self::SetHomeTenant(principal, Some(home))
             }
             WireChange::ClearDescription(name) => Self::ClearDescription(parse_field(&name)?),
@@ -100,7 +100,7 @@ impl TryFrom<v1::CatalogServiceAccount> for ServiceAccountRow {
 }
 
 fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
-    let verifier = |verifier: &ScramVerifier| v1::CatalogScramVerifier {
+    let encode_verifier = |verifier: &ScramVerifier| v1::CatalogScramVerifier {
         stored_key: verifier.stored_key.clone().into(),
         server_key: verifier.server_key.clone().into(),
     };
@@ -111,28 +111,32 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
         created_at_ms: key.created_at.0,
         expires_at_ms: key.expires_at.map_or(0, |at| at.0),
         last_used_ms: key.last_used.map_or(0, |at| at.0),
-        scram_sha256: key.scram.as_ref().map(|scram| verifier(&scram.sha256)),
-        scram_sha512: key.scram.as_ref().map(|scram| verifier(&scram.sha512)),
+        scram_sha256: key.scram.as_ref().map(|scram| encode_verifier(&scram.sha256)),
+        scram_sha512: key.scram.as_ref().map(|scram| encode_verifier(&scram.sha512)),
     }
 }
 
-fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
-    let key_hash = wire.blake3.as_ref().try_into();
+fn key_from_wire(wire_verifier: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
+    let key_hash = wire_verifier.blake3.as_ref().try_into();
     let key_hash = key_hash
         .map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
-    let verifier = |wire: &Option<v1::CatalogScramVerifier>| {
-        let wire = wire.as_ref()?;
-        Some(ScramVerifier { stored_key: wire.stored_key.to_vec(), server_key: wire.server_key.to_vec() })
+    let verifier_from_wire = |wire_verifier: &Option<v1::CatalogScramVerifier>| {
+        let wire_verifier = wire_verifier.as_ref()?;
+        Some(ScramVerifier {
+            stored_key: wire_verifier.stored_key.to_vec(),
+            server_key: wire_verifier.server_key.to_vec(),
+        })
     };
-    let scram = verifier(&wire.scram_sha256).zip(verifier(&wire.scram_sha512));
+    let scram_verifiers =
+        verifier_from_wire(&wire_verifier.scram_sha256).zip(verifier_from_wire(&wire_verifier.scram_sha512));
     Ok(StoredKey {
-        id: KeyId(wire.id),
-        principal: parse_field(&wire.principal)?,
+        id: KeyId(wire_verifier.id),
+        principal: parse_field(&wire_verifier.principal)?,
         hash: KeyHash(key_hash),
-        scram: scram.map(|(sha256, sha512)| Box::new(Verifiers { sha256, sha512 })),
-        created_at: Timestamp(wire.created_at_ms),
-        expires_at: optional_timestamp(wire.expires_at_ms),
-        last_used: optional_timestamp(wire.last_used_ms),
+        scram: scram_verifiers.map(|(sha256, sha512)| Box::new(ScramVerifiers { sha256, sha512 })),
+        created_at: Timestamp(wire_verifier.created_at_ms),
+        expires_at: optional_timestamp(wire_verifier.expires_at_ms),
+        last_used: optional_timestamp(wire_verifier.last_used_ms),
     })
 }
 
@@ -152,28 +156,28 @@ fn grant_from_wire(wire: &v1::CatalogGrant) -> Result<Grant, CatalogError> {
     })
 }
 
-fn home_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::CatalogHomeTenant {
+fn home_tenant_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::CatalogHomeTenant {
     v1::CatalogHomeTenant {
         principal: principal.to_string(),
         tenant: home.map(|home| home.tenant.to_string()).unwrap_or_default(),
-        automatic: home.is_some_and(|home| home.automatic),
+        automatic: home.is_some_and(|home| home.is_automatic),
     }
 }
 
-fn home_from_wire(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), CatalogError> {
+fn home_tenant_from_wire(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), CatalogError> {
     Ok((
         parse_field(&wire.principal)?,
-        HomeTenant { tenant: parse_field(&wire.tenant)?, automatic: wire.automatic },
+        HomeTenant { tenant: parse_field(&wire.tenant)?, is_automatic: wire.automatic },
     ))
 }
 
 /// Writes all access control rows into a snapshot.
-pub(super) fn write_snapshot(access: &Access, state: &mut v1::CatalogState) {
+pub(super) fn write_access_to_snapshot(access: &Access, state: &mut v1::CatalogState) {
     state.service_accounts = access.accounts().map(|row| row.as_ref().into()).collect();
     state.api_keys = access.keys().map(|key| key_to_wire(key)).collect();
     state.grants = access.grants().iter_after(None).map(|grant| grant_to_wire(&grant)).collect();
     state.home_tenants =
-        access.home_tenants_after(None).map(|(name, home)| home_to_wire(name, Some(home))).collect();
+        access.home_tenants_after(None).map(|(name, home)| home_tenant_to_wire(name, Some(home))).collect();
 }
 
 /// Reads the access control rows from a snapshot.
@@ -182,6 +186,7 @@ pub(super) fn read_snapshot(state: &mut v1::CatalogState) -> Result<Access, Cata
     let accounts: Vec<_> = accounts.collect::<Result<_, _>>()?;
     let keys: Vec<_> = state.api_keys.iter().map(key_from_wire).collect::<Result<_, _>>()?;
     let grants: Vec<_> = state.grants.iter().map(grant_from_wire).collect::<Result<_, _>>()?;
-    let home_tenants: Vec<_> = state.home_tenants.iter().map(home_from_wire).collect::<Result<_, _>>()?;
+    let home_tenants: Vec<_> =
+        state.home_tenants.iter().map(home_tenant_from_wire).collect::<Result<_, _>>()?;
     Ok(Access::from_rows(accounts, keys, grants, home_tenants))
 }

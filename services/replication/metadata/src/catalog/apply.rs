@@ -11,30 +11,31 @@ use meridian_types::{
 
 use super::MAX_FEATURE_LEVEL;
 use super::access_changes::system_tenant_error;
-use super::audit::change_audit;
+use super::audit::apply_audit_change;
 use super::billing_changes::{change_billing, required_billing_level};
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
 use super::deletions::{record_deletion, settle_deletion};
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
-use super::fields::{check_labels, invalid_name};
-use super::metering::Lifecycle;
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::fields::{check_labels, invalid_name_error};
+use super::metering::LifecycleChange;
 use super::nodes::check_node;
-use super::quotas::{check_quota, update_partition_count};
+use super::quotas::{check_stream_quota, update_partition_count};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use crate::catalog::FeatureLevel;
 
-/// Number of possible values for a cluster's first stream id. The values are `STREAM_ID_RANGE_SIZE` apart.
-const STREAM_ID_RANGES: u64 = 1_000_000;
+/// Number of stream id ranges, each with `STREAM_ID_RANGE_SIZE` ids. A cluster's UUID selects the range in which the
+/// cluster's stream ids start.
+const STREAM_ID_RANGE_COUNT: u64 = 1_000_000;
 const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
-/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. A retry arrives
-/// long before 16 more partition increases.
+/// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. The limit is
+/// enough, because a retry arrives long before the partition count can increase this many times.
 const MAX_PARTITION_HISTORY: usize = 16;
 
-/// The feature level that `change` needs. A command added by a later build takes the next level.
-fn required_level(change: &Change) -> FeatureLevel {
+/// Returns the feature level that `change` needs. A new kind of change must require the next unreleased feature level.
+fn required_feature_level(change: &Change) -> FeatureLevel {
     match change {
         Change::CreateStream(CreateStream { settings, .. })
         | Change::UpdateStream(UpdateStream { settings, .. }) => settings.required_level(),
@@ -60,7 +61,7 @@ fn first_stream_id(cluster: ClusterUuid, feature_level: u32) -> u64 {
         return 1;
     }
     let (uuid_high_bits, _) = cluster.0.as_u64_pair();
-    1 + (uuid_high_bits >> 32) % STREAM_ID_RANGES * STREAM_ID_RANGE_SIZE
+    1 + (uuid_high_bits >> 32) % STREAM_ID_RANGE_COUNT * STREAM_ID_RANGE_SIZE
 }
 
 impl Catalog {
@@ -92,14 +93,14 @@ impl Catalog {
 
     fn check_change_supported(&self, change: &Change) -> Result<(), CatalogError> {
         if self.bootstrap_info.is_none() {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NotFounded,
                 "the cluster is not bootstrapped yet; wait for its initial nodes (the founders) to start",
             ));
         }
-        let required_feature_level = required_level(change).number();
+        let required_feature_level = required_feature_level(change).number();
         if required_feature_level > self.feature_level {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
                     "this operation needs feature level {required_feature_level}, but the cluster is at level {}; upgrade \
@@ -120,7 +121,7 @@ impl Catalog {
             Change::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
             Change::RecordTrimTimes(times) => self.record_trim_times(times),
             Change::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
-                Err(reject(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
+                Err(catalog_error(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
             }
             Change::PutShareGroup(row) => self.share_groups.put(row).map(Outcome::ShareGroupStored),
             Change::SettleDeletion(settle) => settle_deletion(self, settle),
@@ -128,7 +129,7 @@ impl Catalog {
             Change::RemoveNode(id) => self.remove_node(id),
             Change::RestoreRegion(restore) => self.restore_region(restore),
             Change::ChangeAccess(change) => self.change_access(change, at),
-            Change::Audit(change) => change_audit(self, change, at),
+            Change::Audit(change) => apply_audit_change(self, change, at),
             Change::Billing(change) => change_billing(self, *change, at),
             Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
@@ -136,13 +137,13 @@ impl Catalog {
 
     fn bootstrap(&mut self, genesis: Genesis, bootstrapped_at: Timestamp) -> Reply {
         if let Some(bootstrap) = self.bootstrap_info {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::AlreadyFounded,
                 format!("cluster {} is already bootstrapped", bootstrap.cluster),
             ));
         }
         if !(1..=MAX_FEATURE_LEVEL).contains(&genesis.feature_level) {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "cannot bootstrap a cluster at feature level {}: expected 1 to {MAX_FEATURE_LEVEL}",
                 genesis.feature_level
             )));
@@ -183,7 +184,7 @@ impl Catalog {
         settings: StreamSettings,
         at: Timestamp,
     ) -> Reply {
-        let name = StreamName::new(name).map_err(|error| invalid_name(&error))?;
+        let name = StreamName::new(name).map_err(|error| invalid_name_error(&error))?;
         self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
         let settings = StreamSettings { partitions: 1, ..settings };
         self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
@@ -193,15 +194,15 @@ impl Catalog {
         let CreateStream { tenant, name, settings } = request;
         self.check_settings(&settings)?;
         if self.tenant(tenant).is_none() {
-            return Err(reject(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
+            return Err(catalog_error(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
         }
         if let Some(stream) = self.stream_by_name(tenant, &name) {
-            // Ignore deletion protection that was enabled after the stream was created, so that an application can
-            // repeat its create request at every startup.
+            // When comparing with the existing stream, ignore deletion protection that was enabled later. An
+            // application can then still repeat its original create request at every startup.
             let deletion_protection = settings.deletion_protection || stream.settings.deletion_protection;
             let settings = StreamSettings { deletion_protection, ..settings };
             if stream.settings != settings {
-                return Err(reject(
+                return Err(catalog_error(
                     Code::StreamExists,
                     format!(
                         "stream {name} already exists with different settings ({}); update the existing \
@@ -213,7 +214,7 @@ impl Catalog {
             return Ok(Outcome::StreamCreated { stream: Arc::clone(stream), created: false });
         }
         if tenant != TenantId::SYSTEM {
-            check_quota(self, tenant, 1, settings.partitions)?;
+            check_stream_quota(self, tenant, 1, settings.partitions)?;
             self.billing.outbox.check_capacity()?;
         }
         let id = StreamId(self.next_stream_id);
@@ -234,7 +235,7 @@ impl Catalog {
         let ids_by_name = self.stream_ids_by_name.get(&tenant).cloned().unwrap_or_default().insert(name, id);
         self.stream_ids_by_name.insert_mut(tenant, ids_by_name);
         update_partition_count(self, tenant, 0, stream.settings.partitions);
-        self.billing.record_stream(&stream, Lifecycle::Created, at);
+        self.billing.record_stream_fact(&stream, LifecycleChange::Created, at);
         Ok(Outcome::StreamCreated { stream, created: true })
     }
 
@@ -245,7 +246,7 @@ impl Catalog {
         if let Some(expected_stream_version) = expected_version
             && expected_stream_version != stream.version
         {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::VersionConflict,
                 format!(
                     "stream {} is at version {}, not {expected_stream_version}; fetch the stream's current settings and retry",
@@ -254,7 +255,7 @@ impl Catalog {
             ));
         }
         if settings.partitions < stream.settings.partitions {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::BadPartitionCount,
                 format!(
                     "stream {} has {} and cannot shrink to {}; partitions can only be added",
@@ -267,7 +268,7 @@ impl Catalog {
         if settings == stream.settings {
             return Ok(Outcome::StreamUpdated(stream));
         }
-        check_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
+        check_stream_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
         update_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
         let mut past_partition_counts = stream.past_partition_counts.clone();
         if settings.partitions > stream.settings.partitions {
@@ -287,7 +288,7 @@ impl Catalog {
         if stream.settings.deletion_protection {
             let name = &stream.name;
             let tenant = self.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default();
-            return Err(reject(
+            return Err(catalog_error(
                 Code::StreamProtected,
                 format!(
                     "stream {name} has deletion protection enabled; disable it first: `meridian stream \
@@ -307,7 +308,7 @@ impl Catalog {
             }
         }
         update_partition_count(self, stream.tenant, stream.settings.partitions, 0);
-        self.billing.record_stream(&stream, Lifecycle::Deleted, at);
+        self.billing.record_stream_fact(&stream, LifecycleChange::Deleted, at);
         record_deletion(self, &stream, at);
         Ok(Outcome::StreamDeleted(stream))
     }
@@ -317,14 +318,14 @@ impl Catalog {
         match self.stream(id) {
             Some(stream) if stream.tenant == TenantId::SYSTEM => Err(system_tenant_error()),
             Some(stream) => Ok(stream.clone()),
-            None => Err(reject(Code::StreamNotFound, format!("stream {id} does not exist"))),
+            None => Err(catalog_error(Code::StreamNotFound, format!("stream {id} does not exist"))),
         }
     }
 
     fn check_settings(&self, settings: &StreamSettings) -> Result<(), CatalogError> {
         check_partitions_and_labels(settings)?;
         match settings.region_retention.keys().find(|name| self.region_by_name(name).is_none()) {
-            Some(name) => Err(reject(Code::RegionNotFound, format!("region {name} does not exist"))),
+            Some(name) => Err(catalog_error(Code::RegionNotFound, format!("region {name} does not exist"))),
             None => Ok(()),
         }
     }
@@ -334,7 +335,7 @@ impl Catalog {
             return Ok(Outcome::FeatureLevelRaised(level));
         }
         if level != self.feature_level + 1 {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
                     "cannot raise the feature level from {} to {level}: it must be raised one level at a time",
@@ -343,7 +344,7 @@ impl Catalog {
             ));
         }
         if let Some(node) = self.nodes().find(|node| node.max_feature_level < level) {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
                     "node {} supports only feature level {}; upgrade it before raising the level to {level}",
@@ -358,7 +359,7 @@ impl Catalog {
 
 fn check_partitions_and_labels(settings: &StreamSettings) -> Result<(), CatalogError> {
     if !(1..=PARTITIONS).contains(&settings.partitions) {
-        return Err(reject(
+        return Err(catalog_error(
             Code::BadPartitionCount,
             format!("a stream must have 1 to {PARTITIONS} partitions, not {}", settings.partitions),
         ));
@@ -368,19 +369,19 @@ fn check_partitions_and_labels(settings: &StreamSettings) -> Result<(), CatalogE
 
 fn check_regions(regions: &[RegionRow]) -> Result<(), CatalogError> {
     if regions.is_empty() {
-        return Err(malformed("the bootstrap configuration must list at least one region"));
+        return Err(malformed_error("the bootstrap configuration must list at least one region"));
     }
     let mut seen_ids = BTreeSet::new();
     let mut seen_names = BTreeSet::new();
     for region in regions {
         if !seen_ids.insert(region.id) || !seen_names.insert(&region.name) {
-            return Err(malformed(format!("region {} ({}) is listed twice", region.name, region.id)));
+            return Err(malformed_error(format!("region {} ({}) is listed twice", region.name, region.id)));
         }
         if region.incarnation != Incarnation(1) {
-            return Err(malformed(format!("region {} must start at incarnation 1", region.name)));
+            return Err(malformed_error(format!("region {} must start at incarnation 1", region.name)));
         }
         if !(1..=SHARDS).contains(&region.shard_count) {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "region {} must have 1 to {SHARDS} shards, not {}",
                 region.name, region.shard_count
             )));
@@ -391,20 +392,20 @@ fn check_regions(regions: &[RegionRow]) -> Result<(), CatalogError> {
 
 fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(), CatalogError> {
     if genesis.nodes.is_empty() {
-        return Err(malformed("the bootstrap configuration must list at least one node"));
+        return Err(malformed_error("the bootstrap configuration must list at least one node"));
     }
     let mut ids = BTreeSet::new();
     let mut seen_disks = BTreeSet::new();
     for node in &genesis.nodes {
         check_node(node)?;
         if !ids.insert(node.id) || !seen_disks.insert(node.disk) {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "the bootstrap configuration is invalid: node {} has the same node id or disk as another node",
                 node.id
             )));
         }
         if !regions.contains(&node.region) {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::RegionNotFound,
                 format!(
                     "node {} is in region {}, which is not in the bootstrap configuration",
@@ -413,7 +414,7 @@ fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(),
             ));
         }
         if node.max_feature_level < genesis.feature_level {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::FeatureLevel,
                 format!("node {} does not support feature level {}", node.id, genesis.feature_level),
             ));

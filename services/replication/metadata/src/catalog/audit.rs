@@ -1,14 +1,14 @@
 //! The audit stream, and the audit events that are buffered in the catalog because their region cannot publish them.
 //!
-//! Buffering an event needs a majority of the catalog's voters, like any other change. So every catalog change can be
-//! audited, whatever state the region is in.
+//! Buffering an event needs only a majority of the catalog's voters, as any catalog change does. Whenever the catalog
+//! can be changed, the change can therefore be audited, whatever state the region is in.
 
 use bytes::Bytes;
 use meridian_access::AUDIT_STREAM;
 use meridian_types::Timestamp;
 
 use super::command::AuditChange;
-use super::error::{CatalogError, CatalogErrorCode as Code, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
 use super::reply::{Outcome, Reply};
 use super::rows::StreamSettings;
 use super::state::Catalog;
@@ -17,12 +17,13 @@ use super::state::Catalog;
 const MAX_PENDING_AUDIT_EVENTS: usize = 1000;
 const MAX_AUDIT_EVENT_BYTES: usize = 16 * 1024;
 
-pub(super) fn change_audit(catalog: &mut Catalog, change: AuditChange, now: Timestamp) -> Reply {
+pub(super) fn apply_audit_change(catalog: &mut Catalog, change: AuditChange, now: Timestamp) -> Reply {
     match change {
         AuditChange::CreateStream => return ensure_audit_stream(catalog, now),
         AuditChange::Buffer(event) => {
             check_audit_event_limits(&event, catalog.pending_audit_events.size())?;
-            // The next revision is a unique map key, because every successful command increments the revision.
+            // Key the pending event by the catalog's next revision. The key is unique, because every successful
+            // command increments the revision.
             catalog.pending_audit_events.insert_mut(catalog.revision + 1, event);
         }
         AuditChange::Published(event_numbers) => {
@@ -45,14 +46,14 @@ fn check_audit_event_limits(event: &Bytes, pending_count: usize) -> Result<(), C
     if event.len() > MAX_AUDIT_EVENT_BYTES {
         let message =
             format!("the audit event has {} bytes; the maximum is {MAX_AUDIT_EVENT_BYTES}", event.len());
-        return Err(reject(Code::Malformed, message));
+        return Err(catalog_error(Code::Malformed, message));
     }
     if pending_count >= MAX_PENDING_AUDIT_EVENTS {
         let message = format!(
             "cannot record the audit event: {MAX_PENDING_AUDIT_EVENTS} audit events are already pending, \
              and no region is available to store them; bring a region back online, then try again"
         );
-        return Err(reject(Code::AuditFull, message));
+        return Err(catalog_error(Code::AuditFull, message));
     }
     Ok(())
 }

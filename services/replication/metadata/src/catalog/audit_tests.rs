@@ -36,12 +36,12 @@ fn audit_stream_is_created_once_and_immutable() {
     let second_create_outcome = apply_audit_change(&mut catalog, AuditChange::CreateStream).unwrap();
     assert_eq!(second_create_outcome, Outcome::StreamCreated { stream: stream.clone(), created: false });
 
-    let name = |name: &str| StreamName::new(name).unwrap();
+    let parse_name = |name: &str| StreamName::new(name).unwrap();
     let create_request = |name| CreateStream { tenant: TenantId::SYSTEM, name, settings: settings(1) };
     let update_request = UpdateStream { id: stream.id, settings: settings(2), expected_version: None };
     for change in [
-        Change::CreateStream(create_request(name("audit"))),
-        Change::CreateStream(create_request(name("other"))),
+        Change::CreateStream(create_request(parse_name("audit"))),
+        Change::CreateStream(create_request(parse_name("other"))),
         Change::UpdateStream(update_request),
         Change::DeleteStream(stream.id),
         Change::ChangeAccess(AccessChange::DeleteTenant(TenantName::system())),
@@ -89,15 +89,18 @@ fn buffers_events_in_order_until_published() {
 #[test]
 fn limits_size_and_number_of_pending_events() {
     let mut catalog = bootstrapped_catalog();
-    let buffer_event = |bytes: usize| AuditChange::Buffer(vec![b'x'; bytes].into());
+    let build_buffer_change = |bytes: usize| AuditChange::Buffer(vec![b'x'; bytes].into());
     assert_eq!(
-        error_code(apply_audit_change(&mut catalog, buffer_event(20_000))),
+        error_code(apply_audit_change(&mut catalog, build_buffer_change(20_000))),
         CatalogErrorCode::Malformed
     );
-    while apply_audit_change(&mut catalog, buffer_event(1)).is_ok() {
+    while apply_audit_change(&mut catalog, build_buffer_change(1)).is_ok() {
         assert!(pending_events(&catalog).len() <= 1000);
     }
-    assert_eq!(error_code(apply_audit_change(&mut catalog, buffer_event(1))), CatalogErrorCode::AuditFull);
+    assert_eq!(
+        error_code(apply_audit_change(&mut catalog, build_buffer_change(1))),
+        CatalogErrorCode::AuditFull
+    );
 }
 
 #[test]

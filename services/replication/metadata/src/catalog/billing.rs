@@ -10,7 +10,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use rpds::RedBlackTreeMapSync;
 
-use super::error::{CatalogError, malformed};
+use super::error::{CatalogError, malformed_error};
 use super::fields::{parse_principal, to_u16};
 use super::outbox::Outbox;
 
@@ -45,7 +45,7 @@ pub(super) struct MeteringStart {
     pub metering: v1::Metering,
     /// The first stream id that was unassigned when metering started.
     pub first_metered_stream: StreamId,
-    pub incarnations: BTreeMap<RegionId, Incarnation>,
+    pub initial_incarnations: BTreeMap<RegionId, Incarnation>,
 }
 
 /// An organisation with its budgets and invoicing status.
@@ -80,7 +80,7 @@ pub struct RateCardRow {
 }
 
 /// Iterates over the map's values whose keys sort at or after `name`.
-fn rows_from<'a, T>(
+fn rows_starting_at<'a, T>(
     rows: &'a RedBlackTreeMapSync<String, T>,
     name: &str,
 ) -> impl Iterator<Item = &'a T> + use<'a, T> {
@@ -96,7 +96,7 @@ impl Billing {
     /// Whether both the stream and the origin existed before metering started.
     pub fn predates_metering(&self, stream: StreamId, origin: Origin) -> bool {
         self.metering_start.as_ref().is_some_and(|start| {
-            let initial_incarnation = start.incarnations.get(&origin.region);
+            let initial_incarnation = start.initial_incarnations.get(&origin.region);
             stream < start.first_metered_stream
                 && initial_incarnation
                     .is_some_and(|initial_incarnation| origin.incarnation <= *initial_incarnation)
@@ -135,11 +135,11 @@ impl Billing {
     }
 
     /// Iterates over organisations in name order, starting at `name`.
-    pub fn organisations_from<'a>(
+    pub fn organisations_starting_at<'a>(
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = &'a OrganisationRow> + use<'a> {
-        rows_from(&self.organisations, name)
+        rows_starting_at(&self.organisations, name)
     }
 
     pub fn card(&self, name: &str) -> Option<&RateCardRow> {
@@ -148,7 +148,7 @@ impl Billing {
 
     /// Iterates over rate cards in name order, starting at `name`.
     pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a RateCardRow> + use<'a> {
-        rows_from(&self.rate_cards, name)
+        rows_starting_at(&self.rate_cards, name)
     }
 
     /// Returns the version that the next rate card called `name` will get.
@@ -222,7 +222,7 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
             .map_or(0, |metering_start| metering_start.first_metered_stream.0),
         origins_at_start: metering_start
             .iter()
-            .flat_map(|metering_start| &metering_start.incarnations)
+            .flat_map(|metering_start| &metering_start.initial_incarnations)
             .map(origin)
             .collect(),
         last_fact: billing.last_fact_number(),
@@ -251,13 +251,14 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
         let region = RegionId(to_u16("region", origin.region)?);
         Ok((region, Incarnation(to_u16("incarnation", origin.incarnation)?)))
     };
-    let incarnations = state.origins_at_start.iter().map(incarnation).collect::<Result<_, CatalogError>>()?;
+    let initial_incarnations =
+        state.origins_at_start.iter().map(incarnation).collect::<Result<_, CatalogError>>()?;
     let first_metered_stream = StreamId(state.first_metered_stream_id);
     let tenant_quotas = state.tenant_quotas.into_iter();
     let mut billing = Billing {
         metering_start: state
             .metering
-            .map(|metering| Arc::new(MeteringStart { metering, first_metered_stream, incarnations })),
+            .map(|metering| Arc::new(MeteringStart { metering, first_metered_stream, initial_incarnations })),
         outbox: Outbox::from_rows(state.last_fact, state.waiting),
         deleted_card_versions: state.deleted_rate_cards.into_iter().collect(),
         tenant_quotas: tenant_quotas.map(|(tenant, quota)| (TenantId(tenant), Arc::new(quota))).collect(),
@@ -272,14 +273,14 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
         state.organisations
     {
         let organisation = Arc::new(organisation.ok_or_else(|| {
-            malformed("the catalog's billing data is corrupt: an organisation record is empty")
+            malformed_error("the catalog's billing data is corrupt: an organisation record is empty")
         })?);
         let budgets = budgets.into_iter().map(|budget| (budget.name.clone(), Arc::new(budget))).collect();
         billing.insert_organisation(OrganisationRow { organisation, last_invoiced_month, currency, budgets });
     }
     for v1::CatalogRateCard { card, sealed_through: last_invoiced_month } in state.rate_cards {
         let card = Arc::new(card.ok_or_else(|| {
-            malformed("the catalog's billing data is corrupt: a rate card record is empty")
+            malformed_error("the catalog's billing data is corrupt: a rate card record is empty")
         })?);
         billing.rate_cards.insert_mut(card.name.clone(), RateCardRow { card, last_invoiced_month });
     }

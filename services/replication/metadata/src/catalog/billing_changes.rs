@@ -1,8 +1,8 @@
 //! Applies changes to budgets, rate cards, invoices and credit notes.
 //!
-//! The catalog neither parses rate cards nor computes invoices. The proposer does both, and sends the version of the
-//! billing terms that it used. Checking that version prevents invoicing at stale prices, and repricing a month that was
-//! invoiced in the meantime.
+//! The catalog neither parses rate cards nor computes invoices. The node that proposes a change does both, and sends
+//! the version of the billing terms that it used. The catalog checks that version, so that no invoice uses stale prices
+//! and no month is repriced after being invoiced in the meantime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::billing::{Billing, RateCardRow};
 use super::command::BillingChange;
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{check_labels, check_name};
 use super::metering::start_metering;
 use super::organisations::put_organisation;
@@ -24,17 +24,17 @@ use crate::catalog::FeatureLevel;
 
 /// Size limit of a rate card's text.
 pub const MAX_CARD_BYTES: usize = 64 * 1024;
-/// Limited because every node keeps all rate cards in memory.
+/// Maximum number of rate cards. The limit exists because every node keeps all rate cards in memory.
 const MAX_RATE_CARDS: usize = 1000;
 
 const MAX_BUDGETS_PER_ORGANISATION: usize = 100;
 const MAX_BUDGET_THRESHOLDS: usize = 10;
-const MAX_THRESHOLD_PERCENT: u32 = 1000;
+const MAX_BUDGET_THRESHOLD_PERCENT: u32 = 1000;
 /// Length limit of a budget amount as text. It exceeds the length of any decimal number used in pricing.
 const MAX_AMOUNT_TEXT_BYTES: usize = 40;
 
 /// Formats the number of the `count`th invoice or credit note, such as `INV-000001`.
-pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
+pub fn format_invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
     let number_prefix = if kind == v1::invoice::Kind::CreditNote { "CN" } else { "INV" };
     format!("{number_prefix}-{count:06}")
 }
@@ -52,13 +52,13 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
     let v1::CatalogBilling { expected_version, change } = command;
     let require_terms_version = || {
         expected_version.ok_or_else(|| {
-            malformed(
+            malformed_error(
                 "internal error: a billing change does not specify the catalog's expected billing version",
             )
         })
     };
     let mut first_invoice_number = 0;
-    let changed = match change.ok_or_else(|| malformed("the billing change is empty"))? {
+    let changed = match change.ok_or_else(|| malformed_error("the billing change is empty"))? {
         BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, now)?,
         BillingChange::PutOrganisation(organisation) => {
             put_organisation(catalog, organisation, expected_version, now)?
@@ -70,7 +70,9 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
         BillingChange::DeleteBudget(budget) => {
             catalog.billing.delete_budget(&budget.organisation, &budget.name)
         }
-        BillingChange::PutRateCard(card) => catalog.billing.put_card(card, require_terms_version()?, now)?,
+        BillingChange::PutRateCard(card) => {
+            catalog.billing.put_rate_card(card, require_terms_version()?, now)?
+        }
         BillingChange::DeleteRateCard(name) => catalog.billing.delete_card(&name)?,
         BillingChange::Seal(invoice_batch) => {
             first_invoice_number = catalog.billing.invoice_count + 1;
@@ -106,7 +108,7 @@ impl Billing {
             return self.outbox.check_capacity();
         }
         let message = "an organisation, rate card or invoice was changed concurrently; try again";
-        Err(reject(Code::VersionConflict, message))
+        Err(catalog_error(Code::VersionConflict, message))
     }
 
     /// Runs the catalog's checks on a rate card, without parsing its text.
@@ -118,15 +120,19 @@ impl Billing {
         check_name("a rate card", name)?;
         if text.len() > MAX_CARD_BYTES {
             let message = format!("the rate card has {} bytes; the maximum is {MAX_CARD_BYTES}", text.len());
-            return Err(malformed(message));
+            return Err(malformed_error(message));
         }
         let Some(existing) = self.card(name) else {
             let message =
                 format!("the limit of {MAX_RATE_CARDS} rate cards is reached; delete an unused one");
-            return if self.rate_cards.size() < MAX_RATE_CARDS { Ok(()) } else { Err(malformed(message)) };
+            return if self.rate_cards.size() < MAX_RATE_CARDS {
+                Ok(())
+            } else {
+                Err(malformed_error(message))
+            };
         };
-        // A rate card's currency cannot change once it has been billed. Late usage goes on the next invoice, and an
-        // invoice has a single currency.
+        // A rate card's currency cannot change once the card has been used for an invoice. Otherwise late usage, which
+        // goes on the next invoice, would put two currencies on one invoice.
         let is_billed = !existing.last_invoiced_month.is_empty()
             || self
                 .organisations()
@@ -138,27 +144,27 @@ impl Billing {
                  {}; create another rate card",
                 existing.card.currency
             );
-            return Err(reject(Code::MonthSealed, message));
+            return Err(catalog_error(Code::MonthSealed, message));
         }
         Ok(())
     }
 
-    fn put_card(
+    fn put_rate_card(
         &mut self,
         card: v1::RateCard,
         terms_version: u64,
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
-        let existing = self.card(&card.name);
-        if existing.is_some_and(|existing| existing.card.text == card.text) {
+        let existing_card = self.card(&card.name);
+        if existing_card.is_some_and(|existing_card| existing_card.card.text == card.text) {
             return Ok(false);
         }
         self.check_card(&card)?;
         self.check_terms_version(terms_version)?;
         let last_invoiced_month =
-            existing.map(|existing| existing.last_invoiced_month.clone()).unwrap_or_default();
+            existing_card.map(|existing_card| existing_card.last_invoiced_month.clone()).unwrap_or_default();
         let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: now.0, ..card };
-        // If metering has not started, this queues nothing: `start_metering` records all rate cards later.
+        // If metering has not started, this call records no fact, because `start_metering` will record all rate cards.
         self.record_terms_fact(Fact::RateCard(card.clone()), now);
         self.deleted_card_versions.remove_mut(&card.name);
         self.rate_cards
@@ -174,7 +180,7 @@ impl Billing {
                  organisation first",
                 row.organisation.name
             );
-            return Err(reject(Code::CardInUse, message));
+            return Err(catalog_error(Code::CardInUse, message));
         }
         self.rate_cards.remove_mut(name);
         self.deleted_card_versions.insert_mut(name.to_owned(), version);
@@ -187,19 +193,19 @@ impl Billing {
         check_name("a budget", name)?;
         check_labels("a budget", labels)?;
         if !(1..=MAX_AMOUNT_TEXT_BYTES).contains(&amount.len()) {
-            return Err(malformed(
+            return Err(malformed_error(
                 "a budget amount must be a decimal number greater than 0, such as 1500.00",
             ));
         }
         let thresholds_in_range =
-            thresholds.iter().all(|threshold| (1..=MAX_THRESHOLD_PERCENT).contains(threshold));
+            thresholds.iter().all(|threshold| (1..=MAX_BUDGET_THRESHOLD_PERCENT).contains(threshold));
         if thresholds.len() > MAX_BUDGET_THRESHOLDS
             || !thresholds_in_range
             || !thresholds.is_sorted_by(|left, next| left < next)
         {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "a budget can have at most {MAX_BUDGET_THRESHOLDS} thresholds, in ascending order, from 1 to \
-                 {MAX_THRESHOLD_PERCENT} per cent"
+                 {MAX_BUDGET_THRESHOLD_PERCENT} per cent"
             )));
         }
         let mut row = self.require_organisation(organisation)?.clone();
@@ -209,7 +215,7 @@ impl Billing {
                 let message = format!(
                     "organisation {organisation} has reached the limit of {MAX_BUDGETS_PER_ORGANISATION} budgets; delete one"
                 );
-                return Err(malformed(message));
+                return Err(malformed_error(message));
             }
             _ => {}
         }
@@ -223,8 +229,10 @@ impl Billing {
         self.organisations.get_mut(organisation).is_some_and(|row| row.budgets.remove_mut(name))
     }
 
-    fn check_metered(&self) -> Result<(), CatalogError> {
-        self.metering().map(drop).ok_or_else(|| malformed("cannot bill before usage metering has started"))
+    fn check_metering_started(&self) -> Result<(), CatalogError> {
+        self.metering()
+            .map(drop)
+            .ok_or_else(|| malformed_error("cannot bill before usage metering has started"))
     }
 
     fn seal_invoices(
@@ -233,7 +241,7 @@ impl Billing {
         terms_version: u64,
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
-        self.check_metered()?;
+        self.check_metering_started()?;
         self.check_terms_version(terms_version)?;
         let mut billed_organisations = BTreeSet::new();
         for invoice in &invoices {
@@ -241,7 +249,7 @@ impl Billing {
             let row = self.require_organisation(name)?;
             if row.organisation.id != invoice.organisation_id || invoice.kind() != v1::invoice::Kind::Invoice
             {
-                return Err(malformed(format!(
+                return Err(malformed_error(format!(
                     "cannot issue the invoice: it is not a regular invoice, or organisation {name} was \
                      deleted and recreated after the invoice was calculated"
                 )));
@@ -250,10 +258,10 @@ impl Billing {
             if *month <= row.last_invoiced_month || !billed_organisations.insert(name) {
                 let message =
                     format!("organisation {name} already has an invoice for {month} or a later month");
-                return Err(reject(Code::MonthSealed, message));
+                return Err(catalog_error(Code::MonthSealed, message));
             }
         }
-        let changed = !invoices.is_empty();
+        let has_changed = !invoices.is_empty();
         for invoice in invoices {
             if let Some(row) = self.organisations.get_mut(&invoice.organisation) {
                 (row.last_invoiced_month, row.currency) = (invoice.month.clone(), invoice.currency.clone());
@@ -264,10 +272,10 @@ impl Billing {
                 row.last_invoiced_month.clone_from(&invoice.month);
             }
             self.invoice_count += 1;
-            let number = invoice_number(invoice.kind(), self.invoice_count);
+            let number = format_invoice_number(invoice.kind(), self.invoice_count);
             self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..invoice }), now);
         }
-        Ok(changed)
+        Ok(has_changed)
     }
 
     /// Issues a credit note, even if the organisation has been deleted.
@@ -277,14 +285,14 @@ impl Billing {
         terms_version: u64,
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
-        self.check_metered()?;
+        self.check_metering_started()?;
         self.check_terms_version(terms_version)?;
         if note.kind() != v1::invoice::Kind::CreditNote || note.corrects.is_empty() {
-            return Err(malformed("a credit note must specify the invoice that it corrects"));
+            return Err(malformed_error("a credit note must specify the invoice that it corrects"));
         }
         self.credit_note_count += 1;
-        let number = invoice_number(note.kind(), self.credit_note_count);
-        self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..note }), now);
+        let credit_note_number = format_invoice_number(note.kind(), self.credit_note_count);
+        self.record_terms_fact(Fact::Invoice(v1::Invoice { number: credit_note_number, ..note }), now);
         Ok(true)
     }
 }

@@ -206,7 +206,7 @@ fn tenant_belongs_to_one_organisation_until_deletion() {
         apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"]))),
         Ok(false)
     );
-    let owned_by =
+    let organisation_owned_by =
         |owner: &str| v1::Organisation { owners: vec![owner.into()], ..organisation("x", "", &[]) };
     let labels = [(String::new(), String::new())].into();
     for (rejected, expected_code) in [
@@ -217,8 +217,8 @@ fn tenant_belongs_to_one_organisation_until_deletion() {
         (organisation("x", "", &["default", "default"]), CatalogErrorCode::Malformed),
         (organisation("x", "", &["a"; 5001]), CatalogErrorCode::Malformed),
         (organisation("x", "list", &[]), CatalogErrorCode::BillingNotFound),
-        (owned_by("ada"), CatalogErrorCode::Malformed),
-        (owned_by("service:gone"), CatalogErrorCode::AccountNotFound),
+        (organisation_owned_by("ada"), CatalogErrorCode::Malformed),
+        (organisation_owned_by("service:gone"), CatalogErrorCode::AccountNotFound),
         (v1::Organisation { labels, ..organisation("x", "", &[]) }, CatalogErrorCode::Malformed),
     ] {
         assert_eq!(
@@ -291,13 +291,13 @@ fn deleting_organisation_deletes_budgets() {
 #[test]
 fn enforces_stream_and_partition_quotas() {
     let mut catalog = bootstrapped_catalog();
-    let quota = |streams, partitions| {
+    let put_quota_change = |streams, partitions| {
         let quota = v1::Quota { tenant: "default".into(), streams, partitions, ..Default::default() };
         BillingChange::PutQuota(quota)
     };
-    let first_stream = create_stream(&mut catalog, "one", 3);
-    assert_eq!(apply_billing(&mut catalog, quota(Some(2), Some(5))), Ok(true));
-    assert_eq!(apply_billing(&mut catalog, quota(Some(2), Some(5))), Ok(false));
+    let first_stream_id = create_stream(&mut catalog, "one", 3);
+    assert_eq!(apply_billing(&mut catalog, put_quota_change(Some(2), Some(5))), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, put_quota_change(Some(2), Some(5))), Ok(false));
     assert_eq!((catalog.billing().quota_version(), catalog.billing().metering()), (1, None));
 
     let quota_error =
@@ -323,40 +323,40 @@ fn enforces_stream_and_partition_quotas() {
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 5);
 
     // A tenant that exceeds a lowered quota can still update and delete its streams.
-    apply_billing(&mut catalog, quota(Some(0), Some(0))).unwrap();
+    apply_billing(&mut catalog, put_quota_change(Some(0), Some(0))).unwrap();
     apply_checked(
         &mut catalog,
         update_stream_change(StreamSettings { retention_ms: Some(9), ..settings(2) }),
     )
     .unwrap();
-    apply_checked(&mut catalog, Change::DeleteStream(first_stream)).unwrap();
+    apply_checked(&mut catalog, Change::DeleteStream(first_stream_id)).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 2);
 }
 
 #[test]
 fn deleting_tenant_or_account_removes_its_quota_and_ownership() {
     let mut catalog = catalog_with_tenants(&["shop"]);
-    let quota = |tenant: &str, principal: &str, stored_bytes| {
+    let build_put_quota = |tenant: &str, principal: &str, stored_bytes| {
         let (tenant, principal) = (tenant.into(), principal.into());
         BillingChange::PutQuota(v1::Quota { tenant, principal, stored_bytes, ..Default::default() })
     };
     for (rejected, expected_code) in [
-        (quota("", "", None), CatalogErrorCode::Malformed),
-        (quota("shop", "user:ada", None), CatalogErrorCode::Malformed),
-        (quota("", "user:ada", Some(1)), CatalogErrorCode::Malformed),
-        (quota("", "node:1", None), CatalogErrorCode::Malformed),
-        (quota("", "service:app", None), CatalogErrorCode::AccountNotFound),
-        (quota("gone", "", Some(1)), CatalogErrorCode::TenantNotFound),
-        (quota("system", "", None), CatalogErrorCode::TenantInUse),
+        (build_put_quota("", "", None), CatalogErrorCode::Malformed),
+        (build_put_quota("shop", "user:ada", None), CatalogErrorCode::Malformed),
+        (build_put_quota("", "user:ada", Some(1)), CatalogErrorCode::Malformed),
+        (build_put_quota("", "node:1", None), CatalogErrorCode::Malformed),
+        (build_put_quota("", "service:app", None), CatalogErrorCode::AccountNotFound),
+        (build_put_quota("gone", "", Some(1)), CatalogErrorCode::TenantNotFound),
+        (build_put_quota("system", "", None), CatalogErrorCode::TenantInUse),
     ] {
         assert_eq!(apply_billing(&mut catalog, rejected.clone()), Err(expected_code), "{rejected:?}");
     }
     let name: meridian_access::PrincipalName = "service:app".parse().unwrap();
-    let account =
+    let service_account =
         ServiceAccountRow { name: name.clone(), description: String::new(), created_at: Timestamp(1) };
-    apply_access(&mut catalog, AccessChange::CreateServiceAccount(account));
-    apply_billing(&mut catalog, quota("", "service:app", None)).unwrap();
-    apply_billing(&mut catalog, quota("shop", "", Some(1))).unwrap();
+    apply_access(&mut catalog, AccessChange::CreateServiceAccount(service_account));
+    apply_billing(&mut catalog, build_put_quota("", "service:app", None)).unwrap();
+    apply_billing(&mut catalog, build_put_quota("shop", "", Some(1))).unwrap();
     assert!(catalog.usage_stream().is_some(), "stored bytes are metered");
     let owners = vec![name.to_string()];
     apply_billing(
@@ -431,9 +431,12 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     assert_eq!(seal_invoices(&mut catalog, &[("b", "2026-02")]), Ok(true));
     assert_eq!(catalog.billing().card("list").unwrap().last_invoiced_month, "2026-02");
 
-    let kind = v1::invoice::Kind::CreditNote.into();
-    let credit_note =
-        v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
+    let credit_note_kind = v1::invoice::Kind::CreditNote.into();
+    let credit_note = v1::Invoice {
+        kind: credit_note_kind,
+        corrects: "INV-000001".into(),
+        ..invoice(&catalog, "a", "2026-01")
+    };
     let (credit, version) = (BillingChange::Credit(credit_note), Some(catalog.billing().terms_version()));
     assert_eq!(
         apply_billing(&mut catalog, credit.clone(),),

@@ -106,13 +106,14 @@ pub enum AccessChange {
     DeleteGrant(Grant),
     /// Updates the last-used time of these API keys.
     RecordKeyUse(Vec<KeyId>),
-    /// Sets or clears a principal's home tenant. An automatic home tenant never replaces an existing one.
+    /// Sets or clears a principal's home tenant. A home tenant that is assigned automatically never replaces an
+    /// existing home tenant.
     SetHomeTenant(PrincipalName, Option<HomeTenant>),
     /// Clears a service account's description.
     ClearDescription(PrincipalName),
 }
 
-/// A change to the audit stream or its pending events.
+/// A change to the audit stream, or to the audit events that the catalog buffers until they can be published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuditChange {
     /// Creates the audit stream if it does not exist.
@@ -152,14 +153,15 @@ pub struct UpdateStream {
     pub expected_version: Option<u64>,
 }
 
-/// Progress report on a stream deletion.
+/// The command that records the progress of a stream deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettleDeletion {
     pub stream: StreamId,
     /// Nodes that have seen the deletion, and that hold no unresolved events published after it. An operator resolves
     /// such events by discarding or republishing them.
     pub acked_nodes: Vec<NodeId>,
-    /// Events before this cursor were discarded or republished.
+    /// The cursor before which an operator has discarded or republished the stray events (those published after the
+    /// deletion).
     pub resolved_before: Option<Cursor>,
 }
 
@@ -169,14 +171,16 @@ pub struct RestoreRegion {
     pub region: RegionId,
     /// Must match the region's current incarnation, so that concurrent requests restore it only once.
     pub incarnation: Incarnation,
-    /// The voters that lost their majority: those of the region's placement group or of one of its shards.
+    /// The voter set that lost a majority of its members. It is the set of either the region's placement group or one
+    /// of the region's shards.
     pub voters: Vec<NodeId>,
     /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
     pub lost_nodes: Vec<NodeId>,
-    /// How much data survives from incarnations that have ended, in this region and in others.
+    /// The data that survives from ended incarnations of this region and of other regions.
     ///
-    /// Publishing waits until the region has recovered its own surviving data, and the nodes that store it join the
-    /// first replica sets. An unlisted incarnation of this region keeps the entry from an earlier restore, if any.
+    /// The restored region accepts no publishes until it has recovered its own surviving data. The nodes that store
+    /// this data join the first replica sets. If an incarnation of this region is not listed, its entry from an earlier
+    /// restore, if any, is kept.
     pub past_incarnations: Vec<PastIncarnation>,
 }
 

@@ -17,8 +17,8 @@ use super::command::{
     AuditChange, Change, Command, CreateStream, Genesis, RequestId, RestoreRegion, SettleDeletion,
     UpdateStream,
 };
-use super::error::{CatalogError, CatalogErrorCode, malformed};
-use super::fields::{invalid_name, parse_cursor, parse_uuid, to_u16};
+use super::error::{CatalogError, CatalogErrorCode, malformed_error};
+use super::fields::{invalid_name_error, parse_cursor, parse_uuid, to_u16};
 use super::past_incarnation::{PastIncarnation, from_legacy_field};
 use super::reply::{Outcome, Reply};
 use super::rows::{
@@ -86,7 +86,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogCommand) -> Result<Self, CatalogError> {
-        let change = match wire.change.ok_or_else(|| malformed("the command contains no change"))? {
+        let change = match wire.change.ok_or_else(|| malformed_error("the command contains no change"))? {
             WireChange::Genesis(genesis) => Change::Genesis(Genesis {
                 cluster: ClusterUuid(parse_uuid("cluster uuid", &genesis.cluster_uuid)?),
                 feature_level: genesis.feature_level,
@@ -95,7 +95,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }),
             WireChange::CreateStream(create) => Change::CreateStream(CreateStream {
                 tenant: TenantId(create.tenant_id),
-                name: StreamName::new(create.name).map_err(|e| invalid_name(&e))?,
+                name: StreamName::new(create.name).map_err(|e| invalid_name_error(&e))?,
                 settings: settings_from_wire(create.settings)?,
             }),
             WireChange::UpdateStream(update) => Change::UpdateStream(UpdateStream {
@@ -108,7 +108,10 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::PutShareGroup(row) => Change::PutShareGroup(row),
             WireChange::DeleteStream(delete) => Change::DeleteStream(StreamId(delete.stream_id)),
             WireChange::RegisterNode(register) => Change::RegisterNode(
-                register.node.ok_or_else(|| malformed("the registration contains no node"))?.try_into()?,
+                register
+                    .node
+                    .ok_or_else(|| malformed_error("the registration contains no node"))?
+                    .try_into()?,
             ),
             WireChange::RemoveNode(remove) => Change::RemoveNode(NodeId(remove.id)),
             WireChange::RestoreRegion(restore) => {
@@ -167,7 +170,7 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
     fn try_from(wire: v1::CatalogAudit) -> Result<Self, CatalogError> {
         Ok(
             match wire.change.ok_or_else(|| {
-                malformed("internal error: a request to change the audit stream specifies no operation")
+                malformed_error("internal error: a request to change the audit stream specifies no operation")
             })? {
                 WireAudit::Open(_) => Self::CreateStream,
                 WireAudit::Keep(event) => Self::Buffer(event),
@@ -182,11 +185,11 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
 fn past_incarnations_from_wire(
     region: RegionId,
     ended_incarnation: u16,
-    recovered: Vec<u64>,
+    legacy_recovered_seqs: Vec<u64>,
     wire: Vec<v1::PastShards>,
 ) -> Result<Vec<PastIncarnation>, CatalogError> {
     let past_incarnations = wire.into_iter().map(PastIncarnation::try_from);
-    from_legacy_field(region, ended_incarnation, recovered)
+    from_legacy_field(region, ended_incarnation, legacy_recovered_seqs)
         .map(Ok)
         .into_iter()
         .chain(past_incarnations)
@@ -194,11 +197,11 @@ fn past_incarnations_from_wire(
 }
 
 pub(super) fn parse_request_id(bytes: &[u8]) -> Result<RequestId, CatalogError> {
-    Uuid::from_slice(bytes).map(RequestId).map_err(|_| malformed("a request id must have 16 bytes"))
+    Uuid::from_slice(bytes).map(RequestId).map_err(|_| malformed_error("a request id must have 16 bytes"))
 }
 
 pub(super) fn settings_from_wire(wire: Option<v1::StreamSettings>) -> Result<StreamSettings, CatalogError> {
-    wire.ok_or_else(|| malformed("the stream has no settings"))?.try_into()
+    wire.ok_or_else(|| malformed_error("the stream has no settings"))?.try_into()
 }
 
 impl From<&StreamSettings> for v1::StreamSettings {
@@ -230,7 +233,7 @@ impl TryFrom<v1::StreamSettings> for StreamSettings {
     fn try_from(wire: v1::StreamSettings) -> Result<Self, CatalogError> {
         let region = |(name, retention): (String, v1::RegionRetention)| {
             let v1::RegionRetention { retention_ms, retention_bytes } = retention;
-            let name = RegionName::new(name).map_err(|e| invalid_name(&e))?;
+            let name = RegionName::new(name).map_err(|e| invalid_name_error(&e))?;
             Ok((name, RegionRetention { retention_ms, retention_bytes }))
         };
         Ok(Self {
@@ -270,7 +273,7 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
         let (id, incarnation) = (to_u16("region", wire.id)?, to_u16("incarnation", wire.incarnation)?);
         Ok(Self {
             id: RegionId(id),
-            name: RegionName::new(wire.name).map_err(|e| invalid_name(&e))?,
+            name: RegionName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
             incarnation: Incarnation(incarnation),
             shard_count: to_u16("shards", wire.shards)?,
             founders: wire.founders.into_iter().map(NodeId).collect(),
@@ -326,7 +329,10 @@ impl TryFrom<v1::CatalogTenant> for TenantRow {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogTenant) -> Result<Self, CatalogError> {
-        Ok(Self { id: TenantId(wire.id), name: TenantName::new(wire.name).map_err(|e| invalid_name(&e))? })
+        Ok(Self {
+            id: TenantId(wire.id),
+            name: TenantName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
+        })
     }
 }
 
@@ -351,7 +357,7 @@ impl TryFrom<v1::CatalogStream> for StreamRow {
         Ok(Self {
             id: StreamId(wire.id),
             tenant: TenantId(wire.tenant_id),
-            name: StreamName::new(wire.name).map_err(|e| invalid_name(&e))?,
+            name: StreamName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
             settings: settings_from_wire(wire.settings)?,
             created_at: Timestamp(wire.created_at_ms),
             version: wire.version,
@@ -379,7 +385,9 @@ impl TryFrom<v1::CatalogDeletion> for StreamDeletion {
 
     fn try_from(wire: v1::CatalogDeletion) -> Result<Self, CatalogError> {
         let stream = wire.stream.ok_or_else(|| {
-            malformed("the catalog's record of a deleted stream is invalid: it does not specify the stream")
+            malformed_error(
+                "the catalog's record of a deleted stream is invalid: it does not specify the stream",
+            )
         })?;
         let pending_nodes = wire.unheard.into_iter();
         Ok(Self {
@@ -461,10 +469,10 @@ pub(super) fn reply_to_wire(reply: &Reply) -> v1::CatalogReply {
 
 /// Decodes a reply. The outer error means that the reply is malformed, the inner error that the command was rejected.
 pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogError> {
-    let stream = |stream: Option<v1::CatalogStream>| -> Result<Arc<StreamRow>, CatalogError> {
-        Ok(Arc::new(stream.ok_or_else(|| malformed("the reply contains no stream"))?.try_into()?))
+    let decode_stream = |stream: Option<v1::CatalogStream>| -> Result<Arc<StreamRow>, CatalogError> {
+        Ok(Arc::new(stream.ok_or_else(|| malformed_error("the reply contains no stream"))?.try_into()?))
     };
-    Ok(Ok(match wire.reply.ok_or_else(|| malformed("the reply is empty"))? {
+    Ok(Ok(match wire.reply.ok_or_else(|| malformed_error("the reply is empty"))? {
         WireReply::Refused(refused) => {
             let code = CatalogErrorCode::try_from(refused.code).unwrap_or(CatalogErrorCode::Unspecified);
             return Ok(Err(CatalogError { code, message: refused.message, details: refused.details }));
@@ -473,17 +481,17 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
             Outcome::Bootstrapped(ClusterUuid(parse_uuid("cluster uuid", &founded.cluster_uuid)?))
         }
         WireReply::StreamCreated(created) => {
-            Outcome::StreamCreated { stream: stream(created.stream)?, created: created.created }
+            Outcome::StreamCreated { stream: decode_stream(created.stream)?, created: created.created }
         }
-        WireReply::StreamUpdated(updated) => Outcome::StreamUpdated(stream(updated.stream)?),
-        WireReply::StreamDeleted(deleted) => Outcome::StreamDeleted(stream(deleted.stream)?),
+        WireReply::StreamUpdated(updated) => Outcome::StreamUpdated(decode_stream(updated.stream)?),
+        WireReply::StreamDeleted(deleted) => Outcome::StreamDeleted(decode_stream(deleted.stream)?),
         WireReply::StreamTrimmed(trimmed) => Outcome::StreamTrimmed(StreamId(trimmed.stream_id)),
         WireReply::NodeRegistered(registered) => Outcome::NodeRegistered(Arc::new(
-            registered.node.ok_or_else(|| malformed("the reply contains no node"))?.try_into()?,
+            registered.node.ok_or_else(|| malformed_error("the reply contains no node"))?.try_into()?,
         )),
         WireReply::NodeRemoved(removed) => Outcome::NodeRemoved(NodeId(removed.id)),
         WireReply::RegionRestored(restored) => Outcome::RegionRestored(Arc::new(
-            restored.region.ok_or_else(|| malformed("the reply contains no region"))?.try_into()?,
+            restored.region.ok_or_else(|| malformed_error("the reply contains no region"))?.try_into()?,
         )),
         WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use meridian_types::{Cursor, RegionId, Timestamp};
 
 use super::command::SettleDeletion;
-use super::error::malformed;
+use super::error::malformed_error;
 use super::reply::{Outcome, Reply};
 use super::rows::{StreamDeletion, StreamRow};
 use super::state::Catalog;
@@ -18,7 +18,7 @@ use crate::catalog::FeatureLevel;
 
 /// Starts tracking a stream's deletion, which no node has acknowledged yet.
 pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, deleted_at: Timestamp) {
-    if !catalog.has_level(FeatureLevel::Deletions) {
+    if !catalog.has_feature_level(FeatureLevel::Deletions) {
         return;
     }
     let pending_nodes = catalog.nodes().map(|node| (node.id, node.region)).collect();
@@ -27,12 +27,12 @@ pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, de
     catalog.deletions.insert_mut(id, Arc::new(deletion));
 }
 
-/// Records progress on a stream's deletion. Does nothing if every node has already acknowledged it, or if it was never
-/// tracked.
+/// Records which nodes have acknowledged a stream's deletion, and any other progress. Does nothing if every node has
+/// already acknowledged the deletion, or if the catalog never tracked the deletion.
 pub(super) fn settle_deletion(catalog: &mut Catalog, progress: SettleDeletion) -> Reply {
     let SettleDeletion { stream, acked_nodes, resolved_before } = progress;
     if resolved_before.as_ref().is_some_and(|resolved_before| resolved_before.stream != stream) {
-        return Err(malformed(format!(
+        return Err(malformed_error(format!(
             "internal error: the deletion progress of stream {stream} contains a cursor of another stream"
         )));
     }

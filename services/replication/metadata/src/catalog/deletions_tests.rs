@@ -16,8 +16,8 @@ fn tracks_deletion_until_every_node_acknowledges() {
             cursor.set(Origin::first(RegionId(*region)), Partition(0), Offset(*next_offset));
         }
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
-        let settle = SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(cursor) };
-        catalog.apply(command_at(8, Change::SettleDeletion(settle))).unwrap();
+        let settlement = SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(cursor) };
+        catalog.apply(command_at(8, Change::SettleDeletion(settlement))).unwrap();
     };
     let lane = |region, partition| Lane {
         stream: StreamId(1),
@@ -41,11 +41,11 @@ fn tracks_deletion_until_every_node_acknowledges() {
     assert_eq!(deletion.resolved_before.lanes().count(), 1, "what is settled is not kept");
 
     settle(&mut catalog, &[], &[(2, 20)]);
-    let next_offset =
+    let next_offset_of =
         |catalog: &Catalog| catalog.deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
-    assert_eq!(next_offset(&catalog), Some(Offset(30)), "a decision is not taken back");
+    assert_eq!(next_offset_of(&catalog), Some(Offset(30)), "a decision is not taken back");
     settle(&mut catalog, &[], &[(2, 130)]);
-    assert_eq!(next_offset(&catalog), Some(Offset(130)));
+    assert_eq!(next_offset_of(&catalog), Some(Offset(130)));
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
     settle(&mut catalog, &[2], &[]);
     assert_eq!(catalog.deletions().count(), 0);
@@ -70,9 +70,9 @@ fn does_not_track_deletions_below_feature_level() {
     catalog.apply(command_at(5, create_stream_change("orders", 4))).unwrap();
     catalog.apply(command_at(6, Change::DeleteStream(StreamId(1)))).unwrap();
     assert_eq!(catalog.deletions().count(), 0);
-    let settle = SettleDeletion { stream: StreamId(1), acked_nodes: vec![], resolved_before: None };
+    let settle_deletion = SettleDeletion { stream: StreamId(1), acked_nodes: vec![], resolved_before: None };
     assert_eq!(
-        error_code(catalog.apply(command_at(7, Change::SettleDeletion(settle)))),
+        error_code(catalog.apply(command_at(7, Change::SettleDeletion(settle_deletion)))),
         CatalogErrorCode::FeatureLevel
     );
 }

@@ -66,10 +66,10 @@ impl From<CatalogError> for ApiError {
     }
 }
 
-pub(super) fn reject(code: CatalogErrorCode, message: impl Into<String>) -> CatalogError {
+pub(super) fn catalog_error(code: CatalogErrorCode, message: impl Into<String>) -> CatalogError {
     CatalogError::new(code, message)
 }
 
-pub(super) fn malformed(message: impl Into<String>) -> CatalogError {
+pub(super) fn malformed_error(message: impl Into<String>) -> CatalogError {
     CatalogError::new(CatalogErrorCode::Malformed, message)
 }

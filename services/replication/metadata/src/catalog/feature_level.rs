@@ -17,7 +17,8 @@ pub enum FeatureLevel {
     Audit = 5,
     /// Events can be deleted: by retention, by a trim, or with their stream.
     Retention = 6,
-    /// The stream setting `min_regions`. A cluster that is bootstrapped at this level or later derives its stream IDs from its UUID.
+    /// Adds the stream setting `min_regions`. Also, a cluster that is bootstrapped at this level or later derives its
+    /// stream IDs from the cluster's UUID.
     MinRegions = 7,
     /// Consumer groups, work queues, and grants on a single group.
     Groups = 8,
@@ -28,7 +29,7 @@ pub enum FeatureLevel {
     /// Events over 1 MiB. Publishes check this level, but the catalog does not: it has always accepted the stream label
     /// that raises the limit, and its log must replay unchanged.
     LargeEvents = 11,
-    /// Metering, organisations, quotas, budgets, rate cards and the billing role.
+    /// Adds metering, organisations, quotas, budgets, rate cards and the billing role.
     Billing = 12,
     /// The features of release 0.3, which `docs/operate/upgrading.md` lists.
     V0_3 = 13,

@@ -6,7 +6,7 @@ use meridian_access::{PrincipalError, PrincipalName};
 use meridian_types::{Cursor, NameError, TenantName};
 use uuid::Uuid;
 
-use super::error::{CatalogError, CatalogErrorCode, malformed};
+use super::error::{CatalogError, CatalogErrorCode, malformed_error};
 
 /// Labels are limited in number and size, because every node holds them in memory.
 const MAX_LABELS: usize = 64;
@@ -16,14 +16,14 @@ const MAX_LABEL_VALUE_BYTES: usize = 256;
 /// Checks the label limits. `subject` names the labelled object in errors, such as "a stream".
 pub(super) fn check_labels(subject: &str, labels: &BTreeMap<String, String>) -> Result<(), CatalogError> {
     if labels.len() > MAX_LABELS {
-        return Err(malformed(format!(
+        return Err(malformed_error(format!(
             "too many labels ({}): {subject} can have at most {MAX_LABELS}",
             labels.len()
         )));
     }
     for (key, value) in labels {
         if key.is_empty() || key.len() > MAX_LABEL_KEY_BYTES || value.len() > MAX_LABEL_VALUE_BYTES {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "a label key must have 1 to {MAX_LABEL_KEY_BYTES} bytes, and a label value at most \
                  {MAX_LABEL_VALUE_BYTES}"
             )));
@@ -47,24 +47,24 @@ pub fn check_name(subject: &str, name: &str) -> Result<(), CatalogError> {
 }
 
 pub(super) fn parse_principal(name: &str) -> Result<PrincipalName, CatalogError> {
-    name.parse().map_err(|error: PrincipalError| malformed(error.to_string()))
+    name.parse().map_err(|error: PrincipalError| malformed_error(error.to_string()))
 }
 
-pub(super) fn invalid_name(error: &NameError) -> CatalogError {
+pub(super) fn invalid_name_error(error: &NameError) -> CatalogError {
     CatalogError::new(CatalogErrorCode::BadName, error.to_string())
 }
 
 pub(super) fn to_u16(field: &str, value: u32) -> Result<u16, CatalogError> {
-    u16::try_from(value).map_err(|_| malformed(format!("{field} {value} is out of range")))
+    u16::try_from(value).map_err(|_| malformed_error(format!("{field} {value} is out of range")))
 }
 
 pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, CatalogError> {
     match Uuid::parse_str(text) {
         Ok(uuid) if !uuid.is_nil() => Ok(uuid),
-        _ => Err(malformed(format!("{field} {text:?} is not a valid UUID"))),
+        _ => Err(malformed_error(format!("{field} {text:?} is not a valid UUID"))),
     }
 }
 
 pub(super) fn parse_cursor(bytes: &[u8]) -> Result<Cursor, CatalogError> {
-    Cursor::from_bytes(bytes).map_err(|error| malformed(error.to_string()))
+    Cursor::from_bytes(bytes).map_err(|error| malformed_error(error.to_string()))
 }

@@ -22,9 +22,9 @@ impl Command {
 
 /// Decodes a reply of [`StateMachine::apply`].
 pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
-    let wire = v1::CatalogReply::decode(bytes)
+    let wire_reply = v1::CatalogReply::decode(bytes)
         .map_err(|e| UnsupportedError(format!("cannot decode the catalog leader's reply: {e}")))?;
-    reply_from_wire(wire).map_err(|error| {
+    reply_from_wire(wire_reply).map_err(|error| {
         UnsupportedError(format!("this release does not understand the catalog leader's reply: {error}"))
     })
 }
@@ -32,24 +32,24 @@ pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> 
 fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError> {
     let command = v1::CatalogCommand::decode(command)
         .map_err(|e| UnsupportedError(format!("cannot decode a catalog command: {e}; upgrade this node")))?;
-    let is_known = match &command.change {
+    let is_known_change = match &command.change {
         Some(Change::ChangeAccess(access)) => access.change.is_some(),
         Some(Change::Audit(audit)) => audit.change.is_some(),
         Some(Change::Billing(billing)) => billing.change.is_some(),
         change => change.is_some(),
     };
-    if !is_known {
-        // A command from a newer build decodes as `None`. The cluster's feature level allowed the command, so this
-        // node's build is too old.
+    if !is_known_change {
+        // A command that only a newer release knows decodes as `None`. Such a command is proposed only if the
+        // cluster's feature level allows it, so this node must be upgraded.
         return Err(UnsupportedError("unknown catalog command; upgrade this node".into()));
     }
     Ok(command)
 }
 
 impl StateMachine for Catalog {
-    const GROUP: &'static str = "catalog";
+    const RAFT_GROUP_NAME: &'static str = "catalog";
 
-    fn check(command: &[u8]) -> Result<(), UnsupportedError> {
+    fn check_supported(command: &[u8]) -> Result<(), UnsupportedError> {
         decode_command(command).map(|_| ())
     }
 

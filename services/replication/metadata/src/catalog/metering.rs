@@ -10,7 +10,7 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::MAX_BILLING_COMMAND_BYTES;
 use super::billing::{Billing, MeteringStart};
-use super::error::{CatalogError, malformed};
+use super::error::{CatalogError, malformed_error};
 use super::rows::{StreamRow, StreamSettings, TenantRow};
 use super::state::Catalog;
 
@@ -28,7 +28,7 @@ pub(super) fn start_metering(
     now: Timestamp,
 ) -> Result<bool, CatalogError> {
     let window = MeteringWindow::from_millis(window_ms)
-        .map_err(|expected| malformed(format!("invalid usage window of {window_ms} ms: {expected}")))?;
+        .map_err(|expected| malformed_error(format!("invalid usage window of {window_ms} ms: {expected}")))?;
     if catalog.billing.metering_start.is_some() {
         return Ok(false);
     }
@@ -39,10 +39,10 @@ pub(super) fn start_metering(
     window.set(&mut settings.labels);
     catalog.create_system_stream(USAGE_STREAM, settings, now)?;
     let metering = v1::Metering { since_ms: now.0, window_ms };
-    let incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
+    let initial_incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
     let first_metered_stream = StreamId(catalog.next_stream_id);
     catalog.billing.metering_start =
-        Some(Arc::new(MeteringStart { metering, first_metered_stream, incarnations }));
+        Some(Arc::new(MeteringStart { metering, first_metered_stream, initial_incarnations }));
 
     catalog.billing.record_fact(Fact::Metering(metering), now);
     for region in catalog.regions.values() {
@@ -50,10 +50,10 @@ pub(super) fn start_metering(
         catalog.billing.record_fact(Fact::Region(fact), now);
     }
     for tenant in catalog.tenants.values() {
-        catalog.billing.record_tenant(tenant, Lifecycle::Created, now);
+        catalog.billing.record_tenant(tenant, LifecycleChange::Created, now);
     }
     for stream in catalog.streams.values() {
-        catalog.billing.record_stream(stream, Lifecycle::Created, now);
+        catalog.billing.record_stream_fact(stream, LifecycleChange::Created, now);
     }
     for row in catalog.billing.rate_cards.clone().values() {
         catalog.billing.record_fact(Fact::RateCard(v1::RateCard::clone(&row.card)), now);
@@ -63,7 +63,7 @@ pub(super) fn start_metering(
 
 /// Whether a billing fact reports the creation or the deletion of a tenant or stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lifecycle {
+pub(super) enum LifecycleChange {
     Created,
     Deleted,
 }
@@ -71,16 +71,21 @@ pub(super) enum Lifecycle {
 /// Records the creation and deletion of tenants and streams for billing. Skips the system tenant, which is never
 /// metered.
 impl Billing {
-    pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: Lifecycle, now: Timestamp) {
+    pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: LifecycleChange, now: Timestamp) {
         if tenant.id != TenantId::SYSTEM {
-            let (name, deleted) = (tenant.name.to_string(), lifecycle == Lifecycle::Deleted);
+            let (name, deleted) = (tenant.name.to_string(), lifecycle == LifecycleChange::Deleted);
             self.record_fact(Fact::Tenant(v1::TenantFact { id: tenant.id.0, name, deleted }), now);
         }
     }
 
-    pub(super) fn record_stream(&mut self, stream: &StreamRow, lifecycle: Lifecycle, now: Timestamp) {
+    pub(super) fn record_stream_fact(
+        &mut self,
+        stream: &StreamRow,
+        lifecycle: LifecycleChange,
+        now: Timestamp,
+    ) {
         if stream.tenant != TenantId::SYSTEM {
-            let (name, deleted) = (stream.name.to_string(), lifecycle == Lifecycle::Deleted);
+            let (name, deleted) = (stream.name.to_string(), lifecycle == LifecycleChange::Deleted);
             let fact = v1::StreamFact { id: stream.id.0, tenant: stream.tenant.0, name, deleted };
             self.record_fact(Fact::Stream(fact), now);
         }

@@ -40,7 +40,7 @@ pub(crate) use machine::reply_from_bytes;
 
 pub use access::Access;
 pub use billing::{Billing, OrganisationRow, RateCardRow};
-pub use billing_changes::{MAX_CARD_BYTES, invoice_number};
+pub use billing_changes::{MAX_CARD_BYTES, format_invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
     RestoreRegion, SettleDeletion, UpdateStream,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meridian_types::NodeId;
 
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
@@ -17,10 +17,13 @@ impl Catalog {
     pub(super) fn register_node(&mut self, node: NodeRow) -> Reply {
         check_node(&node)?;
         if self.region(node.region).is_none() {
-            return Err(reject(Code::RegionNotFound, format!("region {} does not exist", node.region)));
+            return Err(catalog_error(
+                Code::RegionNotFound,
+                format!("region {} does not exist", node.region),
+            ));
         }
         if node.max_feature_level < self.feature_level {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
                     "node {} supports only feature level {}, but the cluster is at level {}; upgrade the node",
@@ -34,15 +37,15 @@ impl Catalog {
             Some(existing_entry) => (existing_entry.added_after_genesis, existing_entry.replaces),
             None => (true, None),
         };
-        let replaces = self.check_replaced_node(&node, existing_entry)?;
-        let node = Arc::new(NodeRow { added_after_genesis, replaces, ..node });
+        let replaced_node_id = self.check_replaced_node(&node, existing_entry)?;
+        let node = Arc::new(NodeRow { added_after_genesis, replaces: replaced_node_id, ..node });
         self.nodes.insert_mut(node.id, Arc::clone(&node));
         Ok(Outcome::NodeRegistered(node))
     }
 
     fn check_id_and_disk(&self, node: &NodeRow) -> Result<(), CatalogError> {
         if self.is_removed(node.id) {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NodeRemoved,
                 format!(
                     "node {} was permanently removed; choose a new node id, and format an empty \
@@ -52,7 +55,7 @@ impl Catalog {
             ));
         }
         if let Some((removed_node, _)) = self.removed_nodes.iter().find(|(_, disk)| **disk == node.disk) {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NodeRemoved,
                 format!(
                     "disk {} belongs to node {removed_node}, which was permanently removed; format an empty \
@@ -64,13 +67,13 @@ impl Catalog {
         if let Some(other_node) =
             self.nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id)
         {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NodeChanged,
                 format!("disk {} belongs to node {}; start the node with that id", node.disk, other_node.id),
             ));
         }
         match self.node(node.id) {
-            Some(existing) if existing.disk != node.disk => Err(reject(
+            Some(existing) if existing.disk != node.disk => Err(catalog_error(
                 Code::NodeChanged,
                 format!(
                     "node {} is registered with disk {}, not {}: a node that lost its disk must rejoin \
@@ -78,7 +81,7 @@ impl Catalog {
                     node.id, existing.disk, node.disk
                 ),
             )),
-            Some(existing) if existing.region != node.region => Err(reject(
+            Some(existing) if existing.region != node.region => Err(catalog_error(
                 Code::NodeChanged,
                 format!(
                     "node {} is in region {} and cannot move to another region",
@@ -86,7 +89,7 @@ impl Catalog {
                 ),
             )),
             Some(_) => Ok(()),
-            None if !self.has_level(FeatureLevel::NodeChanges) => Err(reject(
+            None if !self.has_feature_level(FeatureLevel::NodeChanges) => Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
                     "adding a node needs feature level 2, but the cluster is at level {}; \
@@ -115,7 +118,7 @@ impl Catalog {
                  {recorded_replaced}, so it cannot also replace node {replaced_node}",
                 node.id
             );
-            return Err(reject(Code::NodeChanged, message));
+            return Err(catalog_error(Code::NodeChanged, message));
         }
         match self.node(replaced_node) {
             Some(row) if replaced_node != node.id && row.region == node.region => {}
@@ -124,18 +127,18 @@ impl Catalog {
                     "node {replaced_node} was already removed; add node {} without --replaces",
                     node.id
                 );
-                return Err(reject(Code::NodeRemoved, message));
+                return Err(catalog_error(Code::NodeRemoved, message));
             }
             _ => {
                 let message = format!(
                     "cannot replace node {replaced_node}: --replaces must name another node in the same \
                      region; see `meridian node list`"
                 );
-                return Err(reject(Code::NodeNotFound, message));
+                return Err(catalog_error(Code::NodeNotFound, message));
             }
         }
         if let Some(other_node) = self.nodes().find(|other_node| other_node.replaces == Some(replaced_node)) {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NodeChanged,
                 format!(
                     "node {} is already registered as the replacement for node {replaced_node}; add node \
@@ -150,29 +153,29 @@ impl Catalog {
     /// Rejects an address that another node uses, unless that node is being replaced. Two nodes at one address would
     /// receive each other's requests.
     fn check_addresses(&self, node: &NodeRow) -> Result<(), CatalogError> {
-        // Skip the check below this feature level, because older builds lack it and every node must get the same
-        // result.
-        if !self.has_level(FeatureLevel::NodeChanges) {
+        // Skip the address checks until the cluster reaches this feature level, because older builds lack the checks
+        // and every node must get the same result.
+        if !self.has_feature_level(FeatureLevel::NodeChanges) {
             return Ok(());
         }
         if node.peer_address == node.client_address {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "node {} uses {} as both its peer and its client address; give each listener its own port",
                 node.id, node.peer_address
             )));
         }
         let is_replaced = |id: NodeId| {
-            self.has_level(FeatureLevel::V0_3)
+            self.has_feature_level(FeatureLevel::V0_3)
                 && (node.replaces == Some(id) || self.nodes().any(|row| row.replaces == Some(id)))
         };
         for address in [&node.peer_address, &node.client_address] {
-            let uses_address = |other_node: &&Arc<NodeRow>| {
+            let has_conflicting_address = |other_node: &&Arc<NodeRow>| {
                 other_node.id != node.id
                     && [&other_node.peer_address, &other_node.client_address].contains(&address)
                     && !is_replaced(other_node.id)
             };
-            if let Some(other_node) = self.nodes().find(uses_address) {
-                return Err(reject(
+            if let Some(other_node) = self.nodes().find(has_conflicting_address) {
+                return Err(catalog_error(
                     Code::AddressTaken,
                     format!(
                         "{address} is the address of node {0}; give node {1} its own address. If node \
@@ -190,13 +193,13 @@ impl Catalog {
             return Ok(Outcome::NodeRemoved(id));
         }
         let Some(node) = self.node(id).cloned() else {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NodeNotFound,
                 format!("node {id} does not exist; see `meridian node list`"),
             ));
         };
         if self.nodes().count() == 1 {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::LastNode,
                 format!("node {id} is the only node in the cluster and cannot be removed"),
             ));
@@ -207,10 +210,10 @@ impl Catalog {
         // for that data.
         if let Some(region) = self
             .region(node.region)
-            .filter(|row| row.past_incarnations.iter().any(|past| past.node_seqs.contains_key(&id)))
+            .filter(|row| row.past_incarnations.iter().any(|past| past.shard_seqs_by_node.contains_key(&id)))
         {
             let mut row = RegionRow::clone(region);
-            row.past_incarnations.iter_mut().for_each(|past| drop(past.node_seqs.remove(&id)));
+            row.past_incarnations.iter_mut().for_each(|past| drop(past.shard_seqs_by_node.remove(&id)));
             self.regions.insert_mut(row.id, Arc::new(row));
         }
         Ok(Outcome::NodeRemoved(id))
@@ -219,11 +222,11 @@ impl Catalog {
 
 pub(super) fn check_node(node: &NodeRow) -> Result<(), CatalogError> {
     if node.id.0 == 0 || node.disk.0.is_nil() {
-        return Err(malformed("a node needs an id of at least 1 and a disk UUID"));
+        return Err(malformed_error("a node needs an id of at least 1 and a disk UUID"));
     }
     for address in [&node.peer_address, &node.client_address] {
         if address.is_empty() || address.len() > MAX_ADDRESS_BYTES {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "node {} needs a peer address and a client address of at most {MAX_ADDRESS_BYTES} bytes each",
                 node.id
             )));
@@ -246,7 +249,7 @@ mod tests {
         let mut apply_change = |change: Change| {
             catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
         };
-        let register_at_address_of = |id: u32, other_node: u32, replaces: Option<u32>| {
+        let make_colliding_registration = |id: u32, other_node: u32, replaces: Option<u32>| {
             let NodeRow { peer_address, client_address, .. } = node_row(other_node, 1);
             let replaces = replaces.map(NodeId);
             Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..node_row(id, 1) })
@@ -258,31 +261,31 @@ mod tests {
         .unwrap();
         apply_change(Change::RegisterNode(node_row(3, 1))).unwrap();
         assert_eq!(
-            apply_change(register_at_address_of(4, 3, Some(3))),
+            apply_change(make_colliding_registration(4, 3, Some(3))),
             Err(Code::AddressTaken),
             "as older releases judge it"
         );
 
         apply_change(Change::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
-        assert_eq!(apply_change(register_at_address_of(4, 3, None)), Err(Code::AddressTaken));
+        assert_eq!(apply_change(make_colliding_registration(4, 3, None)), Err(Code::AddressTaken));
         assert_eq!(
-            apply_change(register_at_address_of(4, 1, Some(3))),
+            apply_change(make_colliding_registration(4, 1, Some(3))),
             Err(Code::AddressTaken),
             "node 1 stays"
         );
-        assert_eq!(apply_change(register_at_address_of(4, 3, Some(3))), Ok(()));
+        assert_eq!(apply_change(make_colliding_registration(4, 3, Some(3))), Ok(()));
         assert_eq!(
-            apply_change(register_at_address_of(4, 3, None)),
+            apply_change(make_colliding_registration(4, 3, None)),
             Ok(()),
             "admitting it again changes nothing"
         );
         assert_eq!(
-            apply_change(register_at_address_of(5, 3, None)),
+            apply_change(make_colliding_registration(5, 3, None)),
             Err(Code::AddressTaken),
             "now it is node 4's"
         );
         assert_eq!(
-            apply_change(register_at_address_of(5, 3, Some(4))),
+            apply_change(make_colliding_registration(5, 3, Some(4))),
             Ok(()),
             "the replacement was lost too"
         );

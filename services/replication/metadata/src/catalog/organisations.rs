@@ -10,17 +10,18 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::access_changes::system_tenant_error;
 use super::billing::{Billing, OrganisationRow, RateCardRow};
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
-use super::fields::{check_labels, check_name, invalid_name, parse_principal};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::fields::{check_labels, check_name, invalid_name_error, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
 use super::state::Catalog;
 
-/// Limited because every node keeps organisations in memory, and an organisation's invoice must fit in one command.
+/// Maximum number of tenants in one organisation. Every node keeps organisations in memory, and an organisation's
+/// invoice must fit in one catalog command.
 const MAX_TENANTS_PER_ORGANISATION: usize = 5000;
 const MAX_OWNERS_PER_ORGANISATION: usize = 100;
 const MAX_DISPLAY_NAME_BYTES: usize = 256;
-/// Limit on the total size of the tenants' names and labels. The organisation's labels count once per tenant, as on an
-/// invoice.
+/// Maximum total size of the names and labels of one organisation's tenants. The organisation's own labels count once
+/// per tenant, because an invoice repeats them for each tenant.
 const MAX_TENANT_LIST_BYTES: usize = 1024 * 1024;
 
 /// Validates an organisation's name and size limits, which needs no catalog state.
@@ -51,7 +52,9 @@ pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Catalog
         ),
     ] {
         if count > max {
-            return Err(malformed(format!("organisation {name} has {count} {unit}; the maximum is {max}")));
+            return Err(malformed_error(format!(
+                "organisation {name} has {count} {unit}; the maximum is {max}"
+            )));
         }
     }
     Ok(())
@@ -76,7 +79,7 @@ pub(super) fn put_organisation(
             "organisation {} {version_conflict}; fetch the organisation's current settings and retry",
             requested.name
         );
-        return Err(reject(Code::VersionConflict, message));
+        return Err(catalog_error(Code::VersionConflict, message));
     }
     requested.owners.sort();
     requested.owners.dedup();
@@ -104,7 +107,7 @@ pub(super) fn put_organisation(
 fn resolve_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Result<(), CatalogError> {
     organisation.tenants.sort_by(|left, other| left.name.cmp(&other.name));
     if let Some(duplicate) = organisation.tenants.windows(2).find(|pair| pair[0].name == pair[1].name) {
-        return Err(malformed(format!("tenant {} is listed twice", duplicate[0].name)));
+        return Err(malformed_error(format!("tenant {} is listed twice", duplicate[0].name)));
     }
     for tenant in &mut organisation.tenants {
         let id = require_user_tenant(catalog, &tenant.name)?;
@@ -115,7 +118,7 @@ fn resolve_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Re
                 "tenant {} belongs to organisation {other}; remove the tenant from that organisation first",
                 tenant.name
             );
-            return Err(reject(Code::TenantInUse, message));
+            return Err(catalog_error(Code::TenantInUse, message));
         }
         tenant.id = id.0;
     }
@@ -124,7 +127,7 @@ fn resolve_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Re
 
 /// Returns the id of an existing tenant other than the system tenant.
 pub(super) fn require_user_tenant(catalog: &Catalog, name: &str) -> Result<TenantId, CatalogError> {
-    let name = TenantName::new(name).map_err(|error| invalid_name(&error))?;
+    let name = TenantName::new(name).map_err(|error| invalid_name_error(&error))?;
     if name.is_system() { Err(system_tenant_error()) } else { catalog.require_tenant(&name) }
 }
 
@@ -137,7 +140,7 @@ impl Billing {
         check_name("an organisation", name)?;
         self.organisation(name).ok_or_else(|| {
             let message = format!("organisation {name} does not exist; see `meridian organisation list`");
-            reject(Code::BillingNotFound, message)
+            catalog_error(Code::BillingNotFound, message)
         })
     }
 
@@ -153,7 +156,7 @@ impl Billing {
         check_name("a rate card", rate_card)?;
         let Some(RateCardRow { card, .. }) = self.card(rate_card) else {
             let message = format!("rate card {rate_card} does not exist; see `meridian rate-card list`");
-            return Err(reject(Code::BillingNotFound, message));
+            return Err(catalog_error(Code::BillingNotFound, message));
         };
         if !existing.currency.is_empty() && existing.currency != card.currency {
             let message = format!(
@@ -161,13 +164,13 @@ impl Billing {
                  organisation's currency cannot change; create another organisation for the new currency",
                 existing.currency, card.currency
             );
-            return Err(reject(Code::MonthSealed, message));
+            return Err(catalog_error(Code::MonthSealed, message));
         }
         Ok(())
     }
 
-    /// Sets an organisation's opening balance. Does nothing once the organisation has an invoice, because its billed
-    /// months would then be priced differently.
+    /// Sets an organisation's opening balance. Does nothing once the organisation has an invoice, because a new balance
+    /// would change the prices of months that are already billed.
     pub(super) fn set_opening_balance(
         &mut self,
         name: &str,

@@ -8,7 +8,7 @@ use meridian_wire::v1::billing_fact::Fact;
 use prost::Message as _;
 use rpds::RedBlackTreeMapSync;
 
-use super::error::{CatalogError, CatalogErrorCode as Code, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
 
 /// Once this many bytes of billing facts are pending, creating objects is rejected, because every node keeps the facts
 /// in memory.
@@ -60,7 +60,7 @@ impl Outbox {
              system/usage. Run `meridian check` to find the cause, then try again",
             self.pending_facts.size()
         );
-        Err(reject(Code::FactsFull, message))
+        Err(catalog_error(Code::FactsFull, message))
     }
 
     /// Appends a billing fact and gives it the next sequence number.

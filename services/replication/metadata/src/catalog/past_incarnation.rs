@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, Seq};
 use meridian_wire::v1;
 
-use super::error::{CatalogError, malformed};
+use super::error::{CatalogError, malformed_error};
 use super::fields::to_u16;
 
 /// A node's applied seq for each shard, keyed by origin and shard number.
@@ -16,31 +16,34 @@ pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
 pub struct PastIncarnation {
     pub origin: Origin,
     /// Highest seq that any other region stores, indexed by shard number.
-    pub remote_seqs: Vec<Seq>,
+    pub highest_remote_seqs: Vec<Seq>,
     /// Highest seq stored by each node of the restored region, indexed by shard number. Nodes removed since the restore
     /// are left out.
-    pub node_seqs: BTreeMap<NodeId, Vec<Seq>>,
+    pub shard_seqs_by_node: BTreeMap<NodeId, Vec<Seq>>,
 }
 
 impl PastIncarnation {
     /// Builds the record from the nodes' applied seqs, which are always committed. Each report is (node, whether the
     /// node remains in the restored region, its applied seq per shard).
     pub fn from_reports(origin: Origin, shards: u16, reports: &[(NodeId, bool, ShardPositions)]) -> Self {
-        let mut past_incarnation =
-            Self { origin, remote_seqs: vec![Seq::ZERO; usize::from(shards)], node_seqs: BTreeMap::new() };
+        let mut past_incarnation = Self {
+            origin,
+            highest_remote_seqs: vec![Seq::ZERO; usize::from(shards)],
+            shard_seqs_by_node: BTreeMap::new(),
+        };
         for (node, is_local, seqs) in reports {
             let seqs: Vec<Seq> = (0..u32::from(shards))
                 .map(|shard_no| seqs.get(&(origin, shard_no)).copied().unwrap_or_default())
                 .collect();
             if !is_local {
-                past_incarnation.remote_seqs = past_incarnation
-                    .remote_seqs
+                past_incarnation.highest_remote_seqs = past_incarnation
+                    .highest_remote_seqs
                     .iter()
                     .zip(&seqs)
                     .map(|(highest_seq, seq)| *highest_seq.max(seq))
                     .collect();
             } else if seqs.iter().any(|seq| *seq > Seq::ZERO) {
-                past_incarnation.node_seqs.insert(*node, seqs);
+                past_incarnation.shard_seqs_by_node.insert(*node, seqs);
             }
         }
         past_incarnation
@@ -48,29 +51,30 @@ impl PastIncarnation {
 
     /// Merges in the per-node seqs from `previous`, because a node that did not report this time still has its data.
     pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
-        for (node, seqs) in &previous.node_seqs {
-            let current_seqs = self.node_seqs.entry(*node).or_insert_with(|| seqs.clone());
+        for (node, seqs) in &previous.shard_seqs_by_node {
+            let current_seqs = self.shard_seqs_by_node.entry(*node).or_insert_with(|| seqs.clone());
             for (current_seqs, previous) in current_seqs.iter_mut().zip(seqs) {
                 *current_seqs = (*current_seqs).max(*previous);
             }
         }
     }
 
-    /// Merges another record of the same incarnation, keeping the higher seqs.
+    /// Merges another record of the same incarnation. Where both records have a seq for a shard, keeps the higher seq.
     pub fn merge(&mut self, other: &Self) {
         self.merge_node_seqs(other);
-        let shard_count = self.remote_seqs.len().max(other.remote_seqs.len());
-        self.remote_seqs.resize(shard_count, Seq::ZERO);
-        for (seq, other_seq) in self.remote_seqs.iter_mut().zip(&other.remote_seqs) {
+        let shard_count = self.highest_remote_seqs.len().max(other.highest_remote_seqs.len());
+        self.highest_remote_seqs.resize(shard_count, Seq::ZERO);
+        for (seq, other_seq) in self.highest_remote_seqs.iter_mut().zip(&other.highest_remote_seqs) {
             *seq = (*seq).max(*other_seq);
         }
     }
 
-    /// Returns the highest seq of a shard in any region. `None` if there is no such shard.
+    /// Returns the highest seq of the shard that survives on any node of this region or in any other region. Returns
+    /// `None` if there is no such shard.
     pub fn highest_seq(&self, shard: u16) -> Option<Seq> {
         let shard_seq_in = |seqs: &Vec<Seq>| seqs.get(usize::from(shard)).copied();
-        shard_seq_in(&self.remote_seqs)
-            .map(|seq| self.node_seqs.values().filter_map(shard_seq_in).fold(seq, Seq::max))
+        shard_seq_in(&self.highest_remote_seqs)
+            .map(|seq| self.shard_seqs_by_node.values().filter_map(shard_seq_in).fold(seq, Seq::max))
     }
 }
 
@@ -88,14 +92,14 @@ impl From<&PastIncarnation> for v1::PastShards {
                 .collect()
         };
         let wire_holders = past
-            .node_seqs
+            .shard_seqs_by_node
             .iter()
             .map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: to_seq_deficits(seqs) });
-        let remote_seqs = to_seq_deficits(&past.remote_seqs);
+        let remote_seqs = to_seq_deficits(&past.highest_remote_seqs);
         Self {
             origin: Some(past.origin.into()),
             holders: wire_holders.collect(),
-            elsewhere_lacks: if remote_seqs.iter().all(|to_seq_deficits| *to_seq_deficits == 0) {
+            elsewhere_lacks: if remote_seqs.iter().all(|deficit| *deficit == 0) {
                 vec![]
             } else {
                 remote_seqs
@@ -110,7 +114,7 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
 
     fn try_from(wire: v1::PastShards) -> Result<Self, CatalogError> {
         let origin = wire.origin.ok_or_else(|| {
-            malformed(
+            malformed_error(
                 "the catalog's record of a region restore is invalid: it does not specify the region and its \
          previous incarnation",
             )
@@ -119,7 +123,7 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
             region: RegionId(to_u16("region", origin.region)?),
             incarnation: Incarnation(to_u16("incarnation", origin.incarnation)?),
         };
-        let seqs = |to_seq_deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
+        let to_seqs = |to_seq_deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
             let to_seq_deficits = to_seq_deficits.into_iter().chain(std::iter::repeat(default_deficit));
             wire.through
                 .iter()
@@ -127,10 +131,11 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
                 .map(|(highest_seqs, to_seq_deficits)| Seq(highest_seqs.saturating_sub(to_seq_deficits)))
                 .collect()
         };
-        let remote_seqs = seqs(wire.elsewhere_lacks, 0);
+        let highest_remote_seqs = to_seqs(wire.elsewhere_lacks, 0);
         let wire_holders = wire.holders.into_iter();
-        let seqs = wire_holders.map(|holder| (NodeId(holder.node), seqs(holder.lacks, u64::MAX))).collect();
-        Ok(Self { origin, remote_seqs, node_seqs: seqs })
+        let seqs =
+            wire_holders.map(|holder| (NodeId(holder.node), to_seqs(holder.lacks, u64::MAX))).collect();
+        Ok(Self { origin, highest_remote_seqs, shard_seqs_by_node: seqs })
     }
 }
 
@@ -142,10 +147,10 @@ pub(super) fn from_legacy_field(
     recovered_seqs: Vec<u64>,
 ) -> Option<PastIncarnation> {
     let origin = Origin { region, incarnation: Incarnation(ended_incarnation) };
-    let remote_seqs: Vec<Seq> = recovered_seqs.into_iter().map(Seq).collect();
-    (!remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation {
+    let highest_remote_seqs: Vec<Seq> = recovered_seqs.into_iter().map(Seq).collect();
+    (!highest_remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation {
         origin,
-        remote_seqs,
-        node_seqs: BTreeMap::new(),
+        highest_remote_seqs,
+        shard_seqs_by_node: BTreeMap::new(),
     })
 }

@@ -7,8 +7,8 @@ use meridian_types::{TenantId, TenantName, Timestamp};
 use meridian_wire::v1;
 
 use super::billing::Billing;
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
-use super::fields::{invalid_name, parse_principal};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::fields::{invalid_name_error, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
 use super::organisations::require_user_tenant;
 use super::state::Catalog;
@@ -27,9 +27,11 @@ impl QuotaHolder {
     /// Fails unless exactly one field is set and holds a valid name.
     pub fn from_fields(tenant: &str, principal: &str) -> Result<Self, CatalogError> {
         match (tenant.is_empty(), principal.is_empty()) {
-            (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| invalid_name(&error)),
+            (false, true) => {
+                TenantName::new(tenant).map(Self::Tenant).map_err(|error| invalid_name_error(&error))
+            }
             (true, false) => parse_principal(principal).map(Self::Principal),
-            _ => Err(malformed("a quota must specify exactly one tenant or one principal")),
+            _ => Err(malformed_error("a quota must specify exactly one tenant or one principal")),
         }
     }
 }
@@ -49,15 +51,15 @@ pub(super) fn update_partition_count(
 }
 
 /// Checks that a tenant may add this many streams and partitions. Existing usage above a lowered quota is allowed.
-pub(super) fn check_quota(
+pub(super) fn check_stream_quota(
     catalog: &Catalog,
     tenant: TenantId,
-    new_streams: u32,
+    new_stream_count: u32,
     partitions: u32,
 ) -> Result<(), CatalogError> {
     let Some(quota) = catalog.billing.tenant_quota(tenant) else { return Ok(()) };
     for (resource, limit, used, additional) in [
-        ("streams", quota.streams, catalog.stream_count(tenant) as u64, new_streams),
+        ("streams", quota.streams, catalog.stream_count(tenant) as u64, new_stream_count),
         ("partitions", quota.partitions, catalog.partition_count(tenant), partitions),
     ] {
         let usage_after_change = used + u64::from(additional);
@@ -70,7 +72,8 @@ pub(super) fn check_quota(
              to {usage_after_change} ({excess} over); delete a stream, or raise the quota with `meridian quota \
              set`"
         );
-        let error = reject(Code::QuotaUsedUp, message).with_detail("subject", format_args!("tenant:{name}"));
+        let error =
+            catalog_error(Code::QuotaUsedUp, message).with_detail("subject", format_args!("tenant:{name}"));
         return Err(error
             .with_detail("quota", resource)
             .with_detail("limit", limit)
@@ -99,7 +102,7 @@ pub(super) fn put_quota(
         }
         QuotaHolder::Principal(name) => {
             if quota.streams.or(quota.partitions).or(quota.stored_bytes).or(quota.mirrored_bytes).is_some() {
-                return Err(malformed(format!(
+                return Err(malformed_error(format!(
                     "cannot set the quota of principal {name}: limits on streams, partitions, stored \
                      bytes and mirrored bytes apply only to tenants; for a principal, limit ingress, \
                      egress, requests or connections"
@@ -138,8 +141,8 @@ impl Billing {
     }
 
     pub(super) fn remove_principal_quota(&mut self, principal: &PrincipalName) -> bool {
-        let existed = self.principal_quotas.remove_mut(principal);
-        self.quota_version += u64::from(existed);
-        existed
+        let had_quota = self.principal_quotas.remove_mut(principal);
+        self.quota_version += u64::from(had_quota);
+        had_quota
     }
 }

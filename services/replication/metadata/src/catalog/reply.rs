@@ -26,11 +26,12 @@ pub enum Outcome {
     StreamTrimmed(StreamId),
     NodeRegistered(Arc<NodeRow>),
     NodeRemoved(NodeId),
-    /// Contains the region in its new incarnation.
+    /// A region was restored. Contains the region's row, with its new incarnation.
     RegionRestored(Arc<RegionRow>),
-    /// Progress of a stream deletion was recorded: nodes acknowledged it, or events published after it were resolved.
+    /// Progress of a stream deletion was recorded: nodes acknowledged the deletion, or the stream's stray events were
+    /// discarded or republished.
     DeletionSettled(StreamId),
-    /// Contains false if the access change was a no-op.
+    /// An access control change was applied. Contains `false` if the change was a no-op.
     AccessChanged(bool),
     /// Audit events were added to, or removed from, the queue of events waiting to be published.
     AuditUpdated,

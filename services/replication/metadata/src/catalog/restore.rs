@@ -6,17 +6,17 @@ use std::sync::Arc;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, RegionName, Seq, ShardId};
 
 use super::command::RestoreRegion;
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::past_incarnation::PastIncarnation;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 
-/// Whether this node has applied a shard's past incarnations up to the required seqs. Until then the shard must not
-/// accept publishes, or a retry of an acknowledged event would be stored twice.
+/// Returns whether this node has applied a shard's past incarnations up to `required_seqs`. Until then the shard must
+/// not accept publishes, or a retry of an acknowledged event would be stored twice.
 ///
 /// The data must be on this node, because deduplication looks up producers only locally. The placement driver therefore
-/// puts a past shard's replicas on the same nodes as the current shard's.
+/// puts the replicas of a shard's past incarnations on the same nodes as those of its current incarnation.
 pub fn has_recovered(required_seqs: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
     required_seqs.iter().all(|(required_seqs, required_seq)| {
         applied(*required_seqs).is_some_and(|applied| applied >= *required_seq)
@@ -24,9 +24,10 @@ pub fn has_recovered(required_seqs: &[(ShardId, Seq)], applied: impl Fn(ShardId)
 }
 
 impl Catalog {
-    /// Returns the shards that a node writing as `home_origin` stores: every incarnation of every region, except later
-    /// incarnations of the node's own region. The node must restart to serve those.
-    pub fn shards_for(&self, home_origin: Origin) -> Vec<ShardId> {
+    /// Returns the shards that a node stores if it writes as `home_origin`. These are the shards of every incarnation
+    /// of every region, except later incarnations of the node's own region. The node must restart to serve a later
+    /// incarnation.
+    pub fn servable_shards(&self, home_origin: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
         origins
             .filter(|(_, origin)| !home_origin.is_past(*origin))
@@ -35,8 +36,8 @@ impl Catalog {
     }
 
     /// Returns the shards to mirror from region `source`, each paired with whether its incarnation has ended. The list
-    /// has the source's current shards and every region's past shards, because any region may have the longest log of a
-    /// past shard.
+    /// has the current shards of `source` and the ended incarnations' shards of all regions, because any region may
+    /// hold the longest copy of such a shard.
     pub fn mirrored_shards(&self, source: RegionId) -> Vec<(ShardId, bool)> {
         let list_region_shards = |row: &Arc<RegionRow>| {
             let (row, current_origin) = (row.clone(), row.origin());
@@ -54,10 +55,10 @@ impl Catalog {
     /// writing, and the surviving nodes bootstrap a new placement.
     pub(super) fn restore_region(&mut self, restore: RestoreRegion) -> Reply {
         let region = self.region(restore.region).cloned().ok_or_else(|| {
-            reject(Code::RegionNotFound, format!("region {} does not exist", restore.region))
+            catalog_error(Code::RegionNotFound, format!("region {} does not exist", restore.region))
         })?;
         if region.incarnation != restore.incarnation {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::VersionConflict,
                 format!(
                     "cannot restore region {}: another restore completed first (the region is at \
@@ -67,7 +68,7 @@ impl Catalog {
             ));
         }
         if region.incarnation.0 == u16::MAX {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "cannot restore region {}: it has reached the maximum number of restores",
                 region.name
             )));
@@ -102,14 +103,14 @@ impl Catalog {
             let Origin { region: region_id, incarnation } = past.origin;
             let row = self
                 .region(region_id)
-                .ok_or_else(|| malformed(format!("region {region_id} does not exist")))?;
+                .ok_or_else(|| malformed_error(format!("region {region_id} does not exist")))?;
             let has_ended = incarnation < row.incarnation || past.origin == region.origin();
             let covers_all_shards = |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shard_count);
             if !has_ended
-                || !covers_all_shards(&past.remote_seqs)
-                || !past.node_seqs.values().all(covers_all_shards)
+                || !covers_all_shards(&past.highest_remote_seqs)
+                || !past.shard_seqs_by_node.values().all(covers_all_shards)
             {
-                return Err(malformed(format!(
+                return Err(malformed_error(format!(
                     "internal error: cannot record where the logs of incarnation {incarnation} of region \
                      {} end: the incarnation has not been replaced by a restore, or the request does not \
                      cover all {} shards",
@@ -119,7 +120,7 @@ impl Catalog {
             if let Some(previously_recorded) = incarnations_by_origin.get(&past.origin) {
                 past.merge_node_seqs(previously_recorded);
             }
-            past.node_seqs.retain(|node, _| founders.contains(node));
+            past.shard_seqs_by_node.retain(|node, _| founders.contains(node));
             incarnations_by_origin.insert(past.origin, past);
         }
         Ok(incarnations_by_origin.into_values().collect())
@@ -129,8 +130,9 @@ impl Catalog {
     pub fn past_origins_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
         let list_ended_origins = |row: &Arc<RegionRow>| {
             let (shards, current_origin) = (row.shard_count, row.origin());
-            let is_past = move |origin: &Origin| *origin != current_origin || current_origin.region == region;
-            row.origins().filter(is_past).map(move |origin| (origin, shards))
+            let is_past_after_restore =
+                move |origin: &Origin| *origin != current_origin || current_origin.region == region;
+            row.origins().filter(is_past_after_restore).map(move |origin| (origin, shards))
         };
         self.regions().flat_map(list_ended_origins).collect()
     }
@@ -147,8 +149,8 @@ impl Catalog {
     pub fn remaining_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let lost_nodes = self.replaced_nodes(region);
         let region_id = self.region_by_name(region).map(|row| row.id);
-        let rows = self.nodes().filter(|row| Some(row.region) == region_id);
-        rows.map(|row| row.id).filter(|id| !lost_nodes.contains(id)).collect()
+        let region_nodes = self.nodes().filter(|row| Some(row.region) == region_id);
+        region_nodes.map(|row| row.id).filter(|id| !lost_nodes.contains(id)).collect()
     }
 
     /// Returns the nodes to query for surviving data before a restore: all except the lost nodes and `new_nodes`, which
@@ -159,7 +161,8 @@ impl Catalog {
         self.nodes().filter(may_store_data).cloned().collect()
     }
 
-    /// Checks that the voters have lost their majority, and returns the founders of the new placement.
+    /// Checks that a majority of the region's placement voters is no longer available without the lost nodes. Returns
+    /// the founders of the new placement.
     fn check_lost_nodes(
         &self,
         region: &RegionRow,
@@ -169,14 +172,14 @@ impl Catalog {
         let voters: BTreeSet<NodeId> = restore.voters.iter().copied().collect();
         let is_in_region = |id: &NodeId| self.node(*id).is_some_and(|row| row.region == region.id);
         if let Some(id) = lost_nodes.iter().find(|id| !is_in_region(id) && !self.is_removed(**id)) {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::NodeNotFound,
                 format!("node {id} is not in region {}; see `meridian node list`", region.name),
             ));
         }
         let surviving_voters = voters.difference(&lost_nodes).count();
         if voters.is_empty() || surviving_voters > voters.len() / 2 {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::RegionHealthy,
                 format!(
                     "region {} does not need a restore: the region or one of its shards still has a \
@@ -190,7 +193,7 @@ impl Catalog {
         let survivors = self.nodes().filter(|row| row.region == region.id && !lost_nodes.contains(&row.id));
         let founders: Vec<NodeId> = survivors.map(|row| row.id).collect();
         if founders.is_empty() {
-            return Err(reject(
+            return Err(catalog_error(
                 Code::LastNode,
                 format!(
                     "region {} would have no nodes; add new nodes first with `meridian node add`",

@@ -12,7 +12,7 @@ fn restore_change(incarnation: u16, voters: &[u32], lost_node_ids: &[u32], recov
         lost_nodes: to_node_ids(lost_node_ids),
         past_incarnations: vec![PastIncarnation {
             origin,
-            remote_seqs: vec![Seq(7); recovered],
+            highest_remote_seqs: vec![Seq(7); recovered],
             ..PastIncarnation::default()
         }],
     })
@@ -40,7 +40,7 @@ fn restore_starts_next_incarnation() {
         (
             restored_region.incarnation,
             restored_region.shard_count,
-            restored_region.past_incarnations[0].remote_seqs.len()
+            restored_region.past_incarnations[0].highest_remote_seqs.len()
         ),
         (Incarnation(2), 16, 16)
     );
@@ -72,14 +72,14 @@ fn rejects_repeated_or_unneeded_restore() {
         rejection_code(restore_change(1, &[1, 3, 4], &[1, 3, 4, 5, 6], 16)),
         CatalogErrorCode::LastNode
     );
-    let mut restored = catalog.clone();
-    restored.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
-    let after_first_restore = restored.clone();
+    let mut restored_catalog = catalog.clone();
+    restored_catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
+    let catalog_after_first_restore = restored_catalog.clone();
     assert_eq!(
-        error_code(restored.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)))),
+        error_code(restored_catalog.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)))),
         CatalogErrorCode::VersionConflict
     );
-    assert_eq!(restored, after_first_restore, "a refusal changes nothing");
+    assert_eq!(restored_catalog, catalog_after_first_restore, "a refusal changes nothing");
 }
 
 #[test]
@@ -88,8 +88,11 @@ fn records_surviving_data_per_incarnation() {
     let us_origin = |incarnation: u16| Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
     let past_incarnation = |origin: Origin, remote_seq: u64, node_seqs: &[(u32, u64)]| PastIncarnation {
         origin,
-        remote_seqs: vec![Seq(remote_seq); 16],
-        node_seqs: node_seqs.iter().map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16])).collect(),
+        highest_remote_seqs: vec![Seq(remote_seq); 16],
+        shard_seqs_by_node: node_seqs
+            .iter()
+            .map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16]))
+            .collect(),
     };
     let restore_region =
         |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {
@@ -98,8 +101,8 @@ fn records_surviving_data_per_incarnation() {
             };
             let command =
                 command_at(9, Change::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
-            let wire = meridian_wire::v1::CatalogCommand::from(&command);
-            assert_eq!(Command::try_from(wire).unwrap(), command);
+            let wire_message = meridian_wire::v1::CatalogCommand::from(&command);
+            assert_eq!(Command::try_from(wire_message).unwrap(), command);
             catalog.apply(command).map(|_| catalog.region(RegionId(1)).unwrap().clone())
         };
     let shard = |origin: Origin| ShardId { origin, no: ShardNo(3) };
@@ -179,7 +182,7 @@ fn records_surviving_data_per_incarnation() {
 
 #[test]
 fn decodes_legacy_restore() {
-    let wire = meridian_wire::v1::CatalogRestoreRegion {
+    let legacy_restore = meridian_wire::v1::CatalogRestoreRegion {
         region: 1,
         incarnation: 1,
         voters: vec![1, 3, 4],
@@ -187,7 +190,7 @@ fn decodes_legacy_restore() {
         recovered: vec![7; 16],
         past: vec![],
     };
-    let change = Some(meridian_wire::v1::catalog_command::Change::RestoreRegion(wire));
+    let change = Some(meridian_wire::v1::catalog_command::Change::RestoreRegion(legacy_restore));
     let command = meridian_wire::v1::CatalogCommand { request_id: vec![1; 16].into(), at_ms: 1, change };
     let command = Command::try_from(command).unwrap();
     assert_eq!(command.change, restore_change(1, &[1, 3, 4], &[3, 4], 16));

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId};
 
-use super::error::malformed;
+use super::error::malformed_error;
 use super::reply::{Outcome, Reply};
 use super::rows::StreamDeletion;
 use super::state::Catalog;
 use super::trim_times::TrimTimes;
 use crate::catalog::FeatureLevel;
 
-/// A stream's retention in one region. An event is deleted as soon as any field allows it.
+/// A stream's retention in one region. An event is deleted as soon as any one of these limits applies to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// How long events are retained after they were received. `None` if unlimited.
@@ -44,7 +44,7 @@ impl Catalog {
     /// Returns a stream's retention in `region`. A stream that this catalog replica does not know yet is retained in
     /// full.
     pub fn retention_policy(&self, stream: StreamId, region: RegionId) -> RetentionPolicy {
-        if !self.has_level(FeatureLevel::Retention) {
+        if !self.has_feature_level(FeatureLevel::Retention) {
             return RetentionPolicy::default();
         }
         if let Some(row) = self.stream(stream) {
@@ -82,8 +82,8 @@ impl Catalog {
         deletable_cursor
     }
 
-    /// Returns the HLC timestamp of a lane's newest trimmed event. It is recorded only if the trim left older events in
-    /// another lane.
+    /// Returns the HLC timestamp of a lane's newest trimmed event. The timestamp is recorded only if another lane kept
+    /// older events after the trim.
     pub fn trim_time(&self, lane: Lane) -> Option<Hlc> {
         self.trim_times.get(&lane.stream)?.hlc_by_lane.get(&lane).copied()
     }
@@ -112,7 +112,7 @@ impl Catalog {
             let is_known_origin =
                 origin_region.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
             if !is_known_origin || lane.partition.0 >= stream.settings.partitions {
-                return Err(malformed(format!("stream {} has no lane {lane}", stream.name)));
+                return Err(malformed_error(format!("stream {} has no lane {lane}", stream.name)));
             }
             trim_cursor.advance(lane.origin, lane.partition, next_offset);
         }

@@ -76,18 +76,18 @@ fn region_retention_overrides_stream_retention() {
 fn trim_applies_to_all_regions_and_only_advances() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
-    for before in [&[(US, 0, 5), (EU, 1, 7)][..], &[(US, 0, 3), (EU, 1, 9)]] {
-        let trim_reply = catalog.apply(command_at(2, Change::TrimStream(build_cursor(1, before))));
+    for catalog_before in [&[(US, 0, 5), (EU, 1, 7)][..], &[(US, 0, 3), (EU, 1, 9)]] {
+        let trim_reply = catalog.apply(command_at(2, Change::TrimStream(build_cursor(1, catalog_before))));
         assert_eq!(trim_reply, Ok(Outcome::StreamTrimmed(StreamId(1))));
     }
     let expected_cursor = Some(build_cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert_eq!(catalog.retention_policy(StreamId(1), US).trim_cursor, expected_cursor);
-    for (lane, before) in expected_cursor.iter().flat_map(|trim_reply| trim_reply.lanes()) {
-        assert_eq!(catalog.trimmed_before(lane), before);
+    for (lane, catalog_before) in expected_cursor.iter().flat_map(|trim_reply| trim_reply.lanes()) {
+        assert_eq!(catalog.trimmed_before(lane), catalog_before);
     }
     assert_eq!(catalog.retention_policy(StreamId(1), EU).trim_cursor, expected_cursor);
-    let before = catalog.clone();
+    let catalog_before = catalog.clone();
     for (lanes, expected_code) in [
         (build_cursor(1, &[(US, 2, 1)]), CatalogErrorCode::Malformed),
         (build_cursor(1, &[(RegionId(9), 0, 1)]), CatalogErrorCode::Malformed),
@@ -95,12 +95,12 @@ fn trim_applies_to_all_regions_and_only_advances() {
     ] {
         assert_eq!(error_code(catalog.apply(command_at(3, Change::TrimStream(lanes)))), expected_code);
     }
-    assert_eq!(catalog, before);
+    assert_eq!(catalog, catalog_before);
     catalog.apply(command_at(4, Change::DeleteStream(StreamId(1)))).unwrap();
     assert!(catalog.trim_cursors.is_empty());
 }
 
-/// A network partition isolates node 2, in region 2, while the stream is deleted.
+/// Models a stream that is deleted while a network partition isolates node 2, in region 2.
 #[test]
 fn deleted_stream_retains_only_unresolved_events() {
     let mut catalog = bootstrapped_catalog();
@@ -108,9 +108,9 @@ fn deleted_stream_retains_only_unresolved_events() {
     catalog.apply(command_at(2, Change::DeleteStream(StreamId(1)))).unwrap();
     let settle_deletion = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_before: Cursor| {
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
-        let settle_deletion =
+        let settlement =
             SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(resolved_before) };
-        catalog.apply(command_at(3, Change::SettleDeletion(settle_deletion))).unwrap();
+        catalog.apply(command_at(3, Change::SettleDeletion(settlement))).unwrap();
     };
     let next_offset = |catalog: &Catalog, region, partition| {
         let policy = catalog.retention_policy(StreamId(1), US);

@@ -55,8 +55,8 @@ impl RegionRow {
     /// For each earlier incarnation, returns the shard with the same number and the seq up to which the region must
     /// recover it before `shard` accepts publishes. Empty if there is nothing to recover.
     pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
-        // Compare with the shard's origin rather than the region's, because the region may have been restored again
-        // without the caller knowing.
+        // Select the incarnations before the shard's own, not before the region's current one. The region may have
+        // been restored again without the caller knowing.
         let earlier_incarnations =
             self.past_incarnations.iter().filter(|past| past.origin.is_past(shard.origin));
         let to_recovery_target = |past: &PastIncarnation| {
@@ -65,19 +65,19 @@ impl RegionRow {
         earlier_incarnations.filter_map(to_recovery_target).collect()
     }
 
-    /// Maps each shard of a past incarnation to the local nodes that stored frames of it when the region was restored,
-    /// with each node's highest seq.
+    /// Returns, for each shard of a past incarnation, the region's nodes that stored the shard's frames when the region
+    /// was restored, and the highest seq on each node.
     pub fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
-        let mut holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
+        let mut node_seqs_by_shard: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past_incarnations {
-            for (node, seqs) in &past.node_seqs {
+            for (node, seqs) in &past.shard_seqs_by_node {
                 for (no, seq) in (0..).zip(seqs).filter(|(_, seq)| **seq > Seq::ZERO) {
                     let shard = ShardId { origin: past.origin, no: ShardNo(no) };
-                    holders.entry(shard).or_default().insert(*node, *seq);
+                    node_seqs_by_shard.entry(shard).or_default().insert(*node, *seq);
                 }
             }
         }
-        holders
+        node_seqs_by_shard
     }
 
     /// Iterates over the shards of one of this region's origins.
@@ -91,7 +91,7 @@ impl RegionRow {
 pub struct NodeRow {
     pub id: NodeId,
     pub region: RegionId,
-    /// The disk is part of the node's identity. A node with a new disk needs a new id.
+    /// The UUID of the node's disk. The disk is part of the node's identity, so a node with a new disk needs a new id.
     pub disk: DiskUuid,
     /// `host:port` of the peer listener.
     pub peer_address: String,
@@ -177,7 +177,7 @@ impl StreamSettings {
     pub fn retention_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
         let region_override = self.region_retention.get(region).copied().unwrap_or_default();
         let effective_limit = |region_override: Option<u64>, default: Option<u64>| {
-            region_override.or(default).filter(|effective_limit| *effective_limit < u64::MAX)
+            region_override.or(default).filter(|limit| *limit < u64::MAX)
         };
         (
             effective_limit(region_override.retention_ms, self.retention_ms),
@@ -193,9 +193,8 @@ impl StreamSettings {
                 differences.push(format!("{field} {actual}, not {requested}"));
             }
         };
-        let format_limit = |format_limit: Option<u64>| {
-            format_limit.map_or_else(|| "none".to_owned(), |format_limit| format_limit.to_string())
-        };
+        let format_limit =
+            |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         record_difference("partitions", self.partitions.to_string(), requested.partitions.to_string());
         record_difference(
             "retention_ms",
@@ -238,7 +237,7 @@ pub struct StreamRow {
     /// Stream ids are never reused.
     pub id: StreamId,
     pub tenant: TenantId,
-    /// Unique within the tenant.
+    /// The stream's name, which is unique within its tenant.
     pub name: StreamName,
     pub settings: StreamSettings,
     /// Creation time, by the proposer's clock.
@@ -259,8 +258,8 @@ pub struct StreamDeletion {
     pub deleted_at: Timestamp,
     /// Nodes that may have accepted events for the stream since its deletion, with their regions.
     pub pending_nodes: BTreeMap<NodeId, RegionId>,
-    /// Events published after the deletion have been discarded or republished up to this cursor. Covers only the lanes
-    /// of regions in `pending_nodes`.
+    /// The cursor up to which stray events (those published after the deletion) have been discarded or republished.
+    /// Covers only the lanes of regions that have a node in `pending_nodes`.
     pub resolved_before: Cursor,
 }
 

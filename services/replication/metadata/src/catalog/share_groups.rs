@@ -6,7 +6,7 @@ use meridian_types::TenantId;
 use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
-use super::error::{CatalogError, malformed};
+use super::error::{CatalogError, malformed_error};
 
 /// Maximum number of share groups with settings in one tenant, so that all of them fit in one response.
 const MAX_GROUPS_PER_TENANT: usize = 10_000;
@@ -32,7 +32,7 @@ impl ShareGroups {
         let settings_changed = groups.remove(&settings.group).as_ref() != has_settings.then_some(&settings);
         if has_settings {
             if groups.len() >= MAX_GROUPS_PER_TENANT {
-                return Err(malformed(format!(
+                return Err(malformed_error(format!(
                     "cannot store the settings of share group {}: the tenant already has settings for {MAX_GROUPS_PER_TENANT} \
                      groups; delete those of unused groups",
                     settings.group

@@ -59,7 +59,7 @@ impl Catalog {
             billing: billing::to_snapshot(&self.billing),
             ..v1::CatalogState::default()
         };
-        access_wire::write_snapshot(&self.access, &mut wire_state);
+        access_wire::write_access_to_snapshot(&self.access, &mut wire_state);
         wire_state.encode_to_vec().into()
     }
 

@@ -93,7 +93,7 @@ impl Catalog {
     }
 
     /// Whether the cluster has reached `level`.
-    pub fn has_level(&self, level: FeatureLevel) -> bool {
+    pub fn has_feature_level(&self, level: FeatureLevel) -> bool {
         self.feature_level >= level.number()
     }
 
@@ -180,10 +180,11 @@ impl Catalog {
         after: Option<&StreamName>,
     ) -> impl Iterator<Item = (&'a StreamName, StreamId)> + use<'a> {
         let lower_bound = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
-        let names = self.stream_ids_by_name.get(&tenant).into_iter();
-        let names = names
-            .flat_map(move |names| names.range::<StreamName, _>((lower_bound.clone(), Bound::Unbounded)));
-        names.map(|(name, id)| (name, *id))
+        let ids_by_name = self.stream_ids_by_name.get(&tenant).into_iter();
+        let ids_by_name = ids_by_name.flat_map(move |ids_by_name| {
+            ids_by_name.range::<StreamName, _>((lower_bound.clone(), Bound::Unbounded))
+        });
+        ids_by_name.map(|(name, id)| (name, *id))
     }
 
     pub fn stream_count(&self, tenant: TenantId) -> usize {
@@ -200,8 +201,8 @@ impl Catalog {
         id.0 < self.next_stream_id && id.0 > 0
     }
 
-    /// Whether the stream existed and was deleted. False for an unassigned id, because this catalog replica may be
-    /// lagging.
+    /// Whether the stream existed and was deleted. Returns false for an ID that is not assigned yet, because this
+    /// catalog replica may be lagging and not know of the stream's creation.
     pub fn is_deleted(&self, id: StreamId) -> bool {
         self.is_stream_id_assigned(id) && !self.streams.contains_key(&id)
     }
@@ -245,7 +246,8 @@ impl Catalog {
         self.system_stream(AUDIT_STREAM)
     }
 
-    /// The audit events that no region has published yet, by number, the oldest first.
+    /// Iterates over the audit events that no region has published yet, oldest first. Each event is paired with its
+    /// number.
     pub fn pending_audit_events(&self) -> impl Iterator<Item = (u64, &Bytes)> {
         self.pending_audit_events.iter().map(|(number, event)| (*number, event))
     }

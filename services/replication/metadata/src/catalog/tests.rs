@@ -82,7 +82,7 @@ fn error_code(reply: Reply) -> CatalogErrorCode {
 
 #[test]
 fn stream_ids_differ_between_clusters() {
-    let first_stream_id = |uuid: &str, feature_level| {
+    let create_first_stream_id = |uuid: &str, feature_level| {
         let mut genesis = genesis();
         (genesis.cluster, genesis.feature_level) =
             (ClusterUuid(Uuid::parse_str(uuid).unwrap()), feature_level);
@@ -91,10 +91,13 @@ fn stream_ids_differ_between_clusters() {
         catalog.next_stream_id
     };
     let (uuid_a, uuid_b) = ("6f71486f-ab92-4814-8514-c13f427dfde7", "00318c3e-bba2-4fca-b528-5c03d70f69da");
-    let ids = [first_stream_id(uuid_a, MAX_FEATURE_LEVEL), first_stream_id(uuid_b, MAX_FEATURE_LEVEL)];
+    let ids = [
+        create_first_stream_id(uuid_a, MAX_FEATURE_LEVEL),
+        create_first_stream_id(uuid_b, MAX_FEATURE_LEVEL),
+    ];
     assert_eq!(ids, [695_087_001, 247_166_001]);
     assert_eq!(
-        first_stream_id(uuid_a, FeatureLevel::MinRegions.number() - 1),
+        create_first_stream_id(uuid_a, FeatureLevel::MinRegions.number() - 1),
         1,
         "as nodes of earlier releases have it"
     );
@@ -190,8 +193,8 @@ fn stream_lifecycle_never_reuses_ids() {
     }
     let partition_history = &catalog.stream(StreamId(1)).expect("the stream exists").past_partition_counts;
     assert_eq!((partition_history.len(), partition_history.last()), (16, Some(&48)));
-    let restored = Catalog::from_bytes(&catalog.to_bytes()).expect("a snapshot");
-    assert_eq!(restored, catalog);
+    let restored_catalog = Catalog::from_bytes(&catalog.to_bytes()).expect("a snapshot");
+    assert_eq!(restored_catalog, catalog);
 
     catalog.apply(command_at(10, Change::DeleteStream(StreamId(1)))).unwrap();
     assert_eq!(
@@ -229,8 +232,7 @@ fn rejects_invalid_streams() {
         error_code(catalog.apply(command_at(1, build_create_change(settings(1), 7)))),
         CatalogErrorCode::TenantNotFound
     );
-    let stream_labels =
-        |stream_labels: BTreeMap<String, String>| StreamSettings { labels: stream_labels, ..settings(1) };
+    let settings_with_labels = |labels: BTreeMap<String, String>| StreamSettings { labels, ..settings(1) };
     for invalid in [
         (0..65).map(|i| (format!("k{i}"), String::new())).collect(),
         [(String::new(), String::new())].into(),
@@ -238,15 +240,15 @@ fn rejects_invalid_streams() {
         [("k".to_owned(), "v".repeat(257))].into(),
     ] {
         assert_eq!(
-            error_code(catalog.apply(command_at(1, build_create_change(stream_labels(invalid), 1)))),
+            error_code(catalog.apply(command_at(1, build_create_change(settings_with_labels(invalid), 1)))),
             CatalogErrorCode::Malformed
         );
     }
     assert_eq!(catalog, bootstrapped_with_replies_of(&catalog));
 }
 
-/// Returns a freshly bootstrapped catalog with the recorded replies of `catalog`, so that the other fields can be
-/// compared.
+/// Returns a freshly bootstrapped catalog whose `recent_replies` are copied from `catalog`, so that a comparison of the
+/// two catalogs ignores that field.
 fn bootstrapped_with_replies_of(catalog: &Catalog) -> Catalog {
     Catalog { recent_replies: catalog.recent_replies.clone(), ..bootstrapped_catalog() }
 }
@@ -286,9 +288,9 @@ fn paginates_streams_by_name() {
     for name in ["b", "a", "d", "c"] {
         catalog.apply(command_at(1, create_stream_change(name, 1))).unwrap();
     }
-    let list_names_after = |after: Option<&str>| -> Vec<String> {
-        let after = after.map(|name| StreamName::new(name).unwrap());
-        catalog.streams_of(TenantId::DEFAULT, after.as_ref()).map(|s| s.name.to_string()).collect()
+    let list_names_after = |start_after: Option<&str>| -> Vec<String> {
+        let start_after = start_after.map(|name| StreamName::new(name).unwrap());
+        catalog.streams_of(TenantId::DEFAULT, start_after.as_ref()).map(|s| s.name.to_string()).collect()
     };
     assert_eq!(list_names_after(None), ["a", "b", "c", "d"]);
     assert_eq!(list_names_after(Some("b")), ["c", "d"]);
@@ -319,14 +321,14 @@ fn rejects_node_with_changed_disk_or_region() {
 
 #[test]
 fn feature_level_gates_commands_and_needs_upgraded_nodes() {
-    const NEXT_FEATURE_LEVEL: u32 = MAX_FEATURE_LEVEL + 1;
+    const UNSUPPORTED_FEATURE_LEVEL: u32 = MAX_FEATURE_LEVEL + 1;
     let mut catalog = bootstrapped_catalog();
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL + 1)))),
+        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL + 1)))),
         CatalogErrorCode::FeatureLevel
     );
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)))),
+        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)))),
         CatalogErrorCode::FeatureLevel,
         "nodes of this level are there"
     );
@@ -335,40 +337,43 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
 
     for id in [1, 2] {
         let upgraded_node = NodeRow {
-            max_feature_level: NEXT_FEATURE_LEVEL,
+            max_feature_level: UNSUPPORTED_FEATURE_LEVEL,
             ..node_row(id, id as u16, 0xD0 + u128::from(id))
         };
         catalog.apply(command_at(1, Change::RegisterNode(upgraded_node))).unwrap();
     }
     let catalog_before = catalog.clone();
-    let raise_reply = catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)));
-    assert_eq!(raise_reply, Ok(Outcome::FeatureLevelRaised(NEXT_FEATURE_LEVEL)));
+    let raise_reply = catalog.apply(command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)));
+    assert_eq!(raise_reply, Ok(Outcome::FeatureLevelRaised(UNSUPPORTED_FEATURE_LEVEL)));
     assert_eq!(
         error_code(catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))),
         CatalogErrorCode::FeatureLevel
     );
 
-    // This build does not support `NEXT_FEATURE_LEVEL`, so applying the raise must fail.
+    // This build does not support `UNSUPPORTED_FEATURE_LEVEL`, so applying the command that raises the feature level must
+    // fail.
     let mut old_catalog = catalog_before;
-    let raise_command_bytes = command_at(1, Change::RaiseFeatureLevel(NEXT_FEATURE_LEVEL)).to_bytes();
+    let raise_command_bytes = command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)).to_bytes();
     assert!(StateMachine::apply(&mut old_catalog, &raise_command_bytes).is_err());
     assert!(Catalog::restore(&catalog.snapshot()).is_err());
 
-    let mut low_level_catalog = bootstrapped_catalog();
-    low_level_catalog.feature_level = 0;
+    let mut old_feature_level_catalog = bootstrapped_catalog();
+    old_feature_level_catalog.feature_level = 0;
     assert_eq!(
-        error_code(low_level_catalog.apply(command_at(1, create_stream_change("a", 1)))),
+        error_code(old_feature_level_catalog.apply(command_at(1, create_stream_change("a", 1)))),
         CatalogErrorCode::FeatureLevel
     );
     // In a cluster bootstrapped by older builds, nodes can update their addresses but cannot be added or removed.
-    low_level_catalog.feature_level = 1;
-    low_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(1, 1, 0xD1)))).unwrap();
+    old_feature_level_catalog.feature_level = 1;
+    old_feature_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(1, 1, 0xD1)))).unwrap();
     assert_eq!(
-        error_code(low_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))),
+        error_code(
+            old_feature_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))
+        ),
         CatalogErrorCode::FeatureLevel
     );
     assert_eq!(
-        error_code(low_level_catalog.apply(command_at(1, Change::RemoveNode(NodeId(2))))),
+        error_code(old_feature_level_catalog.apply(command_at(1, Change::RemoveNode(NodeId(2))))),
         CatalogErrorCode::FeatureLevel
     );
 }
@@ -387,8 +392,8 @@ fn rejects_id_and_disk_of_removed_node() {
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert!(catalog.node(NodeId(2)).is_none() && catalog.is_removed(NodeId(2)));
     for returning in [node_row(2, 2, 0xD2), node_row(2, 2, 0xD9), node_row(9, 2, 0xD2)] {
-        let rejected = catalog.apply(command_at(5, Change::RegisterNode(returning)));
-        assert_eq!(error_code(rejected), CatalogErrorCode::NodeRemoved);
+        let rejection = catalog.apply(command_at(5, Change::RegisterNode(returning)));
+        assert_eq!(error_code(rejection), CatalogErrorCode::NodeRemoved);
     }
     assert_eq!(
         error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(1))))),
@@ -443,10 +448,11 @@ fn deduplicates_retried_command() {
 fn rejects_undecodable_or_malformed_command() {
     let mut catalog = bootstrapped_catalog();
     assert!(StateMachine::apply(&mut catalog, b"\xff\xff").is_err());
-    assert!(Catalog::check(&[]).is_err(), "a newer build's command reads as none");
-    let mut wire = meridian_wire::v1::CatalogCommand::from(&command_at(1, create_stream_change("a", 1)));
-    wire.request_id = bytes::Bytes::from_static(b"short");
-    let reply = StateMachine::apply(&mut catalog, &wire.encode_to_vec()).unwrap();
+    assert!(Catalog::check_supported(&[]).is_err(), "a newer build's command reads as none");
+    let mut wire_command =
+        meridian_wire::v1::CatalogCommand::from(&command_at(1, create_stream_change("a", 1)));
+    wire_command.request_id = bytes::Bytes::from_static(b"short");
+    let reply = StateMachine::apply(&mut catalog, &wire_command.encode_to_vec()).unwrap();
     assert_eq!(error_code(machine::reply_from_bytes(&reply).unwrap()), CatalogErrorCode::Malformed);
     assert_eq!(catalog, bootstrapped_with_replies_of(&catalog));
 }
@@ -534,8 +540,8 @@ fn any_commands() -> impl Strategy<Value = Vec<Command>> {
 proptest! {
     #[test]
     fn apply_is_deterministic(commands in any_commands(), snapshot_index in 0usize..80) {
-        let mut direct_catalog = Catalog::default();
-        let mut encoded_catalog = Catalog::default();
+        let mut directly_applied_catalog = Catalog::default();
+        let mut catalog_via_encoding = Catalog::default();
         let mut snapshotted_catalog = Catalog::default();
         let mut ids = BTreeSet::new();
         for (i, command) in commands.iter().enumerate() {
@@ -545,28 +551,28 @@ proptest! {
             if i == snapshot_index {
                 snapshotted_catalog = Catalog::restore(&snapshotted_catalog.snapshot()).unwrap();
             }
-            let catalog_before = direct_catalog.clone();
-            let reply = direct_catalog.apply(command.clone());
-            let first_reply = StateMachine::apply(&mut encoded_catalog, &encoded_command).unwrap();
+            let catalog_before = directly_applied_catalog.clone();
+            let reply = directly_applied_catalog.apply(command.clone());
+            let first_reply = StateMachine::apply(&mut catalog_via_encoding, &encoded_command).unwrap();
             prop_assert_eq!(&machine::reply_from_bytes(&first_reply).unwrap(), &reply, "survives the wire");
             prop_assert_eq!(&snapshotted_catalog.apply(command.clone()), &reply);
             match reply {
-                Err(_) => prop_assert_eq!(&catalog_before, &direct_catalog, "a refusal changes nothing"),
-                Ok(Outcome::StreamCreated { stream, created: true }) if catalog_before != direct_catalog => {
+                Err(_) => prop_assert_eq!(&catalog_before, &directly_applied_catalog, "a refusal changes nothing"),
+                Ok(Outcome::StreamCreated { stream, created: true }) if catalog_before != directly_applied_catalog => {
                     prop_assert!(ids.insert(stream.id), "an id given twice");
                 }
                 Ok(_) => {}
             }
         }
-        prop_assert_eq!(direct_catalog.snapshot(), encoded_catalog.snapshot());
-        prop_assert_eq!(direct_catalog.snapshot(), snapshotted_catalog.snapshot());
-        prop_assert_eq!(&Catalog::restore(&direct_catalog.snapshot()).unwrap(), &direct_catalog);
-        for stream in direct_catalog.streams() {
-            prop_assert_eq!(direct_catalog.stream_by_name(stream.tenant, &stream.name).map(|s| s.id), Some(stream.id));
+        prop_assert_eq!(directly_applied_catalog.snapshot(), catalog_via_encoding.snapshot());
+        prop_assert_eq!(directly_applied_catalog.snapshot(), snapshotted_catalog.snapshot());
+        prop_assert_eq!(&Catalog::restore(&directly_applied_catalog.snapshot()).unwrap(), &directly_applied_catalog);
+        for stream in directly_applied_catalog.streams() {
+            prop_assert_eq!(directly_applied_catalog.stream_by_name(stream.tenant, &stream.name).map(|s| s.id), Some(stream.id));
             prop_assert!((1..=1024).contains(&stream.settings.partitions));
         }
-        let named_stream_count: usize = direct_catalog.stream_ids_by_name.values().map(rpds::RedBlackTreeMap::size).sum();
-        prop_assert_eq!(named_stream_count, direct_catalog.streams().count());
+        let named_stream_count: usize = directly_applied_catalog.stream_ids_by_name.values().map(rpds::RedBlackTreeMap::size).sum();
+        prop_assert_eq!(named_stream_count, directly_applied_catalog.streams().count());
     }
 
     #[test]

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use meridian_types::{Hlc, Lane, StreamId};
 use meridian_wire::v1;
 
-use super::error::{CatalogError, malformed};
+use super::error::{CatalogError, malformed_error};
 
-/// The HLC of the newest trimmed event, for some lanes of a stream.
+/// The HLC of each lane's newest trimmed event, for the lanes of a stream whose trim left older events in another lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrimTimes {
     pub stream: StreamId,
-    /// HLC of each lane's newest trimmed event. A lane is listed only if the trim left older events in another lane.
+    /// The HLC of the newest trimmed event in each lane. A lane is listed only if another lane still has events older
+    /// than that HLC after the trim.
     pub hlc_by_lane: BTreeMap<Lane, Hlc>,
 }
 
@@ -34,7 +35,9 @@ impl TryFrom<v1::CatalogTrimTimes> for TrimTimes {
         let mut trim_times = Self { stream: StreamId(wire.stream_id), hlc_by_lane: BTreeMap::new() };
         for time in wire.lanes {
             let lane = Lane::try_from(&time.lane.unwrap_or_default());
-            trim_times.hlc_by_lane.insert(lane.map_err(|error| malformed(error.to_string()))?, Hlc(time.hlc));
+            trim_times
+                .hlc_by_lane
+                .insert(lane.map_err(|error| malformed_error(error.to_string()))?, Hlc(time.hlc));
         }
         Ok(trim_times)
     }

@@ -13,20 +13,21 @@ pub struct Config {
     /// How long a new driver waits for a node's first heartbeat before considering it dead.
     pub startup_grace: Duration,
     /// A node whose connection broke is considered dead unless a heartbeat arrives within this time.
-    pub suspect_timeout: Duration,
+    pub broken_connection_timeout: Duration,
     /// Delay before an unanswered fence request is resent. It doubles after the first few attempts.
     pub fence_retry_interval: Duration,
     /// Upper bound of the backoff between fence requests.
     pub max_fence_retry_interval: Duration,
-    /// Once a candidate is electable, how long to wait for the other live replicas, so that the preferred one can win.
+    /// How long an election waits for the other live replicas once it has an electable candidate. The wait gives the
+    /// preferred leader a chance to win.
     pub preferred_leader_wait: Duration,
-    /// How long an election waits for missing responses when a replica that cannot be elected has a longer log than the
-    /// candidate. The extra frames are uncommitted, but another response may make it possible to elect a leader that
-    /// has them.
+    /// How long an election waits for missing responses when an unelectable replica has a longer log than the
+    /// candidate. The extra frames are uncommitted, but waiting may save them: another response may allow the election
+    /// of a replica that has those frames.
     pub longer_log_wait: Duration,
     /// How long a mirrored shard's first election waits for all live replicas. In a new replica set, most replicas may
     /// be empty while one has the only copy of the data.
-    pub first_leader_wait: Duration,
+    pub first_election_wait: Duration,
     /// A proposal with no outcome is retried after this long.
     pub propose_timeout: Duration,
     /// How long to stop proposing after a proposal fails.
@@ -36,14 +37,14 @@ pub struct Config {
     /// An elected node that is not leading after this long is passed over in a new election. Doubles with each
     /// consecutive failure.
     pub takeover_timeout: Duration,
-    /// Upper bound of [`Config::takeover_timeout`] as it doubles.
+    /// The maximum to which [`Config::takeover_timeout`] can grow by repeated doubling.
     pub max_takeover_timeout: Duration,
     /// Delay before retrying a leadership transfer that re-elected the draining leader.
     pub transfer_retry_interval: Duration,
     /// A shard's replica is replaced once its node has been dead for this long.
     pub dead_member_grace: Duration,
     /// A learner that has been dead for this long is removed.
-    pub dead_learner_grace: Duration,
+    pub dead_learner_timeout: Duration,
     /// Maximum number of shards whose replica sets change at the same time.
     pub max_concurrent_set_changes: usize,
     /// The node that runs the driver. It always counts as live, even if its heartbeats are late.
@@ -53,8 +54,8 @@ pub struct Config {
     /// Maps each shard of a past incarnation to the nodes that stored frames of it when the region was restored, with
     /// each node's highest seq. These nodes may have the only copy.
     pub past_shard_holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
-    /// How long a new driver waits for the nodes that store frames of a past incarnation's shard. The timeout does not
-    /// apply to a node that has more frames than every live node.
+    /// How long a new driver waits for the nodes that store frames of a past incarnation's shard. If such a node has
+    /// more frames than every live node, the driver waits for that node without a time limit.
     pub past_holders_timeout: Duration,
 }
 
@@ -63,12 +64,12 @@ impl Default for Config {
         Self {
             heartbeat_timeout: Duration::from_secs(1),
             startup_grace: Duration::from_millis(500),
-            suspect_timeout: Duration::from_millis(200),
+            broken_connection_timeout: Duration::from_millis(200),
             fence_retry_interval: Duration::from_millis(150),
             max_fence_retry_interval: Duration::from_secs(1),
             preferred_leader_wait: Duration::from_millis(50),
             longer_log_wait: Duration::from_secs(1),
-            first_leader_wait: Duration::from_secs(10),
+            first_election_wait: Duration::from_secs(10),
             propose_timeout: Duration::from_secs(1),
             propose_backoff: Duration::from_millis(50),
             announce_retry_interval: Duration::from_millis(200),
@@ -76,7 +77,7 @@ impl Default for Config {
             max_takeover_timeout: Duration::from_secs(60),
             transfer_retry_interval: Duration::from_secs(5),
             dead_member_grace: Duration::from_secs(300),
-            dead_learner_grace: Duration::from_secs(30),
+            dead_learner_timeout: Duration::from_secs(30),
             max_concurrent_set_changes: 8,
             local_node: None,
             home_origin: None,

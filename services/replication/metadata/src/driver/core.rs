@@ -25,12 +25,13 @@ pub struct PlacementDriver {
     trackers: BTreeMap<ShardId, ShardTracker>,
     desired_shards: BTreeSet<ShardId>,
     /// Nodes that restarted, or resumed sending heartbeats after being considered dead, during the current step.
-    pub(super) returned_nodes: BTreeSet<NodeId>,
+    pub(super) newly_live_nodes: BTreeSet<NodeId>,
     proposal_failed_at: Option<Timestamp>,
 }
 
 impl PlacementDriver {
-    /// Creates a driver that has received no heartbeats. See [`PlacementDriver::seed_heartbeat`].
+    /// Creates a driver that has received no heartbeats. Use [`PlacementDriver::seed_heartbeat`] to add heartbeats that
+    /// arrived earlier.
     pub fn new(config: Config, now: Timestamp) -> Self {
         let liveness = Liveness::new(&config, now);
         Self {
@@ -38,7 +39,7 @@ impl PlacementDriver {
             liveness,
             trackers: BTreeMap::new(),
             desired_shards: BTreeSet::new(),
-            returned_nodes: BTreeSet::new(),
+            newly_live_nodes: BTreeSet::new(),
             proposal_failed_at: None,
         }
     }
@@ -56,18 +57,18 @@ impl PlacementDriver {
 
     /// Handles an input and appends the resulting effects to `effects`. `state` is the latest placement that this node
     /// has applied, and `now` is in milliseconds on a monotonic clock.
-    pub fn step(&mut self, state: &Placement, input: Input, now: Timestamp, effects: &mut Vec<Effect>) {
-        self.handle_input(state, input, now);
+    pub fn step(&mut self, placement: &Placement, input: Input, now: Timestamp, effects: &mut Vec<Effect>) {
+        self.handle_input(placement, input, now);
         let mut plan = self.new_plan(now);
         let mut trackers = std::mem::take(&mut self.trackers);
-        trackers.retain(|shard, _| state.shard(*shard).is_some() || self.desired_shards.contains(shard));
+        trackers.retain(|shard, _| placement.shard(*shard).is_some() || self.desired_shards.contains(shard));
         for (shard, tracker) in &mut trackers {
-            tracker.clear_finished_proposal(state.shard(*shard), &self.config, now);
+            tracker.clear_finished_proposal(placement.shard(*shard), &self.config, now);
         }
-        plan.changing_shard_count = count_changing_shards(state, &trackers);
-        for (shard, row) in state.shards() {
+        plan.changing_shard_count = count_changing_shards(placement, &trackers);
+        for (shard, row) in placement.shards() {
             let tracker = trackers.entry(shard).or_default();
-            let ctx = ShardContext { state, shard, row, now };
+            let ctx = ShardContext { placement, shard, row, now };
             match row.leader() {
                 None => self.run_election(ctx, tracker, &mut plan),
                 Some(elected) => {
@@ -76,10 +77,10 @@ impl PlacementDriver {
                 }
             }
         }
-        self.create_missing_shards(state, &mut trackers, now, &mut plan);
+        self.create_missing_shards(placement, &mut trackers, now, &mut plan);
         self.trackers = trackers;
-        self.returned_nodes.clear();
-        plan.into_effects(effects);
+        self.newly_live_nodes.clear();
+        plan.append_effects_to(effects);
     }
 
     fn handle_input(&mut self, state: &Placement, input: Input, now: Timestamp) {
@@ -89,7 +90,7 @@ impl PlacementDriver {
                 let (node, boot) = (heartbeat.node, heartbeat.boot);
                 if state.node(node).is_some() {
                     if self.liveness.record_heartbeat(heartbeat, now) {
-                        self.returned_nodes.insert(node);
+                        self.newly_live_nodes.insert(node);
                     }
                     self.record_node_boot(node, boot);
                 }
@@ -103,7 +104,7 @@ impl PlacementDriver {
                 let known_boot_number = self.liveness.boot_number(node);
                 if state.node(node).is_some() && self.liveness.record_boot(node, boot) {
                     if known_boot_number != Boot(0) && known_boot_number < boot {
-                        self.returned_nodes.insert(node);
+                        self.newly_live_nodes.insert(node);
                     }
                     self.record_node_boot(node, boot);
                     for response in responses {
@@ -129,13 +130,13 @@ impl PlacementDriver {
 
     /// Records a replica's response to a request to promise an epoch. Responses for any epoch but the latest are
     /// ignored.
-    fn on_fence_response(&mut self, node: NodeId, boot: Boot, response: FenceResponse) {
+    fn on_fence_response(&mut self, node: NodeId, boot_count: Boot, response: FenceResponse) {
         let election =
             self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
         let Some(election) = election.filter(|election| election.epoch == response.epoch) else { return };
         match response.outcome {
             FenceOutcome::Promised { log_end, damaged_from_seq } => {
-                election.record_promise(node, EpochPromise { boot, log_end, damaged_from_seq });
+                election.record_promise(node, EpochPromise { boot_count, log_end, damaged_from_seq });
             }
             FenceOutcome::Rejected { promised_epoch } if promised_epoch >= election.epoch => {
                 election.higher_promise = election.higher_promise.max(Some(promised_epoch));
@@ -151,10 +152,10 @@ impl PlacementDriver {
         StepPlan::new(self.proposal_failed_at.is_some())
     }
 
-    /// Asks the replicas to promise the latest epoch, and elects a leader once their responses allow it. Continues an
-    /// epoch that an earlier driver started, and never starts a new epoch because responses are slow.
+    /// Asks the replicas to promise the latest epoch, and elects a leader once their responses allow it. An election
+    /// that an earlier driver started continues in the same epoch. Slow responses never cause a new epoch.
     fn run_election(&mut self, ctx: ShardContext<'_>, tracker: &mut ShardTracker, plan: &mut StepPlan) {
-        let ShardContext { state, shard, row, now } = ctx;
+        let ShardContext { placement, shard, row, now } = ctx;
         tracker.announcement = None;
         tracker.not_leading_since = None;
         if row.latest_epoch == LeaderEpoch(0) {
@@ -175,17 +176,17 @@ impl PlacementDriver {
             return;
         }
         for node in row.voters() {
-            if self.returned_nodes.contains(&node) {
+            if self.newly_live_nodes.contains(&node) {
                 election.reset_backoff(node);
             }
-            if election.poll_fence(node, &self.config, now) {
+            if election.take_due_fence(node, &self.config, now) {
                 plan.fence(node, shard, row.latest_epoch);
             }
         }
         let avoided_node = tracker.failed_leader.map(|(_, node)| node);
         let eligibility = |node| LeaderEligibility {
-            is_live: self.is_live(state, node, now),
-            is_preferred: self.is_preferred_leader(state, node),
+            is_live: self.is_live(placement, node, now),
+            is_preferred: self.is_preferred_leader(placement, node),
             failed_to_lead: avoided_node == Some(node),
         };
         if let Some((node, boot)) = election.choose_winner(shard, row, eligibility, &self.config, now) {
@@ -195,15 +196,15 @@ impl PlacementDriver {
                 now,
                 PlacementChange::Elect { shard, epoch: row.latest_epoch, node, boot },
             );
-        } else if election.needs_revert(row, |node| self.is_live(state, node, now)) {
+        } else if election.needs_revert(row, |node| self.is_live(placement, node, now)) {
             // Revert the replica set change, because no member of the new set can win and the shard would stay
             // leaderless.
-            let members = row.previous_members.clone().unwrap_or_default();
+            let previous_members = row.previous_members.clone().unwrap_or_default();
             plan.propose(
                 tracker,
                 Some(row),
                 now,
-                PlacementChange::ChangeReplicaSet { shard, version: row.version, members },
+                PlacementChange::ChangeReplicaSet { shard, version: row.version, members: previous_members },
             );
         }
         tracker.election_round = Some(election);
@@ -233,17 +234,18 @@ impl PlacementDriver {
     }
 
     pub(super) fn can_take_replica(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
-        state.is_active(node) && self.has_capacity(node, now)
+        state.is_active(node) && self.is_live_with_space(node, now)
     }
 
     /// Whether the node is live and has disk space, regardless of whether it is draining.
-    fn has_capacity(&self, node: NodeId, now: Timestamp) -> bool {
+    fn is_live_with_space(&self, node: NodeId, now: Timestamp) -> bool {
         self.liveness.has_reported(node)
             && self.liveness.is_live(node, now)
             && !self.liveness.is_disk_full(node)
     }
 
-    /// Proposes the desired shards that the placement lacks, once it is known which nodes are live.
+    /// Proposes creating the shards that should exist but are not yet in the placement. Does nothing until every node
+    /// has reported or the startup grace period has ended.
     fn create_missing_shards(
         &self,
         state: &Placement,
@@ -259,9 +261,9 @@ impl PlacementDriver {
         let mut candidates: Vec<NodeId> =
             nodes().filter(|id| self.can_take_replica(state, *id, now)).collect();
         if nodes().all(|id| !state.is_active(id)) {
-            // All nodes are draining, which is allowed while nothing is placed. Use them anyway: a shard on a draining
-            // node can move later, but an unplaced shard accepts no events.
-            candidates = nodes().filter(|id| self.has_capacity(*id, now)).collect();
+            // All nodes are draining, which is allowed while no shard has been placed. Use the draining nodes anyway:
+            // a shard on a draining node can move later, but an unplaced shard accepts no events.
+            candidates = nodes().filter(|id| self.is_live_with_space(*id, now)).collect();
         }
         for shard in self.desired_shards.iter().filter(|shard| state.shard(**shard).is_none()) {
             if let Some(members) = self.initial_replica_set(state, *shard, &candidates, now) {
@@ -271,11 +273,11 @@ impl PlacementDriver {
         }
     }
 
-    /// Chooses a shard's first replica set. A past incarnation's shard goes on the nodes that store the most of it,
-    /// since they may have the only copy. A current shard goes on the same nodes as its previous incarnation, which its
-    /// leader reads to deduplicate retries.
+    /// Chooses a shard's first replica set. A shard of a past incarnation is placed on the nodes that store most of its
+    /// log, since those nodes may have the only copy. A current shard is placed on the same nodes as the corresponding
+    /// shard of the previous incarnation, because the leader reads that older shard to deduplicate retries.
     ///
-    /// Returns `None` if a node with data is still awaited, or no node can take the shard.
+    /// Returns `None` while waiting for a node that has the shard's data, or if no node can take the shard.
     fn initial_replica_set(
         &self,
         state: &Placement,
@@ -297,7 +299,7 @@ impl PlacementDriver {
         };
         let stored_seq_of =
             |node: &NodeId| preferred_nodes.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
-        // A node with a full disk is still eligible for a shard that it already holds.
+        // Include `preferred_nodes` even if their disks are full, because they already store part of the shard.
         let mut members: Vec<NodeId> =
             preferred_nodes.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
         members.sort_by_key(|node| {
@@ -319,8 +321,9 @@ impl PlacementDriver {
         Some(ShardId { origin: Origin { incarnation, ..home_origin }, ..shard })
     }
 
-    /// Returns the live nodes that store part of a past incarnation's shard, or `None` while another such node is
-    /// awaited. Removed nodes are not awaited.
+    /// Returns the reachable nodes that store part of a past incarnation's shard, each with its seq. Returns `None` if
+    /// the driver must still wait for an unreachable node that also stores part of the shard. The driver never waits
+    /// for a removed node.
     fn live_holders(
         &self,
         state: &Placement,
@@ -328,14 +331,16 @@ impl PlacementDriver {
         is_reachable: impl Fn(&NodeId) -> bool,
         now: Timestamp,
     ) -> Option<Vec<(NodeId, Seq)>> {
-        let holders = self.config.past_shard_holders.get(&shard).into_iter().flatten();
-        let holders =
-            holders.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
-        let (reachable, unreachable): (Vec<_>, Vec<_>) = holders.partition(|(node, _)| is_reachable(node));
+        let holder_seqs = self.config.past_shard_holders.get(&shard).into_iter().flatten();
+        let holder_seqs =
+            holder_seqs.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
+        let (reachable, unreachable): (Vec<_>, Vec<_>) =
+            holder_seqs.partition(|(node, _)| is_reachable(node));
         let max_seq = reachable.iter().map(|(_, seq)| *seq).max().unwrap_or_default();
         let in_grace_period = !self.liveness.has_run_for(self.config.past_holders_timeout, now);
-        let must_wait = unreachable.iter().any(|(_, seq)| in_grace_period || *seq > max_seq);
-        (!must_wait).then_some(reachable)
+        let must_await_unreachable_nodes =
+            unreachable.iter().any(|(_, seq)| in_grace_period || *seq > max_seq);
+        (!must_await_unreachable_nodes).then_some(reachable)
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) struct ElectionRound {
     pub epoch: LeaderEpoch,
     promises: BTreeMap<NodeId, EpochPromise>,
     fence_attempts: BTreeMap<NodeId, FenceAttempts>,
-    /// When a candidate first became electable.
+    /// When this election first had a candidate that could be elected.
     electable_since: Option<Timestamp>,
     /// An epoch that a replica promised to another election. If set, this election cannot be won.
     pub higher_promise: Option<LeaderEpoch>,
@@ -39,7 +39,7 @@ pub(super) struct ElectionRound {
 /// replica's node restarts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EpochPromise {
-    pub boot: Boot,
+    pub boot_count: Boot,
     pub log_end: LogEnd,
     pub damaged_from_seq: Option<Seq>,
 }
@@ -53,7 +53,7 @@ struct FenceAttempts {
 /// Properties of a member, besides its log, that affect whether it is elected.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaderEligibility {
-    /// Only live nodes are elected.
+    /// Whether the node is live. A node that is not live cannot be elected.
     pub is_live: bool,
     /// Whether the node is not draining and has disk space.
     pub is_preferred: bool,
@@ -76,9 +76,9 @@ impl ElectionRound {
         self.promises.insert(node, promise);
     }
 
-    /// Discards a promise from an earlier boot of the node, so that it is fenced again immediately.
+    /// Discards the promise that `node` made before it restarted, so that the node is fenced again immediately.
     pub fn on_boot(&mut self, node: NodeId, boot: Boot) {
-        if self.promises.get(&node).is_some_and(|promise| promise.boot < boot) {
+        if self.promises.get(&node).is_some_and(|promise| promise.boot_count < boot) {
             self.promises.remove(&node);
             self.fence_attempts.remove(&node);
         }
@@ -90,14 +90,17 @@ impl ElectionRound {
     }
 
     /// Whether a fence request to `node` is due. If so, records it as sent.
-    pub fn poll_fence(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
+    pub fn take_due_fence(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
         let retry_delay = match self.promises.get(&node) {
             Some(promise) if promise.damaged_from_seq.is_none() => return false,
             // Keep querying a replica with a damaged log, because the damage may be repaired in the meantime.
             Some(_) => config.max_fence_retry_interval,
             None => self.fence_attempts.get(&node).map_or(Duration::ZERO, |attempts| {
-                let exponent = attempts.sent_count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
-                config.fence_retry_interval.saturating_mul(1 << exponent).min(config.max_fence_retry_interval)
+                let backoff_exponent = attempts.sent_count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
+                config
+                    .fence_retry_interval
+                    .saturating_mul(1 << backoff_exponent)
+                    .min(config.max_fence_retry_interval)
             }),
         };
         if self
@@ -123,7 +126,7 @@ impl ElectionRound {
         now: Timestamp,
     ) -> Option<(NodeId, Boot)> {
         let is_mirror = config.home_origin.is_some_and(|home| home != shard.origin);
-        let is_first_election = is_mirror && row.last_elected.is_none();
+        let is_first_mirror_election = is_mirror && row.last_elected.is_none();
         let may_win = |promise: &EpochPromise| {
             self.can_win(row, promise) || (is_mirror && self.has_longest_log(row, promise))
         };
@@ -136,12 +139,12 @@ impl ElectionRound {
                 let LeaderEligibility { is_preferred, failed_to_lead, .. } = eligibility(*node);
                 // For a mirrored shard, prefer the longest log even on a draining node, because that log may be the
                 // only copy of the data.
-                let preference = if is_mirror {
+                let candidate_priority = if is_mirror {
                     (!failed_to_lead, promise.log_end, is_preferred)
                 } else {
                     (is_preferred && !failed_to_lead, promise.log_end, true)
                 };
-                (preference, rank(Ranking::Leader, shard, *node))
+                (candidate_priority, rank(Ranking::Leader, shard, *node))
             });
         let Some((node, promise)) = best_candidate else {
             self.electable_since = None;
@@ -154,28 +157,28 @@ impl ElectionRound {
             |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.log_end > promise.log_end);
         let awaits_live_voter =
             voters.iter().filter(is_awaiting_promise).any(|node| eligibility(*node).is_live);
-        let wait = if is_first_election && awaits_live_voter {
-            config.first_leader_wait
+        let election_delay = if is_first_mirror_election && awaits_live_voter {
+            config.first_election_wait
         } else if voters.iter().any(|node| has_longer_log(&node))
             && voters.iter().any(|node| is_awaiting_promise(&node))
         {
             config.longer_log_wait
         } else if awaits_live_voter && is_mirror {
-            // Wait longer for a mirrored shard: the wait delays only mirroring, and a replica that has not responded
-            // may have the only usable log.
+            // Wait longer for a mirrored shard, because a replica that has not responded yet may have the only usable
+            // log, and waiting delays only mirroring, not publishing.
             config.longer_log_wait
         } else if awaits_live_voter {
             config.preferred_leader_wait
         } else {
             Duration::ZERO
         };
-        has_elapsed(electable_since, now, wait).then_some((node, promise.boot))
+        has_elapsed(electable_since, now, election_delay).then_some((node, promise.boot_count))
     }
 
-    /// Whether the replica set change must be reverted: all live voters have responded and no current member can win,
-    /// but a previous member could.
+    /// Whether the replica set change must be reverted. That is the case if all live voters have responded and no
+    /// member of the current set can win the election, but a member of the previous set could.
     pub fn needs_revert(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
-        let can_win = |row: &ShardRow| {
+        let has_electable_member = |row: &ShardRow| {
             let promises = row.members.iter().filter_map(|node| Some((*node, self.promises.get(node)?)));
             promises.into_iter().any(|(node, promise)| is_live(node) && self.can_win(row, promise))
         };
@@ -187,7 +190,7 @@ impl ElectionRound {
         };
         let all_responded =
             row.voters().iter().all(|node| !is_live(*node) || self.promises.contains_key(node));
-        all_responded && !can_win(row) && can_win(&reverted_row)
+        all_responded && !has_electable_member(row) && has_electable_member(&reverted_row)
     }
 
     /// Whether all voters have responded and none has a longer log than `candidate`.
@@ -198,29 +201,30 @@ impl ElectionRound {
         row.voters().iter().all(is_not_longer)
     }
 
-    /// Whether the promises prove that `candidate` has every committed frame.
+    /// Whether the replicas' responses to the fence request (their promises) prove that `candidate` has every committed
+    /// frame.
     fn can_win(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
-        let has_support = |set: &[NodeId]| {
+        let has_majority_support = |set: &[NodeId]| {
             let supporters = set.iter().filter(|node| {
                 self.promises
                     .get(node)
-                    .is_some_and(|promise| is_intact(promise) && is_not_ahead(promise, candidate))
+                    .is_some_and(|promise| has_intact_log(promise) && is_not_ahead(promise, candidate))
             });
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
-            // fewer than a majority, so half of an even set is enough support. The supporters reject lower epochs, so
-            // the other replicas cannot commit in one either.
+            // fewer than a majority. In a set of even size, support from half of the replicas is therefore enough. The
+            // supporters reject lower epochs, so the remaining replicas cannot commit a frame in a lower epoch either.
             supporters.count() + majority_size(set) > set.len()
         };
-        is_intact(candidate) && rules::electing_sets(row).all(has_support)
+        has_intact_log(candidate) && rules::replica_sets_for_election(row).all(has_majority_support)
     }
 }
 
 /// Whether a replica still has every frame that it reported as flushed.
-fn is_intact(promise: &EpochPromise) -> bool {
+fn has_intact_log(promise: &EpochPromise) -> bool {
     promise.damaged_from_seq.is_none()
 }
 
-/// Whether a replica has nothing that the candidate lacks.
+/// Returns whether the log of the replica that made `promise` ends no later than the candidate's log.
 fn is_not_ahead(promise: &EpochPromise, candidate: &EpochPromise) -> bool {
     promise.log_end <= candidate.log_end
 }

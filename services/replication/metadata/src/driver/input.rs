@@ -17,7 +17,7 @@ pub enum Input {
         node: NodeId,
         /// The boot number of the responding node, which increases with each restart.
         boot: Boot,
-        /// One response per shard.
+        /// The node's responses to the fence request, one per shard.
         responses: Vec<FenceResponse>,
     },
     /// The placement state has changed.
@@ -34,7 +34,7 @@ pub struct Heartbeat {
     pub node: NodeId,
     pub boot: Boot,
     /// Whether the node's free disk space has fallen to the reserved minimum. Such a node takes no new replicas.
-    pub disk_full: bool,
+    pub is_disk_full: bool,
     pub led_shards: Vec<LeaderReport>,
 }
 
@@ -45,9 +45,9 @@ pub struct LeaderReport {
     pub epoch: LeaderEpoch,
     /// Whether the leader has committed a frame in this epoch.
     pub committed_in_epoch: bool,
-    /// The highest applied seq that a majority of the replica set has.
+    /// The highest seq that the leader has applied and that a majority of the replica set has flushed.
     pub durable_seq: Seq,
-    /// The learner, if it is close to the end of the log.
+    /// The learner (a new replica that does not vote yet), if it has nearly caught up with the leader's log.
     pub caught_up_learner: Option<NodeId>,
 }
 
@@ -55,7 +55,7 @@ pub struct LeaderReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceResponse {
     pub shard: ShardId,
-    /// The epoch that the replica was asked to promise.
+    /// The epoch in the fence request. The replica was asked to promise to reject all lower epochs.
     pub epoch: LeaderEpoch,
     pub outcome: FenceOutcome,
 }
@@ -65,10 +65,10 @@ pub struct FenceResponse {
 pub enum FenceOutcome {
     /// The replica has durably promised to reject lower epochs, for this request or an earlier one.
     Promised {
-        /// The end of the replica's log as of its last fsync. The log may be longer.
+        /// The end of the replica's log as of its last fsync. Unsynced frames may follow.
         log_end: LogEnd,
-        /// The first seq at which log damage may hide frames. A damaged replica cannot be elected, and elections assume
-        /// that it may have those frames.
+        /// If the replica's log is damaged, the first seq from which frames may be missing. Such a replica cannot be
+        /// elected, and elections assume that it may have stored the missing frames.
         damaged_from_seq: Option<Seq>,
     },
     /// The replica has already promised the requested epoch, or a higher one, in another election.

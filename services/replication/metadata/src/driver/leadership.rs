@@ -1,5 +1,5 @@
-//! Supervises a shard that has a leader: announces the election, checks that the leader leads, transfers leadership,
-//! and settles replica set changes.
+//! Supervises a shard that has an elected leader: announces the election result, checks that the elected node acts as
+//! leader, transfers leadership, and completes replica set changes.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
 use crate::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
 impl PlacementDriver {
-    /// Checks on a shard's elected leader, and plans at most one action for the shard.
+    /// Checks the health of a shard's elected leader, and plans at most one action for the shard.
     pub(super) fn supervise_leader(
         &self,
         ctx: ShardContext<'_>,
@@ -20,7 +20,7 @@ impl PlacementDriver {
         tracker: &mut ShardTracker,
         plan: &mut StepPlan,
     ) {
-        let ShardContext { state, shard, row, now } = ctx;
+        let ShardContext { placement, shard, row, now } = ctx;
         tracker.failed_leader = tracker.failed_leader.filter(|(epoch, _)| *epoch >= elected.epoch);
         let leader_report = self
             .liveness
@@ -30,13 +30,15 @@ impl PlacementDriver {
                     && self.liveness.boot_number(elected.node) == elected.boot
             })
             .copied();
-        if !self.is_live(state, elected.node, now) || self.liveness.boot_number(elected.node) > elected.boot {
+        if !self.is_live(placement, elected.node, now)
+            || self.liveness.boot_number(elected.node) > elected.boot
+        {
             self.begin_epoch(ctx, elected.epoch, tracker, plan);
             return;
         }
-        self.announce(ctx, elected, leader_report.is_some(), tracker, plan);
+        self.announce_elected_leader(ctx, elected, leader_report.is_some(), tracker, plan);
         let has_other_live_member =
-            row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
+            row.members.iter().any(|node| *node != elected.node && self.is_live(placement, *node, now));
         match leader_report {
             Some(_) => {
                 tracker.not_leading_since = None;
@@ -59,7 +61,7 @@ impl PlacementDriver {
         }
         if self.must_transfer_leadership(ctx, elected, tracker) {
             if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
-                tracker.last_transfer_at = Some(now);
+                tracker.last_leader_transfer_at = Some(now);
             }
             return;
         }
@@ -93,9 +95,9 @@ impl PlacementDriver {
         }
     }
 
-    /// Announces an election result: to all replicas when it is new, to any node that is reachable again, and
-    /// repeatedly to the elected node until it leads.
-    fn announce(
+    /// Announces an election result. A new result goes to all replicas. The result is sent again to any node that
+    /// becomes reachable again, and repeatedly to the elected node until that node leads.
+    fn announce_elected_leader(
         &self,
         ctx: ShardContext<'_>,
         elected: ElectedLeader,
@@ -120,7 +122,7 @@ impl PlacementDriver {
             });
         for node in row.members.iter().chain(row.learner.iter()) {
             if is_new_election
-                || self.returned_nodes.contains(node)
+                || self.newly_live_nodes.contains(node)
                 || (should_resend && *node == elected.node)
             {
                 plan.announce(*node, &election);
@@ -131,22 +133,25 @@ impl PlacementDriver {
         }
     }
 
-    /// Whether the leader should step down. A draining leader does if another member can lead. A leader with a full
-    /// disk does only if a majority has space, because a completely full disk cannot record an election promise.
+    /// Returns whether the leader should hand over to another member. A draining leader needs one other member that can
+    /// lead. A leader with a full disk needs a majority with free space, because a completely full disk cannot record
+    /// an election promise.
     fn must_transfer_leadership(
         &self,
         ctx: ShardContext<'_>,
         elected: ElectedLeader,
         tracker: &ShardTracker,
     ) -> bool {
-        let ShardContext { state, row, now, .. } = ctx;
-        let can_lead =
-            |node: &&NodeId| self.is_preferred_leader(state, **node) && self.is_live(state, **node, now);
-        let required_successors = if state.is_active(elected.node) { majority_size(&row.members) } else { 1 };
-        !self.is_preferred_leader(state, elected.node)
-            && row.members.iter().filter(can_lead).count() >= required_successors
+        let ShardContext { placement, row, now, .. } = ctx;
+        let can_lead = |node: &&NodeId| {
+            self.is_preferred_leader(placement, **node) && self.is_live(placement, **node, now)
+        };
+        let min_leader_candidates =
+            if placement.is_active(elected.node) { majority_size(&row.members) } else { 1 };
+        !self.is_preferred_leader(placement, elected.node)
+            && row.members.iter().filter(can_lead).count() >= min_leader_candidates
             && tracker
-                .last_transfer_at
+                .last_leader_transfer_at
                 .is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))
     }
 

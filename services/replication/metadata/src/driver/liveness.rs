@@ -8,8 +8,8 @@ use meridian_types::{Boot, NodeId, ShardId, Timestamp};
 use super::config::{Config, has_elapsed};
 use super::input::{Heartbeat, LeaderReport};
 
-/// The driver's view of each node. Only heartbeats prove liveness: a node that answers requests but whose heartbeats
-/// are lost would otherwise be elected and replaced in a loop.
+/// The driver's view of which nodes are live. Only heartbeats prove liveness. If responses to requests also counted, a
+/// node whose heartbeats are lost would be repeatedly elected as a shard leader and then replaced.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     heartbeat_timeout: Duration,
@@ -34,15 +34,15 @@ impl Liveness {
         Self {
             heartbeat_timeout: config.heartbeat_timeout,
             startup_grace: config.startup_grace,
-            suspect_timeout: config.suspect_timeout,
+            suspect_timeout: config.broken_connection_timeout,
             local_node: config.local_node,
             started_at: now,
             nodes: BTreeMap::new(),
         }
     }
 
-    /// Records a heartbeat, unless it predates the node's last restart. Returns whether the node was considered dead or
-    /// has restarted.
+    /// Records a heartbeat, unless the heartbeat predates the node's last restart. Returns `true` if the node has come
+    /// back: it was considered dead until now, or it has restarted.
     pub(super) fn record_heartbeat(&mut self, heartbeat: Heartbeat, now: Timestamp) -> bool {
         let was_live = self.is_live(heartbeat.node, now);
         let status = self.nodes.entry(heartbeat.node).or_default();
@@ -50,15 +50,15 @@ impl Liveness {
             return false;
         }
         let was_boot_known = status.boot != Boot(0);
-        let has_returned = !was_live || (was_boot_known && status.boot != heartbeat.boot);
+        let has_recovered_or_restarted = !was_live || (was_boot_known && status.boot != heartbeat.boot);
         *status = NodeStatus {
             boot: heartbeat.boot,
             last_heartbeat_at: Some(now),
             suspected_at: None,
-            disk_full: heartbeat.disk_full,
+            disk_full: heartbeat.is_disk_full,
             led_shards: heartbeat.led_shards.into_iter().map(|report| (report.shard, report)).collect(),
         };
-        has_returned
+        has_recovered_or_restarted
     }
 
     /// Records a node's boot number from a message other than a heartbeat. Returns false if the message predates the
@@ -104,7 +104,7 @@ impl Liveness {
         !self.is_live(node, now) && has_elapsed(self.last_heartbeat(node), now, duration)
     }
 
-    /// Time of the node's last heartbeat, or the driver's start time if there was none.
+    /// Time of the node's last heartbeat, or the placement driver's start time if the node has sent no heartbeat.
     pub fn last_heartbeat(&self, node: NodeId) -> Timestamp {
         self.nodes.get(&node).and_then(|status| status.last_heartbeat_at).unwrap_or(self.started_at)
     }

@@ -1,10 +1,10 @@
 //! The placement driver, which decides from heartbeats and fence responses when to elect shard leaders and change
 //! replica sets.
 //!
-//! It is sans-I/O: it reads no clock and uses no randomness. A new driver is created whenever a node becomes leader of
-//! the placement group, and a deposed driver may still send messages, so safety must not depend on it. The state
-//! machine validates its proposals in log order. Only `election.rs` guarantees that an elected leader has every
-//! committed frame.
+//! The driver is sans-I/O: it reads no clock and uses no randomness. A new driver is created whenever a node becomes
+//! leader of the placement group, and a deposed driver may still send messages, so safety must not depend on there
+//! being only one driver. The placement state machine validates the drivers' proposals in log order. Only `election.rs`
+//! guarantees that an elected leader has every committed frame.
 
 mod config;
 mod core;

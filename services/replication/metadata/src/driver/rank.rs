@@ -11,8 +11,8 @@ pub(super) enum Ranking {
     Leader = 2,
 }
 
-/// Returns the shard's preference for `node`; higher is better. Correctness does not depend on it, so other builds may
-/// rank differently.
+/// Returns a pseudo-random score for how strongly `shard` prefers `node`; higher is better. Correctness does not depend
+/// on the score, so different releases may compute it differently.
 pub(super) fn rank(ranking: Ranking, shard: ShardId, node: NodeId) -> u64 {
     let shard = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
     splitmix64(splitmix64(splitmix64(ranking as u64) ^ shard) ^ u64::from(node.0))

@@ -15,7 +15,7 @@ use crate::placement::{Placement, PlacementChange, ReplicaMove, ShardRow, majori
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RepairAction {
     Nothing,
-    /// Add a replica, on the given node if there is one.
+    /// Add a replica, on a specific node if one is given.
     AddReplica(Option<NodeId>),
     /// Remove this surplus replica.
     RemoveReplica(NodeId),
@@ -24,8 +24,8 @@ enum RepairAction {
 }
 
 impl PlacementDriver {
-    /// Takes the next step in repairing a shard's replica set. The shard must have an acting leader, and its last set
-    /// change must be complete.
+    /// Takes the next step in repairing a shard's replica set. The shard must have an acting leader, and the previous
+    /// change to its replica set must be complete.
     pub(super) fn repair(
         &self,
         ctx: ShardContext<'_>,
@@ -33,10 +33,10 @@ impl PlacementDriver {
         tracker: &mut ShardTracker,
         plan: &mut StepPlan,
     ) {
-        let ShardContext { state, shard, row, now } = ctx;
+        let ShardContext { placement, shard, row, now } = ctx;
         let action = match row.pending_move {
-            // An operator cannot move a past incarnation's shard, because its replicas must stay on the same nodes as
-            // the current incarnation's.
+            // Cancel an operator's request to move a past incarnation's shard. That shard's replicas must stay on the
+            // same nodes as those of the corresponding shard in the current incarnation.
             Some(_) if self.current_incarnation_shard(shard).is_some() => RepairAction::CancelMove,
             Some(requested_move) => self.action_for_move(ctx, requested_move, report, plan),
             None => self.next_action(ctx, report, plan),
@@ -46,15 +46,16 @@ impl PlacementDriver {
                 |target_node: Option<NodeId>| target_node.is_none_or(|target_node| target_node == learner);
             let is_learner_needed = match action {
                 RepairAction::AddReplica(target_node) if allows_learner(target_node) => true,
-                // Keep the learner if an automatic repair needs it. The operator's move waits for that repair.
+                // An operator's move wants to add a different node. Keep the current learner if an automatic repair
+                // needs it; the move then waits for that repair.
                 RepairAction::AddReplica(_) => {
                     self.next_action(ctx, report, plan) == RepairAction::AddReplica(None)
                 }
                 _ => false,
             };
-            let is_learner_unusable = !state.is_active(learner)
+            let is_learner_unusable = !placement.is_active(learner)
                 || self.liveness.is_disk_full(learner)
-                || self.liveness.is_dead_for(learner, self.config.dead_learner_grace, now);
+                || self.liveness.is_dead_for(learner, self.config.dead_learner_timeout, now);
             if !is_learner_needed || is_learner_unusable {
                 plan.propose(
                     tracker,
@@ -84,7 +85,7 @@ impl PlacementDriver {
                     return;
                 }
                 let Some(node) = target_node.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
-                if !self.can_take_replica(state, node, now) {
+                if !self.can_take_replica(placement, node, now) {
                     return;
                 }
                 let version = row.version;
@@ -95,7 +96,7 @@ impl PlacementDriver {
                     PlacementChange::SetLearner { shard, version, node: Some(node) },
                 ) {
                     plan.changing_shard_count += 1;
-                    *replica_counts(state, plan).entry(node).or_default() += 1;
+                    *replica_counts(placement, plan).entry(node).or_default() += 1;
                 }
             }
         }
@@ -110,9 +111,9 @@ impl PlacementDriver {
         tracker: &mut ShardTracker,
         plan: &mut StepPlan,
     ) {
-        let ShardContext { state, shard, row, now } = ctx;
+        let ShardContext { placement, shard, row, now } = ctx;
         let can_elect = |set: &[NodeId]| {
-            set.iter().filter(|node| self.is_live(state, **node, now)).count() >= majority_size(set)
+            set.iter().filter(|node| self.is_live(placement, **node, now)).count() >= majority_size(set)
         };
         if can_elect(&members) && can_elect(&row.members) {
             plan.propose(
@@ -131,7 +132,7 @@ impl PlacementDriver {
         report: LeaderReport,
         plan: &mut StepPlan,
     ) -> RepairAction {
-        let ShardContext { state, row, now, .. } = ctx;
+        let ShardContext { placement, row, now, .. } = ctx;
         let ReplicaMove { from, to: target_node } = requested_move;
         if !row.members.contains(&from) {
             return RepairAction::CancelMove;
@@ -139,9 +140,9 @@ impl PlacementDriver {
         if row.members.contains(&target_node) {
             return RepairAction::RemoveReplica(from);
         }
-        if !state.is_active(target_node)
+        if !placement.is_active(target_node)
             || self.liveness.is_disk_full(target_node)
-            || self.liveness.is_dead_for(target_node, self.config.dead_learner_grace, now)
+            || self.liveness.is_dead_for(target_node, self.config.dead_learner_timeout, now)
         {
             return RepairAction::CancelMove;
         }
@@ -152,9 +153,9 @@ impl PlacementDriver {
     }
 
     fn next_action(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> RepairAction {
-        let ShardContext { state, shard, row, .. } = ctx;
-        let active_node_count = state.nodes().filter(|(id, _)| state.is_active(*id)).count();
-        let target_replicas = state.replication_factor().min(active_node_count).max(1);
+        let ShardContext { placement, shard, row, .. } = ctx;
+        let active_node_count = placement.nodes().filter(|(id, _)| placement.is_active(*id)).count();
+        let target_replicas = placement.replication_factor().min(active_node_count).max(1);
         if let Some(current_shard) = self.current_incarnation_shard(shard) {
             return self.action_for_past_shard(ctx, current_shard, report, target_replicas);
         }
@@ -167,17 +168,19 @@ impl PlacementDriver {
     }
 
     fn must_be_replaced(&self, ctx: ShardContext<'_>, node: NodeId) -> bool {
-        !ctx.state.is_active(node) || self.liveness.is_dead_for(node, self.config.dead_member_grace, ctx.now)
+        !ctx.placement.is_active(node)
+            || self.liveness.is_dead_for(node, self.config.dead_member_grace, ctx.now)
     }
 
-    /// Returns the same shard of the current incarnation, if `shard` belongs to a past one.
+    /// If `shard` belongs to a past incarnation of this region, returns the shard with the same number in the current
+    /// incarnation.
     fn current_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
         let origin = self.config.home_origin.filter(|home| shard.origin.is_past(*home))?;
         Some(ShardId { origin, ..shard })
     }
 
-    /// Returns the repair for a past incarnation's shard, whose replicas must be on the same nodes as the current
-    /// shard's. A leaving node is therefore replaced in the current shard first.
+    /// Returns the repair action for a shard of a past incarnation, whose replicas must be on the same nodes as those
+    /// of `current_shard`. A node that is leaving is therefore replaced in `current_shard` first.
     fn action_for_past_shard(
         &self,
         ctx: ShardContext<'_>,
@@ -185,14 +188,14 @@ impl PlacementDriver {
         report: LeaderReport,
         target_replicas: usize,
     ) -> RepairAction {
-        let ShardContext { state, row, now, .. } = ctx;
-        let Some(current_shard) = state.shard(current_shard) else { return RepairAction::Nothing };
+        let ShardContext { placement, row, now, .. } = ctx;
+        let Some(current_shard) = placement.shard(current_shard) else { return RepairAction::Nothing };
         if let Some(node) = self.missing_colocated_replica(ctx, current_shard) {
             return RepairAction::AddReplica(Some(node));
         }
         let removable_members = self.removable_past_members(ctx, current_shard, report);
-        // Do not count members that should leave but cannot be removed yet. Otherwise their replacement would look
-        // surplus, and be removed and added again forever.
+        // When looking for a surplus replica, ignore members that must be replaced but cannot be removed yet.
+        // Otherwise their replacements would look surplus, and be removed and added again forever.
         let is_stuck =
             |node: &&NodeId| self.must_be_replaced(ctx, **node) && !removable_members.contains(node);
         let unremovable_count = row.members.iter().filter(is_stuck).count();
@@ -201,10 +204,11 @@ impl PlacementDriver {
                 .first()
                 .map_or(RepairAction::Nothing, |node| RepairAction::RemoveReplica(*node));
         }
-        // If a node that should get the replica has a full disk, use another node until it has space.
+        // This past incarnation's shard belongs on the same nodes as `current_shard`. If one of those nodes has a full
+        // disk, put the replica on another node until the full node has space.
         let is_target_full = current_shard.members.iter().any(|node| {
             !row.members.contains(node)
-                && self.is_live(state, *node, now)
+                && self.is_live(placement, *node, now)
                 && self.liveness.is_disk_full(*node)
         });
         let healthy_member_count =
@@ -216,14 +220,14 @@ impl PlacementDriver {
         }
     }
 
-    /// Returns a member of the current shard that lacks a replica of the past incarnation's shard. Prefers the leader,
-    /// which needs that replica for deduplication before it accepts publishes.
+    /// Returns a node that replicates `current_shard` but not yet the same shard of a past incarnation. Prefers the
+    /// leader of `current_shard`, which needs the past shard to deduplicate publishes before accepting any.
     fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current_shard: &ShardRow) -> Option<NodeId> {
-        let ShardContext { state, row, now, .. } = ctx;
+        let ShardContext { placement, row, now, .. } = ctx;
         let lacks_replica = |node: &NodeId| {
             current_shard.members.contains(node)
                 && !row.members.contains(node)
-                && self.can_take_replica(state, *node, now)
+                && self.can_take_replica(placement, *node, now)
         };
         // Keep a learner that is already suitable.
         let preferred_nodes = [row.learner, current_shard.last_elected.map(|elected| elected.node)];
@@ -232,31 +236,34 @@ impl PlacementDriver {
         candidates.find(lacks_replica)
     }
 
-    /// Returns the members that may be removed from a past incarnation's oversized replica set, best choice first.
-    /// Excludes members of the current shard. Also excludes nodes with frames that a majority lacks, which may be the
-    /// only copy of committed data, unless those nodes are draining and long dead.
+    /// Returns the nodes that may be removed from the oversized replica set of a past incarnation's shard, best choice
+    /// first.
+    ///
+    /// Members of `current_shard` are kept. A node that holds frames which a majority lacks is also kept, because it
+    /// may have the only copy of committed data. The exception is such a node that is draining and has long been dead.
     fn removable_past_members(
         &self,
         ctx: ShardContext<'_>,
         current_shard: &ShardRow,
         report: LeaderReport,
     ) -> Vec<NodeId> {
-        let ShardContext { state, shard, row, now } = ctx;
-        let stored_seq = |node: &NodeId| {
-            self.config.past_shard_holders.get(&shard).and_then(|stored_seq| stored_seq.get(node)).copied()
+        let ShardContext { placement, shard, row, now } = ctx;
+        let stored_seq_of = |node: &NodeId| {
+            self.config.past_shard_holders.get(&shard).and_then(|stored| stored.get(node)).copied()
         };
-        let removable = |node: &&NodeId| {
+        let is_removable = |node: &&NodeId| {
             let is_dead = self.liveness.is_dead_for(**node, self.config.dead_member_grace, now);
             let is_replicated = report.committed_in_epoch
-                && stored_seq(node).is_none_or(|stored_seq| stored_seq <= report.durable_seq);
-            let is_abandoned = is_dead && !state.is_active(**node);
+                && stored_seq_of(node).is_none_or(|stored| stored <= report.durable_seq);
+            let is_dead_and_inactive = is_dead && !placement.is_active(**node);
             !current_shard.members.contains(node)
-                && (is_abandoned || (is_replicated && (is_dead || self.is_live(state, **node, now))))
+                && (is_dead_and_inactive
+                    || (is_replicated && (is_dead || self.is_live(placement, **node, now))))
         };
-        let mut removable: Vec<NodeId> = row.members.iter().filter(removable).copied().collect();
+        let mut removable: Vec<NodeId> = row.members.iter().filter(is_removable).copied().collect();
         removable.sort_by_key(|node| {
             let is_leader = row.last_elected.is_some_and(|elected| elected.node == *node);
-            (state.is_active(*node), self.is_live(state, *node, now), is_leader)
+            (placement.is_active(*node), self.is_live(placement, *node, now), is_leader)
         });
         removable
     }
@@ -264,34 +271,34 @@ impl PlacementDriver {
     /// Chooses the member to remove from an oversized set: a draining one, else the longest dead, else the most loaded
     /// non-leader.
     fn member_to_remove(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> NodeId {
-        let ShardContext { state, shard, row, now } = ctx;
-        let replicas_per_node = replica_counts(state, plan);
-        let removal_order = |node: &NodeId| {
-            let is_live = self.is_live(state, *node, now);
-            let is_leader =
+        let ShardContext { placement, shard, row, now } = ctx;
+        let replicas_per_node = replica_counts(placement, plan);
+        let removal_rank_of = |node: &NodeId| {
+            let is_live = self.is_live(placement, *node, now);
+            let reports_leadership =
                 self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
-            let is_moving = row.pending_move.is_some_and(|requested_move| requested_move.from == *node);
+            let is_moving_away = row.pending_move.is_some_and(|requested_move| requested_move.from == *node);
             (
-                state.is_active(*node),
+                placement.is_active(*node),
                 is_live,
                 if is_live { Timestamp(0) } else { self.liveness.last_heartbeat(*node) },
-                is_leader,
-                is_moving,
+                reports_leadership,
+                is_moving_away,
                 std::cmp::Reverse(replicas_per_node.get(node).copied().unwrap_or(0)),
                 rank(Ranking::Replica, shard, *node),
             )
         };
-        row.members.iter().copied().min_by_key(removal_order).unwrap_or_default()
+        row.members.iter().copied().min_by_key(removal_rank_of).unwrap_or_default()
     }
 
     /// The node with the fewest replicas among those that can take one.
     fn least_loaded_node(&self, ctx: ShardContext<'_>, plan: &mut StepPlan) -> Option<NodeId> {
-        let ShardContext { state, shard, row, now } = ctx;
-        let replicas_per_node = replica_counts(state, plan);
-        state
+        let ShardContext { placement, shard, row, now } = ctx;
+        let replicas_per_node = replica_counts(placement, plan);
+        placement
             .nodes()
             .map(|(id, _)| id)
-            .filter(|id| !row.members.contains(id) && self.can_take_replica(state, *id, now))
+            .filter(|id| !row.members.contains(id) && self.can_take_replica(placement, *id, now))
             .min_by_key(|id| {
                 (
                     replicas_per_node.get(id).copied().unwrap_or(0),

@@ -8,7 +8,7 @@ use crate::placement::ShardRow;
 
 /// Returns the replica sets in which an election needs a majority: the current set and, during a set change, the
 /// previous set.
-pub(super) fn electing_sets(row: &ShardRow) -> impl Iterator<Item = &[NodeId]> {
+pub(super) fn replica_sets_for_election(row: &ShardRow) -> impl Iterator<Item = &[NodeId]> {
     let previous_members = row.previous_members.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
     std::iter::once(&row.members[..]).chain(previous_members)
 }

@@ -19,12 +19,12 @@ pub(super) struct ShardTracker {
     pub announcement: Option<Announcement>,
     /// When the elected node was first seen not leading the shard.
     pub not_leading_since: Option<Timestamp>,
-    /// Number of consecutive elected nodes that failed to lead.
+    /// Number of consecutive elections whose winner then failed to take over as leader.
     pub takeover_failures: u32,
     /// The last elected node that failed to lead, with the epoch in which it was elected.
     pub failed_leader: Option<(LeaderEpoch, NodeId)>,
     /// When a leadership transfer was last attempted.
-    pub last_transfer_at: Option<Timestamp>,
+    pub last_leader_transfer_at: Option<Timestamp>,
 }
 
 /// A change that is proposed but not yet applied. Nothing else is proposed for the shard until its placement changes or
@@ -48,7 +48,7 @@ pub(super) struct Announcement {
 /// The shard being evaluated, with the state and time of the current step.
 #[derive(Clone, Copy)]
 pub(super) struct ShardContext<'a> {
-    pub state: &'a Placement,
+    pub placement: &'a Placement,
     pub shard: ShardId,
     pub row: &'a ShardRow,
     pub now: Timestamp,
@@ -59,7 +59,7 @@ pub(super) struct ShardContext<'a> {
 pub(super) struct StepPlan {
     changes: Vec<PlacementChange>,
     fence_requests: BTreeMap<NodeId, Vec<(ShardId, LeaderEpoch)>>,
-    announcements: BTreeMap<NodeId, Vec<ElectionResult>>,
+    election_announcements: BTreeMap<NodeId, Vec<ElectionResult>>,
     /// Whether proposals are suspended in this step.
     proposals_paused: bool,
     /// Number of shards whose replica set is changing.
@@ -100,16 +100,18 @@ impl StepPlan {
     }
 
     pub fn announce(&mut self, node: NodeId, election: &ElectionResult) {
-        self.announcements.entry(node).or_default().push(election.clone());
+        self.election_announcements.entry(node).or_default().push(election.clone());
     }
 
-    pub fn into_effects(self, effects: &mut Vec<Effect>) {
+    pub fn append_effects_to(self, effects: &mut Vec<Effect>) {
         if !self.changes.is_empty() {
             effects.push(Effect::Propose(self.changes));
         }
         effects.extend(self.fence_requests.into_iter().map(|(node, epochs)| Effect::Fence { node, epochs }));
         effects.extend(
-            self.announcements.into_iter().map(|(node, elections)| Effect::Announce { node, elections }),
+            self.election_announcements
+                .into_iter()
+                .map(|(node, elections)| Effect::Announce { node, elections }),
         );
     }
 }

@@ -26,7 +26,7 @@ pub fn abort_handler() -> FatalHandler {
 pub struct Config {
     /// The local node.
     pub node: NodeId,
-    /// The local node's disk.
+    /// The UUID of the local node's disk.
     pub disk: DiskUuid,
     /// A directory used only for the group's files.
     pub dir: PathBuf,
@@ -75,7 +75,7 @@ impl Config {
         NodeIdentity { node: self.node, disk: self.disk }
     }
 
-    pub(super) fn to_openraft(&self, group: &str) -> Result<openraft::Config, StartError> {
+    pub(super) fn to_openraft_config(&self, group: &str) -> Result<openraft::Config, StartError> {
         let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: group.to_owned(),

@@ -62,7 +62,7 @@ pub struct Status {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
     /// Whether a membership change is in progress, so that decisions also need a majority of the old voters.
-    pub is_joint: bool,
+    pub is_joint_consensus: bool,
 }
 
 impl<M: StateMachine> GroupHandle<M> {
@@ -72,10 +72,10 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Returns the last state that this node has applied. Never blocks, but may be stale.
     pub fn state(&self) -> Arc<M> {
-        Arc::clone(&self.0.store.published_state.version().machine)
+        Arc::clone(&self.0.store.published_state.version().state_machine)
     }
 
-    /// Watches the number of applied log entries, which is updated after the state.
+    /// Watches the number of applied log entries. The number changes only after the state includes those entries.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.0.store.published_state.watch_applied()
     }
@@ -85,8 +85,8 @@ impl<M: StateMachine> GroupHandle<M> {
         self.0.store.is_initialized()
     }
 
-    /// The UUID of the cluster that this node's store belongs to. During bootstrap it is available shortly before the
-    /// state machine has the UUID.
+    /// Returns the UUID of the cluster that this node's store belongs to. During bootstrap, this method returns the
+    /// UUID shortly before the state machine has it.
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.0.peers.cluster()
     }
@@ -111,8 +111,8 @@ impl<M: StateMachine> GroupHandle<M> {
     ///
     /// # Errors
     /// [`ProposeError`] if no leader with a majority responded in time.
-    pub async fn barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
-        self.run_on_runtime(move |shared| async move { shared.barrier(timeout).await }).await?
+    pub async fn read_barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
+        self.run_on_runtime(move |shared| async move { shared.read_barrier(timeout).await }).await?
     }
 
     pub fn status(&self) -> Status {
@@ -121,8 +121,8 @@ impl<M: StateMachine> GroupHandle<M> {
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
         let voters = version.membership.voter_ids().filter_map(to_node_id).collect();
         let learners = version.membership.membership().learner_ids().filter_map(to_node_id).collect();
-        let is_joint = version.membership.membership().get_joint_config().len() > 1;
-        let Some(raft) = self.0.raft() else {
+        let is_joint_consensus = version.membership.membership().get_joint_config().len() > 1;
+        let Some(raft) = self.0.running_raft() else {
             return Status {
                 node: self.0.config.node,
                 role: Role::Stopped,
@@ -133,7 +133,7 @@ impl<M: StateMachine> GroupHandle<M> {
                 snapshot_index: None,
                 voters,
                 learners,
-                is_joint,
+                is_joint_consensus,
             };
         };
         // Clone the metrics immediately, because a borrow of the watch channel blocks the Raft core.
@@ -154,7 +154,7 @@ impl<M: StateMachine> GroupHandle<M> {
             snapshot_index: metrics.snapshot.map(|id| id.index),
             voters,
             learners,
-            is_joint,
+            is_joint_consensus,
         }
     }
 
@@ -183,7 +183,7 @@ impl<M: StateMachine> GroupHandle<M> {
         F: Future<Output = T> + Send + 'static,
     {
         let task = self.0.runtime.spawn(work(Arc::clone(&self.0)));
-        task.await.map_err(|_| ProposeError::Stopped { group: M::GROUP })
+        task.await.map_err(|_| ProposeError::Stopped { group: M::RAFT_GROUP_NAME })
     }
 }
 
@@ -215,12 +215,16 @@ impl GroupHandle<Catalog> {
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
-    /// Bootstraps the cluster, with the founders as voters and the genesis as the first command. Call it on the founder
-    /// with the lowest id, once that node has contacted all other founders. After a crash, call it again until the
-    /// state has a cluster UUID, with the same genesis or one with the UUID from [`GroupHandle::cluster`].
+    /// Bootstraps the cluster: makes the founders the voters, and commits `command`, which must be a `Genesis`, as the
+    /// first command.
+    ///
+    /// Call this on the founder with the lowest id, once that node has contacted all other founders. After a crash,
+    /// call it again until the state has a cluster UUID. Such a retry must pass either the same `Genesis`, or one with
+    /// the UUID from [`GroupHandle::cluster`].
     ///
     /// # Errors
-    /// [`BootstrapError`].
+    /// [`BootstrapError`] if this node is not a founder, the store fails, no quorum responds or the command is
+    /// rejected.
     pub async fn bootstrap(&self, command: Command, timeout: Duration) -> Result<(), BootstrapError> {
         let Change::Genesis(genesis) = &command.change else {
             return Err(BootstrapError::NotAFounder { node: self.0.config.node });
@@ -233,7 +237,8 @@ impl GroupHandle<Catalog> {
         if !genesis.nodes.iter().any(|node| node.id == config.node && node.disk == config.disk) {
             return Err(BootstrapError::NotAFounder { node: config.node });
         }
-        // Validate first, so that an invalid genesis does not initialise the voters.
+        // Apply the genesis command to an empty catalog first, so that the Raft group is not initialised if the
+        // command is invalid.
         let dry_run_command = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
         Catalog::default().apply(dry_run_command)?;
         let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
@@ -253,11 +258,13 @@ impl GroupHandle<Catalog> {
 }
 
 impl GroupHandle<Placement> {
-    /// Bootstraps the region's placement, with the listed nodes as voters. Call it once the cluster is bootstrapped,
-    /// and again after a crash until the state shows success. Several nodes may call it if they list the same nodes.
+    /// Bootstraps the region's placement, with the listed nodes as voters.
+    ///
+    /// Call this method after the cluster is bootstrapped, and again after a crash if the placement is still not
+    /// bootstrapped. Several nodes may call it, provided that they list the same nodes.
     ///
     /// # Errors
-    /// [`BootstrapError`].
+    /// A [`BootstrapError`], for example if this node is not one of the listed nodes.
     pub async fn bootstrap(
         &self,
         bootstrap: placement::Bootstrap,
@@ -271,7 +278,8 @@ impl GroupHandle<Placement> {
             return Err(BootstrapError::NotAFounder { node: config.node });
         }
         let cluster = bootstrap.cluster;
-        // Validate first, so that an invalid change does not initialise the voters.
+        // Validate the bootstrap change on an empty placement first, so that Raft's voters are not initialised for an
+        // invalid change.
         Placement::default().apply_change(placement::PlacementChange::Bootstrap(bootstrap.clone()))?;
         let members = bootstrap.nodes.iter().map(|node| (node.node, node.peer_address.clone())).collect();
         self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, members).await })
@@ -297,8 +305,8 @@ async fn initialize_raft<M: StateMachine>(
     shared.store.bind_to_cluster(cluster)?;
     let members: BTreeMap<u64, BasicNode> =
         founders.into_iter().map(|(node, addr)| (u64::from(node.0), BasicNode { addr })).collect();
-    let Some(raft) = shared.raft() else {
-        return Err(ProposeError::Stopped { group: M::GROUP }.into());
+    let Some(raft) = shared.running_raft() else {
+        return Err(ProposeError::Stopped { group: M::RAFT_GROUP_NAME }.into());
     };
     match raft.initialize(members).await {
         // `NotAllowed` means that a process that crashed during bootstrap already initialised Raft.

@@ -1,9 +1,9 @@
 //! A read lease, which lets a node answer "not found" from its own state without asking the leader.
 //!
-//! The node runs a linearizable read barrier in the background. Success proves that the state has everything committed
-//! before the barrier began, and the lease lasts a fixed time from then. A writer waits until each node has applied its
-//! change or has no older lease left. Heartbeats are no such proof, because a leader that is cut off with its region
-//! keeps sending them.
+//! The node runs a linearizable read barrier in the background. A successful barrier proves that the node's state has
+//! everything committed before the barrier began, and the lease lasts a fixed time from that beginning. A writer waits
+//! until each node has either applied the change or holds no lease from before the change. A heartbeat cannot replace
+//! the barrier, because a leader that is cut off together with its region keeps sending heartbeats.
 
 use std::time::Duration;
 
@@ -39,13 +39,13 @@ impl<M: StateMachine> GroupHandle<M> {
         loop {
             if self.leader().is_some() {
                 let (started_at, term) = (Instant::now(), self.status().term);
-                if self.barrier(2 * self.lease_duration()).await.is_ok() {
+                if self.read_barrier(2 * self.lease_duration()).await.is_ok() {
                     let expires_at = Some(started_at + self.lease_duration());
-                    *self.0.lease.lock() = ReadLease { expires_at, failed_in_term: None };
+                    *self.0.lease.lock() = ReadLease { expires_at, renewal_failed_in_term: None };
                     sleep_until(started_at + self.renewal_interval()).await;
                     continue;
                 }
-                self.0.lease.lock().failed_in_term = Some(term);
+                self.0.lease.lock().renewal_failed_in_term = Some(term);
             }
             sleep(LEADER_POLL_INTERVAL).await;
         }
@@ -61,20 +61,21 @@ impl<M: StateMachine> GroupHandle<M> {
         if has_lease { Ok(()) } else { self.fail_fast_barrier().await }
     }
 
-    /// Waits until the local state has every acknowledged change, but does not wait out an election or an outage.
+    /// Waits until the local state has every acknowledged change. Fails instead of waiting for an election or an outage
+    /// to end.
     ///
     /// # Errors
-    /// Fails immediately if the leader is unreachable or the latest lease renewal failed, and otherwise if the barrier
-    /// fails.
+    /// Fails immediately if the leader is unreachable or the latest lease renewal failed. Also fails if the local state
+    /// cannot be confirmed to be up to date.
     pub async fn fail_fast_barrier(&self) -> Result<(), StaleStateError> {
         // Choose the timeout so that a dead leader counts as unreachable by the time the last read lease expires.
         let leader_timeout = self.lease_duration() - self.renewal_interval();
         let wait_for_outage = async {
             loop {
-                if self.leader_within(leader_timeout).is_none() {
+                if self.recently_seen_leader(leader_timeout).is_none() {
                     return "it has no leader";
                 }
-                let failed_in_term = self.0.lease.lock().failed_in_term;
+                let failed_in_term = self.0.lease.lock().renewal_failed_in_term;
                 if failed_in_term == Some(self.status().term) {
                     return "its leader has no majority, or this node is still catching up";
                 }
@@ -84,7 +85,7 @@ impl<M: StateMachine> GroupHandle<M> {
         tokio::select! {
             biased;
             reason = wait_for_outage => Err(StaleStateError(reason.to_owned())),
-            synced = self.barrier(2 * self.lease_duration()) => synced.map_err(|error| StaleStateError(error.to_string())),
+            synced = self.read_barrier(2 * self.lease_duration()) => synced.map_err(|error| StaleStateError(error.to_string())),
         }
     }
 }

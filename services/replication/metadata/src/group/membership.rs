@@ -18,16 +18,18 @@ use crate::members::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A membership change that times out continues in the background, and the next poll sees its progress.
+/// How long to wait for a membership change. A change that times out continues in the background, and the next poll
+/// sees its progress.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that lags by at most this many entries counts as caught up.
-const CAUGHT_UP_LAG_ENTRIES: u64 = 64;
+const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 64;
 
 /// Returns the nodes that a group should currently have.
 pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Send + Sync>;
 
 impl<M: StateMachine> GroupHandle<M> {
-    /// Moves the membership towards `desired` whenever this node leads the group. Never returns.
+    /// Whenever this node leads the Raft group, changes the group's membership step by step to match `desired_members`.
+    /// Never returns.
     pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired_members: DesiredMembersFn) {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -42,14 +44,18 @@ impl<M: StateMachine> GroupHandle<M> {
                 }
                 _ => String::new(),
             };
-            tracing::info!(group = M::GROUP, %step, "changing Raft membership");
+            tracing::info!(group = M::RAFT_GROUP_NAME, %step, "changing Raft membership");
             let result = self
                 .run_on_runtime(
                     move |shared| async move { shared.apply_membership_step(step, address).await },
                 )
                 .await;
             if let Err(error) = result.unwrap_or_else(|stopped| Err(stopped.to_string())) {
-                tracing::warn!(group = M::GROUP, error, "failed to change Raft membership; will retry");
+                tracing::warn!(
+                    group = M::RAFT_GROUP_NAME,
+                    error,
+                    "failed to change Raft membership; will retry"
+                );
             }
         }
     }
@@ -58,26 +64,27 @@ impl<M: StateMachine> GroupHandle<M> {
     pub fn leader_view(&self) -> Option<LeaderView> {
         let shared = &self.0;
         // Clone the metrics immediately, because a borrow of the watch channel blocks the Raft core.
-        let metrics = shared.raft()?.metrics().borrow_watched().clone();
+        let metrics = shared.running_raft()?.metrics().borrow_watched().clone();
         if metrics.state != ServerState::Leader
             || metrics.membership_config != metrics.committed_membership_config
         {
             return None;
         }
         let membership = metrics.membership_config.membership();
-        let (matched_log_ids, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
-        let unreachable_after = shared.config.max_election_timeout * 2;
-        let member_state = |id: &u64| {
+        let (matched_log_ids, last_heartbeat) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+        let heartbeat_timeout = shared.config.max_election_timeout * 2;
+        let member_state_of = |id: &u64| {
             if *id == metrics.id {
                 return MemberState::CaughtUp;
             }
-            let heartbeats = heartbeats.get(id).and_then(Option::as_ref);
-            if heartbeats.is_none_or(|heartbeat_at| heartbeat_at.elapsed() > unreachable_after) {
+            let last_heartbeat = last_heartbeat.get(id).and_then(Option::as_ref);
+            if last_heartbeat.is_none_or(|heartbeat_at| heartbeat_at.elapsed() > heartbeat_timeout) {
                 return MemberState::Unreachable;
             }
             let matched_index =
                 matched_log_ids.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
-            let is_caught_up = matched_index + CAUGHT_UP_LAG_ENTRIES >= metrics.last_log_index.unwrap_or(0)
+            let is_caught_up = matched_index + MAX_CAUGHT_UP_LAG_ENTRIES
+                >= metrics.last_log_index.unwrap_or(0)
                 && matched_index > 0;
             if is_caught_up { MemberState::CaughtUp } else { MemberState::Lagging }
         };
@@ -86,7 +93,7 @@ impl<M: StateMachine> GroupHandle<M> {
             voters: membership.voter_ids().filter_map(to_node_id).collect(),
             members: membership
                 .nodes()
-                .filter_map(|(id, _)| Some((to_node_id(*id)?, member_state(id))))
+                .filter_map(|(id, _)| Some((to_node_id(*id)?, member_state_of(id))))
                 .collect(),
             is_joint: membership.get_joint_config().len() > 1,
         })
@@ -95,7 +102,7 @@ impl<M: StateMachine> GroupHandle<M> {
 
 impl<M: StateMachine> SharedGroupState<M> {
     async fn apply_membership_step(&self, step: MembershipStep, address: String) -> Result<(), String> {
-        let raft = self.raft().ok_or("Raft is stopped")?;
+        let raft = self.running_raft().ok_or("Raft is stopped")?;
         let to_raft_id = |node: NodeId| u64::from(node.0);
         let change = match step {
             MembershipStep::FinishJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),

@@ -85,14 +85,14 @@ impl<M: StateMachine> RaftGroup<M> {
     ) -> Result<Self, StartError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(config.worker_threads.max(2))
-            .thread_name(format!("raft-{}", M::GROUP))
+            .thread_name(format!("raft-{}", M::RAFT_GROUP_NAME))
             .enable_all()
             .build()
             .map_err(StartError::Threads)?;
-        let handle = runtime.handle().clone();
+        let runtime_handle = runtime.handle().clone();
         // The guard shuts the runtime down in the background if opening the store fails.
         let mut runtime_guard = RuntimeGuard(Some(runtime));
-        let result = handle
+        let result = runtime_handle
             .spawn(async move {
                 let store = Store::<M>::open(&config.dir, config.node_identity())?;
                 let runtime = tokio::runtime::Handle::current();

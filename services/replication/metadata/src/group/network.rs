@@ -33,7 +33,8 @@ pub(super) struct Network<M> {
 }
 
 impl<M> Network<M> {
-    /// `append_timeout` replaces openraft's default of one heartbeat interval, which is too short for a remote region.
+    /// Creates the factory of Raft clients. `append_timeout` limits each AppendEntries request. It replaces openraft's
+    /// default of one heartbeat interval, which is too short for a remote region.
     pub(super) fn new(peers: Arc<Peers<M>>, append_timeout: Duration) -> Self {
         Self { peers, append_timeout }
     }
@@ -69,7 +70,7 @@ impl<M: StateMachine> Peer<M> {
     ) -> Result<T, RPCError<TypeConfig>> {
         match tokio::time::timeout(timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(rpc_error(&status)),
+            Ok(Err(status)) => Err(status_to_rpc_error(&status)),
             Err(_) => Err(RPCError::Timeout(Timeout {
                 action,
                 id: u64::from(self.peers.local_node().0),
@@ -96,7 +97,7 @@ impl<M: StateMachine> Peer<M> {
         };
         let response =
             self.call_with_timeout(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
-        let vote = vote_from_wire(response.vote.as_ref()).map_err(invalid_response)?;
+        let vote = vote_from_wire(response.vote.as_ref()).map_err(invalid_response_error)?;
         let last_log_id = response.last_log_id.as_ref().map(log_id_from_wire);
         Ok(VoteResponse::new(vote, last_log_id, response.granted))
     }
@@ -122,15 +123,18 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         let timeout = option.soft_ttl().max(self.append_timeout);
         let response =
             self.call_with_timeout(RPCTypes::AppendEntries, timeout, client.append(request)).await?;
-        match response.result.ok_or_else(|| invalid_response(InvalidMessageError("the response is empty")))? {
+        match response
+            .result
+            .ok_or_else(|| invalid_response_error(InvalidMessageError("the response is empty")))?
+        {
             AppendResult::Success(_) => Ok(AppendEntriesResponse::Success),
             AppendResult::Partial(matched) => {
                 Ok(AppendEntriesResponse::PartialSuccess(matched.log_id.as_ref().map(log_id_from_wire)))
             }
             AppendResult::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
-            AppendResult::HigherVote(vote) => {
-                Ok(AppendEntriesResponse::HigherVote(vote_from_wire(Some(&vote)).map_err(invalid_response)?))
-            }
+            AppendResult::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(
+                vote_from_wire(Some(&vote)).map_err(invalid_response_error)?,
+            )),
         }
     }
 
@@ -186,7 +190,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = vote_from_wire(response.vote.as_ref())
-            .map_err(|error| StreamingError::from(invalid_response(error)))?;
+            .map_err(|error| StreamingError::from(invalid_response_error(error)))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
@@ -196,11 +200,11 @@ fn unreachable_error(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
 
-fn invalid_response(error: InvalidMessageError) -> RPCError<TypeConfig> {
+fn invalid_response_error(error: InvalidMessageError) -> RPCError<TypeConfig> {
     unreachable_error(error)
 }
 
-fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
+fn status_to_rpc_error(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => RPCError::Network(NetworkError::from_string(status)),
         _ => unreachable_error(status),

@@ -15,12 +15,14 @@ use super::stray::StrayMessage;
 use crate::machine::StateMachine;
 use crate::store::{NodeIdentity, Store};
 
-/// Size limit of a Raft RPC message. It exceeds any snapshot chunk and, since command size is limited, any batch of
-/// entries.
+/// Size limit of a Raft RPC message. It is larger than any snapshot chunk. It is also larger than any batch of entries,
+/// because the size of a command is limited.
 pub(super) const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Provides channels to the peer listeners of other nodes. A connection runs on the runtime that created its channel,
-/// and a group requests channels only on its own runtime. So each group needs its own instance.
+/// Provides channels to the peer listeners of other nodes.
+///
+/// Each Raft group needs its own instance, because each group has its own runtime, and a connection runs on the runtime
+/// that created its channel.
 pub trait PeerChannels: Send + Sync + 'static {
     /// Returns a new or cached channel to a node, without waiting for it to connect.
     ///
@@ -72,7 +74,7 @@ impl<M: StateMachine> Peers<M> {
 
     /// Returns the cluster UUID from the state machine or, before bootstrap, from the store.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
-        self.store.published_state.version().machine.cluster().or_else(|| self.store.cluster())
+        self.store.published_state.version().state_machine.cluster().or_else(|| self.store.cluster())
     }
 
     pub(super) fn client(&self, to: NodeId) -> Result<RaftServiceClient<Channel>, ConnectError> {
@@ -83,26 +85,27 @@ impl<M: StateMachine> Peers<M> {
     }
 
     pub(super) fn build_header(&self, to: NodeId) -> RaftHeader {
-        let machine = Arc::clone(&self.store.published_state.version().machine);
-        let to_disk = machine.disk_of(to);
+        let machine = Arc::clone(&self.store.published_state.version().state_machine);
+        let target_disk = machine.disk_of(to);
         RaftHeader {
-            group: M::GROUP.to_owned(),
+            group: M::RAFT_GROUP_NAME.to_owned(),
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
             from_node: self.local_identity.node.0,
             from_disk: self.local_identity.disk.to_string(),
             to_node: to.0,
-            to_disk: to_disk.map_or_else(String::new, |disk| disk.to_string()),
-            // Send the first group generation as 0, for compatibility with older builds that lack this field.
+            to_disk: target_disk.map_or_else(String::new, |disk| disk.to_string()),
+            // Send generation 1 as 0, which is the value that older builds without this field imply.
             generation: if self.generation == 1 { 0 } else { u32::from(self.generation) },
             founded_at_ms: machine.bootstrapped_at().map_or(0, |bootstrapped_at| bootstrapped_at.0),
         }
     }
 
-    /// Records a message that was meant for another disk, unless a removed node sent it.
+    /// Records a Raft message that was addressed to another disk than the one this node now has. Ignores messages from
+    /// removed nodes.
     fn record_stray_message(&self, header: &RaftHeader) {
         let from_node = NodeId(header.from_node);
         if let Some(cluster) = parse_uuid(&header.cluster_uuid).map(ClusterUuid)
-            && !self.store.published_state.version().machine.is_removed(from_node)
+            && !self.store.published_state.version().state_machine.is_removed(from_node)
         {
             let bootstrapped_at = (header.founded_at_ms > 0).then_some(Timestamp(header.founded_at_ms));
             let message =
@@ -116,10 +119,10 @@ impl<M: StateMachine> Peers<M> {
     pub(super) fn check_header(&self, header: Option<&RaftHeader>) -> Result<NodeId, ApiError> {
         let reject = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
         let Some(header) = header else { return reject("the Raft message has no header".into()) };
-        if header.group != M::GROUP {
+        if header.group != M::RAFT_GROUP_NAME {
             return reject(format!(
                 "Raft group {} rejected a message that is addressed to Raft group {:?}",
-                M::GROUP,
+                M::RAFT_GROUP_NAME,
                 header.group
             ));
         }
@@ -129,7 +132,7 @@ impl<M: StateMachine> Peers<M> {
                 "rejected a Raft message from before or after a region restore: this node runs \
                  generation {} of the {} Raft group, but the sender runs generation {generation}",
                 self.generation,
-                M::GROUP
+                M::RAFT_GROUP_NAME
             ));
         }
         let is_for_other_disk =
@@ -156,12 +159,12 @@ impl<M: StateMachine> Peers<M> {
         // Raft member, because committing its removal may need its vote.
         let applied_version = self.store.published_state.version();
         let is_member = applied_version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
-        if applied_version.machine.is_removed(from) && !is_member {
+        if applied_version.state_machine.is_removed(from) && !is_member {
             let message = format!("node {from} was permanently removed");
             return Err(ApiError::new(Reason::NodeRemoved, message));
         }
         let disk = parse_uuid(&header.from_disk).map(DiskUuid);
-        let registered_disk = self.store.published_state.version().machine.disk_of(from);
+        let registered_disk = self.store.published_state.version().state_machine.disk_of(from);
         if disk.is_none() || registered_disk.is_some() && registered_disk != disk {
             return reject(format!(
                 "node {from} has disk {:?}, which is not its registered disk: a node that lost its disk \

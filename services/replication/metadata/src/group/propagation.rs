@@ -18,10 +18,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time allowed for the network round trip.
 const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(1);
-/// A node is unreachable after failing for this long, which is enough for a broken connection to be re-established.
+/// How long calls to a node must keep failing before the node counts as unreachable. This is long enough to
+/// re-establish a broken connection.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Fixed time given to an older build, which lacks the catch-up RPC, to apply a change.
-const LEGACY_NODE_WAIT: Duration = Duration::from_secs(1);
+/// How long to wait for a node to apply a change if the node runs an older release, which has no RPC to confirm that it
+/// has caught up.
+const LEGACY_NODE_APPLY_WAIT: Duration = Duration::from_secs(1);
 
 impl<M: StateMachine> SharedGroupState<M> {
     /// Whether `node` confirms before `deadline` that it has applied `entry_count` log entries.
@@ -33,18 +35,18 @@ impl<M: StateMachine> SharedGroupState<M> {
         loop {
             let now = Instant::now();
             let time_left = deadline.saturating_duration_since(now);
-            match self.query_applied(node, entry_count, time_left.min(ATTEMPT_TIMEOUT)).await {
+            match self.query_applied_entry_count(node, entry_count, time_left.min(ATTEMPT_TIMEOUT)).await {
                 Ok(applied_count) if applied_count >= entry_count => return true,
                 Ok(_) => failing_since = None,
                 Err(status) if status.code() == Code::Unimplemented => {
-                    sleep(LEGACY_NODE_WAIT.min(time_left)).await;
+                    sleep(LEGACY_NODE_APPLY_WAIT.min(time_left)).await;
                     return false;
                 }
                 // A timeout does not count as a failure, because the node may only be slow.
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
                 Err(status) => {
                     let error = status.message();
-                    tracing::debug!(group = M::GROUP, %node, error, "failed to check whether a node has applied the latest metadata change");
+                    tracing::debug!(group = M::RAFT_GROUP_NAME, %node, error, "failed to check whether a node has applied the latest metadata change");
                     if failing_since.get_or_insert(now).elapsed() >= UNREACHABLE_TIMEOUT {
                         return false;
                     }
@@ -58,7 +60,12 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Waits up to `wait` for `node` to apply `entry_count` log entries, and returns how many it has applied.
-    async fn query_applied(&self, node: NodeId, entry_count: u64, wait: Duration) -> Result<u64, Status> {
+    async fn query_applied_entry_count(
+        &self,
+        node: NodeId,
+        entry_count: u64,
+        wait: Duration,
+    ) -> Result<u64, Status> {
         let mut client = self.peers.client(node).map_err(|error| Status::unavailable(error.to_string()))?;
         let timeout_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
         let request = v1::RaftCatchUpRequest {
@@ -100,7 +107,7 @@ impl<M: StateMachine> GroupHandle<M> {
             });
             join_all(confirmations).await.into_iter().flatten().collect()
         });
-        // If the local group has stopped, no node has confirmed.
+        // If the local Raft group has stopped, report every node as unconfirmed.
         unconfirmed_nodes.await.unwrap_or(nodes)
     }
 }

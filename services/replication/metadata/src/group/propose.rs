@@ -1,4 +1,5 @@
-//! Sends commands and barriers to the leader, retrying until it responds or the timeout expires.
+//! Sends commands and read barriers to the Raft leader, retrying until the leader responds or the timeout expires. A
+//! read barrier waits until the local state includes every change acknowledged so far.
 
 use std::time::Duration;
 
@@ -19,9 +20,10 @@ use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::CommandBytes;
 use crate::store::StoreError;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An error from proposing a command or running a barrier.
+/// An error from proposing a command, or from a barrier, which waits until the local state includes all acknowledged
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Raft is stopped on this node.
@@ -39,7 +41,7 @@ pub enum ProposeError {
          applied: retry with the same request id, or check the current state"
     )]
     OutcomeUnknown { group: &'static str, waited: Duration, last_error: String },
-    /// This build does not know the command.
+    /// This version of Meridian does not support the command.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedError),
     /// The command is too large for the log.
@@ -104,8 +106,9 @@ enum LeaderRequest {
     Barrier,
 }
 
-/// The log index to wait for, and the reply if the request was a command.
-type LeaderResponse = (u64, Bytes);
+/// The Raft leader's response to a request: the log index that the caller must wait to apply, and the state machine's
+/// reply if the request was a command.
+type LogIndexAndReply = (u64, Bytes);
 
 impl<M: StateMachine> SharedGroupState<M> {
     /// Proposes a command and waits until the local state includes it. Returns the command's log index and the reply.
@@ -113,8 +116,8 @@ impl<M: StateMachine> SharedGroupState<M> {
         &self,
         command: Bytes,
         timeout: Duration,
-    ) -> Result<LeaderResponse, ProposeError> {
-        M::check(&command)?;
+    ) -> Result<LogIndexAndReply, ProposeError> {
+        M::check_supported(&command)?;
         let max_bytes = M::max_command_bytes(&command);
         if command.len() > max_bytes {
             return Err(ProposeError::TooLarge { bytes: command.len(), max_bytes });
@@ -127,14 +130,14 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Waits until the local state includes every change acknowledged before this call.
-    pub(super) async fn barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
+    pub(super) async fn read_barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + timeout;
         let (index, _) = self.send_to_leader(LeaderRequest::Barrier, timeout, deadline).await?;
         if self.wait_for_index(index, deadline).await {
             return Ok(());
         }
         let last_error = format!("this node has not yet caught up to Raft log entry {index}");
-        Err(ProposeError::NoLeader { group: M::GROUP, waited: timeout, last_error })
+        Err(ProposeError::NoLeader { group: M::RAFT_GROUP_NAME, waited: timeout, last_error })
     }
 
     async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
@@ -148,13 +151,13 @@ impl<M: StateMachine> SharedGroupState<M> {
         request: LeaderRequest,
         timeout: Duration,
         deadline: Instant,
-    ) -> Result<LeaderResponse, ProposeError> {
-        let group = M::GROUP;
+    ) -> Result<LogIndexAndReply, ProposeError> {
+        let group = M::RAFT_GROUP_NAME;
         let mut outcome_unknown = false;
         let mut last_error = String::from("no leader is known");
         let mut leader_hint = None;
         loop {
-            let Some(raft) = self.raft() else { return Err(ProposeError::Stopped { group }) };
+            let Some(raft) = self.running_raft() else { return Err(ProposeError::Stopped { group }) };
             let leader = leader_hint.take().or_else(|| current_leader(&raft));
             let attempt = match leader {
                 None => AttemptOutcome::NotLeader(None),
@@ -178,13 +181,13 @@ impl<M: StateMachine> SharedGroupState<M> {
                     last_error = error;
                 }
             }
-            if Instant::now() + RETRY_INTERVAL >= deadline {
+            if Instant::now() + PROPOSE_RETRY_INTERVAL >= deadline {
                 return Err(match outcome_unknown && matches!(request, LeaderRequest::Command(_)) {
                     true => ProposeError::OutcomeUnknown { group, waited: timeout, last_error },
                     false => ProposeError::NoLeader { group, waited: timeout, last_error },
                 });
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
         }
     }
 
@@ -193,7 +196,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         raft: &GroupRaft<M>,
         request: LeaderRequest,
         deadline: Instant,
-    ) -> AttemptOutcome<LeaderResponse> {
+    ) -> AttemptOutcome<LogIndexAndReply> {
         match request {
             LeaderRequest::Command(command) => self.propose_locally(raft, command, deadline).await,
             LeaderRequest::Barrier => match self.local_read_index(raft, deadline).await {
@@ -212,7 +215,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         raft: &GroupRaft<M>,
         command: Bytes,
         deadline: Instant,
-    ) -> AttemptOutcome<LeaderResponse> {
+    ) -> AttemptOutcome<LogIndexAndReply> {
         let write_result = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
         match write_result {
             Err(_) => AttemptOutcome::OutcomeUnknown(
@@ -250,7 +253,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         leader: NodeId,
         request: LeaderRequest,
         deadline: Instant,
-    ) -> AttemptOutcome<LeaderResponse> {
+    ) -> AttemptOutcome<LogIndexAndReply> {
         let mut client = match self.peers.client(leader) {
             Ok(client) => client,
             Err(error) => return AttemptOutcome::Failed(error.to_string()),

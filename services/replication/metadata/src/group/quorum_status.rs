@@ -1,5 +1,5 @@
-//! Reports a group's voters and leader as one node sees them. This works without a leader, when nothing can be
-//! committed.
+//! Reports a Raft group's voters and leader as one node sees them. The report is available even when the group has no
+//! leader and cannot commit anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,10 +15,11 @@ use super::session::{GroupRaft, SharedGroupState};
 use crate::machine::StateMachine;
 use crate::members::QuorumStatus;
 
-/// A leader is reported only if it contacted this node, or had a quorum, within this time, because Raft's own metrics
-/// may be stale.
+/// How recently a leader must have contacted this node, or had a quorum, to be reported as the leader. The limit is
+/// needed because Raft's own metrics may be stale.
 const MAX_LEADER_CONTACT_AGE: Duration = Duration::from_secs(3);
-/// Timeout for probing nodes at another node's request. The requester waits slightly longer.
+/// Timeout for the probes that this node sends to other nodes on behalf of a requesting node. The requesting node's own
+/// timeout is slightly longer.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> SharedGroupState<M> {
@@ -76,32 +77,35 @@ impl<M: StateMachine> SharedGroupState<M> {
 impl<M: StateMachine> GroupHandle<M> {
     /// Returns the leader, if it was recently in contact. Never blocks.
     pub fn leader(&self) -> Option<NodeId> {
-        self.leader_within(MAX_LEADER_CONTACT_AGE)
+        self.recently_seen_leader(MAX_LEADER_CONTACT_AGE)
     }
 
-    /// Returns the leader, if it contacted this node or had a quorum within `max_contact_age`.
-    pub(super) fn leader_within(&self, max_contact_age: Duration) -> Option<NodeId> {
+    /// Returns the leader if, within the last `max_contact_age`, the leader contacted this node or, if this node leads,
+    /// a quorum acknowledged this node.
+    pub(super) fn recently_seen_leader(&self, max_contact_age: Duration) -> Option<NodeId> {
         let recent_leader =
-            self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, max_contact_age).leader);
-        // A sole voter counts as leader without recent contact, because it needs no acknowledgements.
+            self.0.running_raft().and_then(|raft| self.0.quorum_status_within(&raft, max_contact_age).leader);
+        // A leader that is the only voter needs no acknowledgements, so it counts as the leader even without recent
+        // contact with other nodes.
         let status = self.status();
         let is_sole_voter = status.role == Role::Leader && status.voters == [status.node];
         recent_leader.or(is_sole_voter.then_some(status.node))
     }
 
-    /// Returns the view of the group from `node`, which may be this node. `None` if it does not respond in time.
+    /// Returns the Raft group's voters and leader as seen by `node`, which may be the local node. Returns `None` if
+    /// `node` does not respond within `timeout`.
     pub async fn quorum_status_of(&self, node: NodeId, timeout: Duration) -> Option<QuorumStatus> {
         let task = self.run_on_runtime(move |shared| async move {
             if node == shared.config.node {
-                return shared.raft().map(|raft| shared.quorum_status(&raft));
+                return shared.running_raft().map(|raft| shared.quorum_status(&raft));
             }
             Some(QuorumStatus::from_wire(shared.request_status(node, Vec::new(), timeout).await?))
         });
         task.await.ok().flatten()
     }
 
-    /// Probes `suspects` from this node and from each of `witnesses`, and maps each reachable suspect to a node that
-    /// reached it. A node counts as dead only if no node reaches it.
+    /// Probes the nodes in `suspects` from this node and from each node in `witnesses`. Returns a map from each
+    /// reachable suspect to a node that reached it. A suspect counts as dead only if no node reaches it.
     pub async fn find_reachable(
         &self,
         suspects: BTreeSet<NodeId>,
@@ -115,15 +119,15 @@ impl<M: StateMachine> GroupHandle<M> {
             let remote_probes = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
                 let response = shared.request_status(witness, suspect_ids.clone(), timeout);
                 async move {
-                    let reachable = response.await.map(|response| response.heard).unwrap_or_default();
-                    (witness, reachable.into_iter().map(NodeId).collect())
+                    let reachable_nodes = response.await.map(|response| response.heard).unwrap_or_default();
+                    (witness, reachable_nodes.into_iter().map(NodeId).collect())
                 }
             });
             let (local_probe, remote_probes) = tokio::join!(local_probe, join_all(remote_probes));
             let reports = remote_probes.into_iter().chain([local_probe]);
             reports
-                .flat_map(|(reporter, reachable): (_, Vec<_>)| {
-                    reachable.into_iter().map(move |node| (node, reporter))
+                .flat_map(|(reporter, reachable_nodes): (_, Vec<_>)| {
+                    reachable_nodes.into_iter().map(move |node| (node, reporter))
                 })
                 .collect()
         });

@@ -56,13 +56,14 @@ impl<M: StateMachine> RaftServer<M> {
     {
         match self.0.run_on_runtime(work).await {
             Ok(response) => response.map(Response::new),
-            Err(_) => Err(stopped_error::<M>()),
+            Err(_) => Err(group_stopped_error::<M>()),
         }
     }
 }
 
-fn stopped_error<M: StateMachine>() -> Status {
-    ApiError::new(Reason::NotReady, format!("the {} Raft group is stopped on this node", M::GROUP)).into()
+fn group_stopped_error<M: StateMachine>() -> Status {
+    ApiError::new(Reason::NotReady, format!("the {} Raft group is stopped on this node", M::RAFT_GROUP_NAME))
+        .into()
 }
 
 fn invalid_argument(error: InvalidMessageError) -> Status {
@@ -78,7 +79,7 @@ fn validate_request<M: StateMachine>(
     shared: &SharedGroupState<M>,
     header: Option<&v1::RaftHeader>,
 ) -> Result<GroupRaft<M>, Status> {
-    let raft = shared.raft().ok_or_else(stopped_error::<M>)?;
+    let raft = shared.running_raft().ok_or_else(group_stopped_error::<M>)?;
     shared.peers.check_header(header)?;
     Ok(raft)
 }
@@ -131,14 +132,14 @@ impl<M: StateMachine> RaftServer<M> {
         self.run(|shared| async move {
             let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
-            let mut rpc = VoteRequest::new(
+            let mut vote_request = VoteRequest::new(
                 vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
                 request.last_log_id.as_ref().map(log_id_from_wire),
             );
-            rpc.leadership_transfer = request.leadership_transfer;
+            vote_request.leadership_transfer = request.leadership_transfer;
             let response = match request.pre_vote {
-                true => raft.pre_vote(rpc).await,
-                false => raft.vote(rpc).await,
+                true => raft.pre_vote(vote_request).await,
+                false => raft.vote(vote_request).await,
             }
             .map_err(raft_error)?;
             Ok(v1::RaftVoteResponse {
@@ -186,11 +187,11 @@ impl<M: StateMachine> RaftServer<M> {
         self.run(|shared| async move {
             let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
-            M::check(&request.command)
+            M::check_supported(&request.command)
                 .map_err(|error| Status::from(ApiError::new(Reason::VersionUnsupported, error.0)))?;
-            let attempt =
+            let propose_result =
                 shared.propose_locally(&raft, request.command, capped_deadline(request.timeout_ms)).await;
-            let result = match attempt {
+            let result = match propose_result {
                 AttemptOutcome::Done((index, reply)) => {
                     ProposeResult::Proposed(v1::RaftProposed { index, reply })
                 }
@@ -237,9 +238,12 @@ impl<M: StateMachine> RaftServer<M> {
             let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             let nodes_to_probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
-            let reachable = shared.probe_nodes(&nodes_to_probe, PROBE_TIMEOUT).await;
-            let reachable = reachable.into_iter().map(|node| node.0).collect();
-            Ok(v1::RaftStandingResponse { heard: reachable, ..shared.quorum_status(&raft).to_wire() })
+            let reachable_node_ids = shared.probe_nodes(&nodes_to_probe, PROBE_TIMEOUT).await;
+            let reachable_node_ids = reachable_node_ids.into_iter().map(|node| node.0).collect();
+            Ok(v1::RaftStandingResponse {
+                heard: reachable_node_ids,
+                ..shared.quorum_status(&raft).to_wire()
+            })
         })
         .await
     }
@@ -253,8 +257,9 @@ impl<M: StateMachine> RaftServer<M> {
         self.run(|shared| async move {
             let request = request.into_inner();
             validate_request(&shared, request.header.as_ref())?;
-            let entries = shared.wait_for_applied(request.entries, capped_deadline(request.timeout_ms)).await;
-            Ok(v1::RaftCatchUpResponse { entries })
+            let applied_entries =
+                shared.wait_for_applied(request.entries, capped_deadline(request.timeout_ms)).await;
+            Ok(v1::RaftCatchUpResponse { entries: applied_entries })
         })
         .await
     }
@@ -284,7 +289,7 @@ impl RaftRouter {
     ) -> Result<Option<&RaftServer<Placement>>, ApiError> {
         let Some(header) = header else { return Ok(None) };
         ConnectedNode::verify_claimed_node(extensions, NodeId(header.from_node))?;
-        Ok(self.placement.as_ref().filter(|_| header.group == Placement::GROUP))
+        Ok(self.placement.as_ref().filter(|_| header.group == Placement::RAFT_GROUP_NAME))
     }
 
     /// Returns the tonic service, with size limits raised for Raft messages.

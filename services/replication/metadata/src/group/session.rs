@@ -18,9 +18,9 @@ use super::network::Network;
 use super::peers::{PeerChannels, Peers};
 use crate::machine::StateMachine;
 use crate::raft::TypeConfig;
-use crate::store::{MachineStore, Store};
+use crate::store::{StateMachineStore, Store};
 
-pub(super) type GroupRaft<M> = Raft<TypeConfig, MachineStore<M>>;
+pub(super) type GroupRaft<M> = Raft<TypeConfig, StateMachineStore<M>>;
 
 /// State shared by all handles of a group.
 pub(super) struct SharedGroupState<M: StateMachine> {
@@ -39,12 +39,12 @@ pub(super) struct SharedGroupState<M: StateMachine> {
     lifecycle_lock: Mutex<()>,
 }
 
-/// The outcome of the latest renewals of the read lease.
+/// The state of this node's read lease: when the lease expires, and whether the latest renewal failed.
 #[derive(Default)]
 pub(super) struct ReadLease {
     pub expires_at: Option<tokio::time::Instant>,
-    /// The Raft term in which the latest lease renewal began, if that renewal failed.
-    pub failed_in_term: Option<u64>,
+    /// If the latest lease renewal failed, the Raft term in which that renewal began.
+    pub renewal_failed_in_term: Option<u64>,
 }
 
 struct RaftSession<M: StateMachine> {
@@ -77,7 +77,7 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Returns the Raft instance, or `None` if it is stopped.
-    pub(super) fn raft(&self) -> Option<GroupRaft<M>> {
+    pub(super) fn running_raft(&self) -> Option<GroupRaft<M>> {
         self.session.load().as_ref().map(|session| session.raft.clone())
     }
 
@@ -87,15 +87,15 @@ impl<M: StateMachine> SharedGroupState<M> {
         if self.session.load().is_some() {
             return Ok(());
         }
-        let config = Arc::new(self.config.to_openraft(M::GROUP)?);
+        let config = Arc::new(self.config.to_openraft_config(M::RAFT_GROUP_NAME)?);
         let network = Network::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         let id = u64::from(self.config.node.0);
-        let raft = Raft::new(id, config, network, self.store.log(), self.store.machine())
+        let raft = Raft::new(id, config, network, self.store.log_store(), self.store.machine_store())
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        let stopping = Arc::new(AtomicBool::new(false));
-        self.runtime.spawn(monitor_raft(raft.clone(), Arc::clone(&stopping), Arc::clone(&self.on_fatal)));
-        self.session.store(Some(Arc::new(RaftSession { raft, stopping })));
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        self.runtime.spawn(monitor_raft(raft.clone(), Arc::clone(&is_stopping), Arc::clone(&self.on_fatal)));
+        self.session.store(Some(Arc::new(RaftSession { raft, stopping: is_stopping })));
         Ok(())
     }
 
@@ -105,7 +105,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         if let Some(session) = self.session.swap(None) {
             session.stopping.store(true, Ordering::SeqCst);
             if let Err(error) = session.raft.shutdown().await {
-                tracing::warn!(group = M::GROUP, %error, "Raft did not shut down cleanly");
+                tracing::warn!(group = M::RAFT_GROUP_NAME, %error, "Raft did not shut down cleanly");
             }
         }
     }
@@ -136,7 +136,7 @@ async fn monitor_raft<M: StateMachine>(
         if let Some(leader) = leader
             && logged_leader.replace((leader, term)) != Some((leader, term))
         {
-            tracing::info!(group = M::GROUP, leader, term, "Raft leader elected");
+            tracing::info!(group = M::RAFT_GROUP_NAME, leader, term, "Raft leader elected");
         }
         match running_state {
             Ok(()) => {}

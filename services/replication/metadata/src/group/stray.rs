@@ -1,5 +1,5 @@
-//! Raft messages that were addressed to another disk UUID. They prove that a bootstrapped cluster exists and expects
-//! another node at this node's address.
+//! Describes Raft messages that reached this node but were addressed to a different disk UUID. Such a message proves
+//! that a bootstrapped cluster exists and expects another node at this node's address.
 
 use meridian_types::{ClusterUuid, NodeId, Timestamp};
 
@@ -15,16 +15,17 @@ pub struct StrayMessage {
 }
 
 impl StrayMessage {
-    /// Whether the sender belongs to a bootstrap of `cluster` that happened before `bootstrapped_at`, the local node's
-    /// bootstrap time.
+    /// Returns whether the sender belongs to an earlier bootstrap of `cluster` than the local node does.
+    /// `bootstrapped_at` is the time of the local node's bootstrap.
     pub fn is_from_earlier_bootstrap(
         &self,
         cluster: ClusterUuid,
         bootstrapped_at: Timestamp,
         local_node: NodeId,
     ) -> bool {
-        // If the sender sent no bootstrap time, check whether it addressed this node's id. A node's disk never changes
-        // within one bootstrap, so a sender that expects another disk belongs to a different bootstrap.
+        // If the sender sent no bootstrap time, check whether it addressed this node's ID. A node keeps the same disk
+        // for the life of a bootstrapped cluster, so a sender that expects this node to have another disk belongs to a
+        // different bootstrap.
         self.cluster == cluster
             && self
                 .bootstrapped_at
@@ -40,7 +41,7 @@ mod tests {
 
     #[test]
     fn detects_only_earlier_bootstrap_of_same_cluster() {
-        let is_earlier = |cluster: u128, bootstrapped_at: Option<u64>, to: u32| {
+        let is_earlier_bootstrap = |cluster: u128, bootstrapped_at: Option<u64>, to: u32| {
             let message = StrayMessage {
                 cluster: ClusterUuid(Uuid::from_u128(cluster)),
                 bootstrapped_at: bootstrapped_at.map(Timestamp),
@@ -49,10 +50,13 @@ mod tests {
             };
             message.is_from_earlier_bootstrap(ClusterUuid(Uuid::from_u128(1)), Timestamp(100), NodeId(1))
         };
-        assert!(is_earlier(1, Some(99), 1) && is_earlier(1, Some(99), 3));
-        assert!(is_earlier(1, None, 1), "an older release knows this node by another disk");
-        assert!(!is_earlier(1, Some(101), 1), "the later founding is the one that stops");
-        assert!(!is_earlier(1, Some(100), 3) && !is_earlier(1, None, 3), "stale DNS within one founding");
-        assert!(!is_earlier(2, Some(99), 1), "another cluster");
+        assert!(is_earlier_bootstrap(1, Some(99), 1) && is_earlier_bootstrap(1, Some(99), 3));
+        assert!(is_earlier_bootstrap(1, None, 1), "an older release knows this node by another disk");
+        assert!(!is_earlier_bootstrap(1, Some(101), 1), "the later founding is the one that stops");
+        assert!(
+            !is_earlier_bootstrap(1, Some(100), 3) && !is_earlier_bootstrap(1, None, 3),
+            "stale DNS within one founding"
+        );
+        assert!(!is_earlier_bootstrap(2, Some(99), 1), "another cluster");
     }
 }

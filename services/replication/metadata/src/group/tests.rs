@@ -32,12 +32,12 @@ fn config(dir: &std::path::Path) -> Config {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_failure_is_fatal_but_stop_is_not() {
     let dir = tempfile::tempdir().unwrap();
-    let fatal_calls = Arc::new(AtomicU32::new(0));
+    let fatal_handler_calls = Arc::new(AtomicU32::new(0));
     let (fatal_tx, mut fatal_rx) = mpsc::unbounded_channel();
     let on_fatal: FatalHandler = {
-        let fatal_calls = Arc::clone(&fatal_calls);
+        let fatal_handler_calls = Arc::clone(&fatal_handler_calls);
         Arc::new(move |reason| {
-            fatal_calls.fetch_add(1, Ordering::SeqCst);
+            fatal_handler_calls.fetch_add(1, Ordering::SeqCst);
             let _ = fatal_tx.send(reason.to_owned());
         })
     };
@@ -47,8 +47,8 @@ async fn disk_failure_is_fatal_but_stop_is_not() {
     handle.bootstrap(genesis_command, Duration::from_secs(10)).await.unwrap();
     handle.stop().await;
     handle.start().await.unwrap();
-    handle.barrier(Duration::from_secs(10)).await.unwrap();
-    assert_eq!(fatal_calls.load(Ordering::SeqCst), 0);
+    handle.read_barrier(Duration::from_secs(10)).await.unwrap();
+    assert_eq!(fatal_handler_calls.load(Ordering::SeqCst), 0);
 
     // From here on every write fails, as with EIO.
     group.shared.store.disk.close();
@@ -56,7 +56,7 @@ async fn disk_failure_is_fatal_but_stop_is_not() {
     assert!(handle.propose(raise_level_command, Duration::from_secs(1)).await.is_err());
     let reason = tokio::time::timeout(Duration::from_secs(10), fatal_rx.recv()).await.unwrap().unwrap();
     assert!(reason.contains("closed"), "{reason}");
-    assert_eq!(fatal_calls.load(Ordering::SeqCst), 1);
+    assert_eq!(fatal_handler_calls.load(Ordering::SeqCst), 1);
     assert!(handle.state().cluster().is_some(), "what is known is served all the same");
     group.close().await;
 }

@@ -20,7 +20,7 @@ pub enum VoterPolicy {
     /// Three voters per region, or one if there are five regions or more. Founding nodes can exceed this limit, because
     /// voters keep their vote until they are removed.
     Catalog,
-    /// Five voters, or all founders if there are more.
+    /// The policy of a placement group: five voters, or all of the region's founders if there are more than five.
     Placement,
 }
 
@@ -97,54 +97,54 @@ impl fmt::Display for MembershipStep {
 /// Returns the next membership change, or `None` if none is needed or possible now.
 pub fn next_membership_step(
     policy: VoterPolicy,
-    desired: &BTreeMap<NodeId, DesiredMember>,
+    desired_members: &BTreeMap<NodeId, DesiredMember>,
     view: &LeaderView,
 ) -> Option<MembershipStep> {
     // No desired nodes means that the state machine is not bootstrapped yet, so change nothing.
-    if desired.is_empty() {
+    if desired_members.is_empty() {
         return None;
     }
     if view.is_joint {
         return Some(MembershipStep::FinishJoint);
     }
-    if let Some((node, _)) = desired.iter().find(|(node, _)| !view.members.contains_key(node)) {
+    if let Some((node, _)) = desired_members.iter().find(|(node, _)| !view.members.contains_key(node)) {
         return Some(MembershipStep::AddLearner(*node));
     }
-    let voters = desired_voters(policy, desired, view);
+    let voters = desired_voters(policy, desired_members, view);
     let reachable_count =
         voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
     if voters != view.voters && reachable_count > voters.len() / 2 {
         return Some(MembershipStep::SetVoters(voters));
     }
-    let is_obsolete = |node: &&NodeId| !desired.contains_key(node) && !view.voters.contains(node);
+    let is_obsolete = |node: &&NodeId| !desired_members.contains_key(node) && !view.voters.contains(node);
     view.members.keys().find(is_obsolete).map(|node| MembershipStep::RemoveLearner(*node))
 }
 
 /// Returns the current voters that are still desired, plus as many caught-up nodes as the policy allows. Nodes are
 /// added only if:
-/// - the voter count becomes odd, since an even count tolerates no more failures, and
-/// - with three or more regions, no region gains half of the votes.
+/// - the voter count becomes odd, since an even count tolerates no more failures than the odd count below it, and
+/// - no region ends up with half of the votes, if there are three or more regions.
 fn desired_voters(
     policy: VoterPolicy,
-    desired: &BTreeMap<NodeId, DesiredMember>,
+    desired_members: &BTreeMap<NodeId, DesiredMember>,
     view: &LeaderView,
 ) -> BTreeSet<NodeId> {
-    let regions: BTreeSet<RegionId> = desired.values().map(|node| node.region).collect();
+    let regions: BTreeSet<RegionId> = desired_members.values().map(|node| node.region).collect();
     let max_per_region = policy.voters_per_region(regions.len());
     let retained_voters: BTreeSet<NodeId> =
-        view.voters.iter().copied().filter(|node| desired.contains_key(node)).collect();
+        view.voters.iter().copied().filter(|node| desired_members.contains_key(node)).collect();
     let mut voters_by_region: BTreeMap<RegionId, usize> = BTreeMap::new();
-    for node in retained_voters.iter().filter_map(|node| desired.get(node)) {
+    for node in retained_voters.iter().filter_map(|node| desired_members.get(node)) {
         *voters_by_region.entry(node.region).or_default() += 1;
     }
-    let max_votes_before = voters_by_region.values().copied().max().unwrap_or(0);
-    let mut candidates: Vec<(NodeId, RegionId)> = desired
+    let previous_max_region_votes = voters_by_region.values().copied().max().unwrap_or(0);
+    let mut candidates: Vec<(NodeId, RegionId)> = desired_members
         .iter()
         .filter(|(node, _)| !retained_voters.contains(node) && view.is_caught_up(**node))
         .map(|(node, row)| (*node, row.region))
         .collect();
     let (mut candidate_voters, mut best_voters) = (retained_voters.clone(), retained_voters);
-    // Add from the regions with the fewest voters first.
+    // Add candidates as voters one at a time, each from the region that has the fewest voters so far.
     while let Some(index) = (0..candidates.len())
         .filter(|index| voters_by_region.get(&candidates[*index].1).copied().unwrap_or(0) < max_per_region)
         .min_by_key(|index| {
@@ -157,7 +157,7 @@ fn desired_voters(
         let max_region_votes = voters_by_region.values().copied().max().unwrap_or(0);
         let is_balanced = voters_by_region.len() < 3
             || max_region_votes * 2 < candidate_voters.len()
-            || max_region_votes <= max_votes_before;
+            || max_region_votes <= previous_max_region_votes;
         if !candidate_voters.len().is_multiple_of(2) && is_balanced {
             best_voters.clone_from(&candidate_voters);
         }

@@ -21,21 +21,25 @@ impl QuorumStatus {
     }
 
     pub(crate) fn to_wire(&self) -> v1::RaftStandingResponse {
-        let voters = |voters: &BTreeSet<NodeId>| v1::RaftVoters {
+        let encode_voters = |voters: &BTreeSet<NodeId>| v1::RaftVoters {
             nodes: voters.iter().map(|node| u64::from(node.0)).collect(),
         };
         v1::RaftStandingResponse {
-            configs: self.voter_sets.iter().map(voters).collect(),
+            configs: self.voter_sets.iter().map(encode_voters).collect(),
             leader: self.leader.map(|node| node.0),
             heard: Vec::new(),
         }
     }
 
     pub(crate) fn from_wire(wire: v1::RaftStandingResponse) -> Self {
-        let voters =
+        let decode_voters =
             |voters: v1::RaftVoters| voters.nodes.into_iter().filter_map(|id| u32::try_from(id).ok());
         Self {
-            voter_sets: wire.configs.into_iter().map(|config| voters(config).map(NodeId).collect()).collect(),
+            voter_sets: wire
+                .configs
+                .into_iter()
+                .map(|config| decode_voters(config).map(NodeId).collect())
+                .collect(),
             leader: wire.leader.map(NodeId),
         }
     }

@@ -36,18 +36,18 @@ fn desired_with_extra(nodes: &[(u32, u16)], extra: &[(u32, u16)]) -> BTreeMap<No
 
 #[test]
 fn fourth_node_stays_learner() {
-    let four_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
+    let four_desired_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
     for policy in [VoterPolicy::Catalog, VoterPolicy::Placement] {
         let view_before = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
         assert_eq!(
-            next_membership_step(policy, &four_nodes, &view_before),
+            next_membership_step(policy, &four_desired_nodes, &view_before),
             Some(MembershipStep::AddLearner(NodeId(4)))
         );
-        let learner_lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
-        assert_eq!(next_membership_step(policy, &four_nodes, &learner_lagging), None);
-        let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
+        let lagging_learner_view = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
+        assert_eq!(next_membership_step(policy, &four_desired_nodes, &lagging_learner_view), None);
+        let caught_up_learner_view = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
         assert_eq!(
-            next_membership_step(policy, &four_nodes, &learner_caught_up),
+            next_membership_step(policy, &four_desired_nodes, &caught_up_learner_view),
             None,
             "a fourth voter would let no more of them fail"
         );
@@ -57,9 +57,9 @@ fn fourth_node_stays_learner() {
 #[test]
 fn replaces_removed_voter_with_caught_up_learner() {
     let without_node_1 = desired_members(&[(2, 1), (3, 1), (4, 1)]);
-    let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
+    let caught_up_learner_view = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &without_node_1, &learner_caught_up),
+        next_membership_step(VoterPolicy::Placement, &without_node_1, &caught_up_learner_view),
         Some(MembershipStep::SetVoters(node_set(&[2, 3, 4])))
     );
     let node_1_dead = leader_view(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
@@ -79,29 +79,30 @@ fn replaces_removed_voter_with_caught_up_learner() {
 
 #[test]
 fn new_voter_set_needs_reachable_majority() {
-    // Node 1 is removed and node 2 is dead. One of {2, 3} is no majority, so the change would never commit.
+    // Node 1 is removed and node 2 is dead. Node 3 alone is not a majority of the new voter set {2, 3}, so the change
+    // would never commit.
     let remaining_nodes = desired_members(&[(2, 1), (3, 1)]);
-    let half_reachable = leader_view(&[1, 2, 3], &[1, 3], &[], &[2]);
-    assert_eq!(next_membership_step(VoterPolicy::Placement, &remaining_nodes, &half_reachable), None);
-    let node_2_reachable = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
+    let node_2_unreachable = leader_view(&[1, 2, 3], &[1, 3], &[], &[2]);
+    assert_eq!(next_membership_step(VoterPolicy::Placement, &remaining_nodes, &node_2_unreachable), None);
+    let node_2_reachable_view = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &remaining_nodes, &node_2_reachable),
+        next_membership_step(VoterPolicy::Placement, &remaining_nodes, &node_2_reachable_view),
         Some(MembershipStep::SetVoters(node_set(&[2, 3])))
     );
 }
 
 #[test]
 fn grows_voters_to_three_then_five() {
-    let three_nodes = desired_members(THREE_US_NODES);
-    let one_caught_up = leader_view(&[1], &[1, 2], &[3], &[]);
+    let three_desired_members = desired_members(THREE_US_NODES);
+    let one_caught_up_view = leader_view(&[1], &[1, 2], &[3], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &three_nodes, &one_caught_up),
+        next_membership_step(VoterPolicy::Placement, &three_desired_members, &one_caught_up_view),
         None,
         "two voters are worse than one"
     );
-    let both_caught_up = leader_view(&[1], &[1, 2, 3], &[], &[]);
+    let both_caught_up_view = leader_view(&[1], &[1, 2, 3], &[], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &three_nodes, &both_caught_up),
+        next_membership_step(VoterPolicy::Placement, &three_desired_members, &both_caught_up_view),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
     let seven_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
@@ -122,29 +123,30 @@ fn grows_voters_to_three_then_five() {
         "founders vote until they are removed"
     );
     // Two founders grow to three voters.
-    let two_voters = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
+    let two_voter_view = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &three_nodes, &two_voters),
+        next_membership_step(VoterPolicy::Placement, &three_desired_members, &two_voter_view),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
 }
 
 #[test]
 fn no_region_gains_half_of_catalog_votes() {
-    let three_regions: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
-    let extra_us_nodes = desired_with_extra(three_regions, &[(4, 1), (5, 1)]);
+    let nodes_in_three_regions: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
+    let extra_us_nodes = desired_with_extra(nodes_in_three_regions, &[(4, 1), (5, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(
         next_membership_step(VoterPolicy::Catalog, &extra_us_nodes, &all_caught_up),
         None,
         "us alone would decide"
     );
-    let balanced_nodes = desired_with_extra(three_regions, &[(4, 1), (5, 2)]);
+    let balanced_nodes = desired_with_extra(nodes_in_three_regions, &[(4, 1), (5, 2)]);
     assert_eq!(
         next_membership_step(VoterPolicy::Catalog, &balanced_nodes, &all_caught_up),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
-    // In a cluster that was bootstrapped unbalanced, a change that makes it no worse is allowed.
+    // If a cluster was bootstrapped with its voters spread unevenly over regions, a change that does not increase the
+    // imbalance is allowed.
     let unbalanced_nodes = desired_members(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
     let remaining_nodes = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(
@@ -152,14 +154,18 @@ fn no_region_gains_half_of_catalog_votes() {
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
     );
     // With five regions, each has one voter.
-    let five_regions = desired_members(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
-    let learner_caught_up = leader_view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next_membership_step(VoterPolicy::Catalog, &five_regions, &learner_caught_up), None);
-    // With two regions the tie is broken, so that the cluster can survive losing one of them.
-    let two_regions = desired_members(&[(1, 1), (2, 2), (3, 1)]);
+    let five_region_members = desired_members(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
+    let view_with_ready_learners = leader_view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
+    assert_eq!(
+        next_membership_step(VoterPolicy::Catalog, &five_region_members, &view_with_ready_learners),
+        None
+    );
+    // With two regions of one voter each, a third voter is added. One region then has a majority, and survives the
+    // loss of the other.
+    let two_region_members = desired_members(&[(1, 1), (2, 2), (3, 1)]);
     let tied_view = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Catalog, &two_regions, &tied_view),
+        next_membership_step(VoterPolicy::Catalog, &two_region_members, &tied_view),
         Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
     );
 }
@@ -168,19 +174,24 @@ fn no_region_gains_half_of_catalog_votes() {
 fn finishes_joint_change_first_and_removes_learners_last() {
     let mut joint_view = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
     joint_view.is_joint = true;
-    let four_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
+    let four_desired_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &four_nodes, &joint_view),
+        next_membership_step(VoterPolicy::Placement, &four_desired_nodes, &joint_view),
         Some(MembershipStep::FinishJoint)
     );
-    let obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
+    let view_with_obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
     assert_eq!(
-        next_membership_step(VoterPolicy::Placement, &desired_members(THREE_US_NODES), &obsolete_learner),
+        next_membership_step(
+            VoterPolicy::Placement,
+            &desired_members(THREE_US_NODES),
+            &view_with_obsolete_learner
+        ),
         Some(MembershipStep::RemoveLearner(NodeId(4)))
     );
 }
 
-/// A random change to the cluster. Each resulting step must be committable by the live nodes.
+/// A random change to the cluster. The live nodes must be able to commit each Raft membership change that follows from
+/// it.
 #[derive(Clone, Debug)]
 enum ClusterEvent {
     Add(u32, u16),
@@ -214,7 +225,7 @@ proptest! {
                 ClusterEvent::Remove(_) => {}
             }
             let node_regions: Vec<(u32, u16)> = nodes.iter().map(|(id, region)| (*id, *region)).collect();
-            let desired = desired_members(&node_regions);
+            let desired_membership = desired_members(&node_regions);
             let has_live_majority = |set: &BTreeSet<NodeId>| {
                 set.iter().filter(|node| !dead_nodes.contains(&node.0)).count() > set.len() / 2
             };
@@ -223,7 +234,7 @@ proptest! {
             }
             // Apply steps only while the voters have a live majority, because the group otherwise has no leader.
             let mut step_count = 0;
-            while has_live_majority(&view.voters) && let Some(step) = next_membership_step(policy, &desired, &view) {
+            while has_live_majority(&view.voters) && let Some(step) = next_membership_step(policy, &desired_membership, &view) {
                 step_count += 1;
                 prop_assert!(step_count < 40, "it does not come to rest: {step:?}, {view:?}");
                 match step {
@@ -236,16 +247,16 @@ proptest! {
                         prop_assert!(has_live_majority(&voters), "{voters:?} cannot decide anything: {dead_nodes:?}");
                         let added_voters = voters.difference(&view.voters);
                         for node in added_voters {
-                            prop_assert!(view.is_caught_up(*node) && desired.contains_key(node));
+                            prop_assert!(view.is_caught_up(*node) && desired_membership.contains_key(node));
                         }
                         for node in view.voters.difference(&voters) {
-                            prop_assert!(!desired.contains_key(node), "{node} votes until it is removed");
+                            prop_assert!(!desired_membership.contains_key(node), "{node} votes until it is removed");
                             view.members.remove(node);
                         }
                         view.voters = voters;
                     }
                     MembershipStep::RemoveLearner(node) => {
-                        prop_assert!(!view.voters.contains(&node) && !desired.contains_key(&node));
+                        prop_assert!(!view.voters.contains(&node) && !desired_membership.contains_key(&node));
                         view.members.remove(&node);
                     }
                 }

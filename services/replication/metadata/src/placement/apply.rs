@@ -4,7 +4,7 @@
 use meridian_types::{NodeId, ShardId};
 
 use super::command::{Command, PlacementChange};
-use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, Reply, reject};
+use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, Reply, placement_error};
 use super::rows::{NodeRow, ShardRow};
 use super::state::Placement;
 
@@ -20,7 +20,7 @@ impl Placement {
     /// [`PlacementError`] if the change is rejected. The state is then unchanged.
     pub fn apply_change(&mut self, change: PlacementChange) -> Outcome {
         if self.region_info.is_none() && !matches!(change, PlacementChange::Bootstrap(_)) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::NotFounded,
                 "the region is not bootstrapped yet; wait for its first nodes to start",
             ));
@@ -58,25 +58,25 @@ impl Placement {
     }
 
     pub(super) fn require_shard(&self, id: ShardId) -> Result<&ShardRow, PlacementError> {
-        self.shards.get(&id).ok_or_else(|| shard_not_found(id))
+        self.shards.get(&id).ok_or_else(|| shard_not_found_error(id))
     }
 
     /// Returns a shard's row for mutation. Call this only after validating the change, so that a rejection changes
     /// nothing.
     pub(super) fn shard_mut(&mut self, id: ShardId) -> Result<&mut ShardRow, PlacementError> {
-        self.shards.get_mut(&id).ok_or_else(|| shard_not_found(id))
+        self.shards.get_mut(&id).ok_or_else(|| shard_not_found_error(id))
     }
 }
 
 pub(super) fn node_not_found(id: NodeId) -> PlacementError {
-    reject(
+    placement_error(
         Code::NodeNotFound,
         format!("node {id} is not in this region: add it first, or choose a node from `meridian node list`"),
     )
 }
 
-pub(crate) fn shard_not_found(id: ShardId) -> PlacementError {
-    reject(
+pub(crate) fn shard_not_found_error(id: ShardId) -> PlacementError {
+    placement_error(
         Code::ShardNotFound,
         format!("shard {id} does not exist in this region; see `meridian shard list`"),
     )

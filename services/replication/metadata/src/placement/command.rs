@@ -26,7 +26,7 @@ pub enum PlacementChange {
     RemoveNode { node: NodeId },
     /// Sets the replication factor. Replica sets adjust one node at a time.
     SetReplication {
-        /// At least 1, and at most the number of active nodes.
+        /// The number of replicas per shard. At least 1, and at most the number of active nodes.
         replicas: u8,
     },
     CreateShard {
@@ -37,10 +37,10 @@ pub enum PlacementChange {
     /// Starts an election.
     BeginEpoch {
         shard: ShardId,
-        /// Must be higher than every epoch started before.
+        /// The epoch to start, which must be higher than all of the shard's earlier epochs.
         epoch: LeaderEpoch,
     },
-    /// Completes the election of the latest epoch.
+    /// Makes `node` the shard's leader, which completes the election for the shard's latest epoch.
     Elect {
         shard: ShardId,
         /// Must be the shard's latest epoch.
@@ -61,7 +61,7 @@ pub enum PlacementChange {
     /// Adds or removes one member, and starts the next epoch.
     ChangeReplicaSet {
         shard: ShardId,
-        /// Must match the replica set's current version.
+        /// The version of the replica set to be changed. Must match the set's current version.
         version: SetVersion,
         /// The new replica set.
         members: Vec<NodeId>,
@@ -70,7 +70,7 @@ pub enum PlacementChange {
     /// a frame.
     FinishSetChange {
         shard: ShardId,
-        /// The epoch that committed a frame.
+        /// The epoch of the leader that the new set elected, and that has committed a frame.
         epoch: LeaderEpoch,
     },
     /// An operator's request to move a replica.
@@ -83,7 +83,8 @@ pub enum PlacementChange {
     },
     /// Cancels a [`PlacementChange::Move`].
     CancelMove { shard: ShardId },
-    /// Records that readers stop waiting for another region's open transaction, or updates that record.
+    /// Creates or updates the record of a skipped transaction: an open transaction of another region for which readers
+    /// no longer wait.
     PutSkip(SkippedTransaction),
     /// Removes the record of a skipped transaction.
     RemoveSkip(SkippedTransaction),
@@ -106,7 +107,7 @@ pub struct Bootstrap {
 pub struct JoinRequest {
     /// Node ids start at 1.
     pub node: NodeId,
-    /// The disk is part of the node's identity.
+    /// The UUID of the joining node's disk, which is part of the node's identity.
     pub disk: DiskUuid,
     /// `host:port` of the peer listener.
     pub peer_address: String,

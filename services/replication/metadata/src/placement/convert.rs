@@ -6,23 +6,23 @@ use meridian_wire::v1::placement_change::Change as Wire;
 use uuid::Uuid;
 
 use super::command::{Bootstrap, Command, JoinRequest, PlacementChange};
-use super::reply::{PlacementError, PlacementErrorCode, Reply, malformed};
+use super::reply::{PlacementError, PlacementErrorCode, Reply, malformed_error};
 
 pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, PlacementError> {
     match Uuid::parse_str(text) {
         Ok(uuid) if !uuid.is_nil() => Ok(uuid),
-        _ => Err(malformed(format!("{field} {text:?} is not a valid UUID"))),
+        _ => Err(malformed_error(format!("{field} {text:?} is not a valid UUID"))),
     }
 }
 
 pub(super) fn narrow_int<T: TryFrom<u32>>(field: &str, value: u32) -> Result<T, PlacementError> {
-    T::try_from(value).map_err(|_| malformed(format!("{field} {value} is out of range")))
+    T::try_from(value).map_err(|_| malformed_error(format!("{field} {value} is out of range")))
 }
 
-pub(super) fn shard_from_wire_ref(wire: Option<v1::ShardRef>) -> Result<ShardId, PlacementError> {
-    let wire =
-        wire.ok_or_else(|| malformed("invalid shard placement change: it does not specify a shard"))?;
-    ShardId::try_from(&wire).map_err(|error| malformed(error.to_string()))
+pub(super) fn shard_from_wire_ref(shard_ref: Option<v1::ShardRef>) -> Result<ShardId, PlacementError> {
+    let shard_ref = shard_ref
+        .ok_or_else(|| malformed_error("invalid shard placement change: it does not specify a shard"))?;
+    ShardId::try_from(&shard_ref).map_err(|error| malformed_error(error.to_string()))
 }
 
 pub(super) fn nodes_from_wire(wire: Vec<u32>) -> Vec<NodeId> {
@@ -95,7 +95,7 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementChange) -> Result<Self, PlacementError> {
-        Ok(match wire.change.ok_or_else(|| malformed("the change is empty"))? {
+        Ok(match wire.change.ok_or_else(|| malformed_error("the change is empty"))? {
             Wire::Found(bootstrap) => Self::Bootstrap(bootstrap.try_into()?),
             Wire::Join(join) => Self::JoinNode(join.try_into()?),
             Wire::Drain(drain) => Self::Drain { node: NodeId(drain.node) },

@@ -5,7 +5,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::placement_node::State as WireState;
 
 use super::convert::{nodes_from_wire, nodes_to_wire, parse_uuid, shard_from_wire_ref};
-use super::reply::{PlacementError, malformed};
+use super::reply::{PlacementError, malformed_error};
 use super::rows::{ElectedLeader, NodeRow, NodeState, ReplicaMove, ShardRow};
 
 pub(super) fn node_to_wire(id: NodeId, row: &NodeRow) -> v1::PlacementNode {
@@ -27,7 +27,7 @@ pub(super) fn node_from_wire(wire: v1::PlacementNode) -> Result<(NodeId, NodeRow
         Ok(WireState::Active) => NodeState::Active,
         Ok(WireState::Draining) => NodeState::Draining,
         Ok(WireState::Unspecified) | Err(_) => {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "node {} is in state {}, which this release does not support",
                 wire.id, wire.state
             )));
@@ -49,7 +49,7 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
         members: nodes_to_wire(&row.members),
         learner: row.learner.map(|node| node.0),
         previous: row.previous_members.as_deref().map(nodes_to_wire).unwrap_or_default(),
-        changed_in: row.set_change_epoch.0,
+        changed_in: row.replica_set_change_epoch.0,
         begun: row.latest_epoch.0,
         elected: row.last_elected.map(|elected| v1::PlacementElected {
             epoch: elected.epoch.0,
@@ -65,27 +65,27 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
 
 pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, ShardRow), PlacementError> {
     let id = shard_from_wire_ref(wire.shard)?;
-    let replica_set = |wire: Vec<u32>| {
+    let decode_replica_set = |wire: Vec<u32>| {
         let replica_set = nodes_from_wire(wire);
         if replica_set.is_sorted_by(|a, b| a < b) {
             Ok(replica_set)
         } else {
-            Err(malformed(format!(
+            Err(malformed_error(format!(
                 "the placement record of shard {id} is invalid: its replica node ids are repeated or out of order"
             )))
         }
     };
-    let members = replica_set(wire.members)?;
-    let previous_members = replica_set(wire.previous)?;
+    let members = decode_replica_set(wire.members)?;
+    let previous_members = decode_replica_set(wire.previous)?;
     if members.is_empty() {
-        return Err(malformed(format!("shard {id} has no members")));
+        return Err(malformed_error(format!("shard {id} has no members")));
     }
     let row = ShardRow {
         version: SetVersion(wire.version),
         members,
         learner: wire.learner.map(NodeId),
         previous_members: (!previous_members.is_empty()).then_some(previous_members),
-        set_change_epoch: LeaderEpoch(wire.changed_in),
+        replica_set_change_epoch: LeaderEpoch(wire.changed_in),
         latest_epoch: LeaderEpoch(wire.begun),
         last_elected: wire.elected.map(|elected| ElectedLeader {
             epoch: LeaderEpoch(elected.epoch),

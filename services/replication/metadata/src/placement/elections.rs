@@ -1,13 +1,13 @@
 //! Creates shards, starts and completes their elections, and finishes replica set changes.
 //!
-//! A shard's replica sets cannot change between `BeginEpoch(e)` and `Elect(e)`: a replica set change starts its own
-//! epoch, and finishing one needs a leader. The promises for epoch `e` are therefore always counted over the right
-//! sets.
+//! The replicas' promises for epoch `e` are always counted over the replica sets with which the election began. The
+//! sets cannot change between `BeginEpoch(e)` and `Elect(e)`, because starting a replica set change begins a new epoch,
+//! and finishing a change needs an elected leader.
 
 use meridian_types::{Boot, LeaderEpoch, NodeId, SetVersion, ShardId, counted};
 
 use super::apply::node_not_found;
-use super::reply::{Outcome, PlacementErrorCode as Code, reject};
+use super::reply::{Outcome, PlacementErrorCode as Code, placement_error};
 use super::rows::{ElectedLeader, ShardRow};
 use super::sets::sorted_members;
 use super::state::Placement;
@@ -15,14 +15,14 @@ use super::state::Placement;
 impl Placement {
     pub(super) fn create_shard(&mut self, shard: ShardId, members: Vec<NodeId>) -> Outcome {
         if self.shards.contains_key(&shard) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::AlreadyThere,
                 format!("shard {shard} is already placed; nothing to do"),
             ));
         }
         let members = sorted_members(shard, members)?;
         if members.len() > self.replication_factor() {
-            return Err(reject(
+            return Err(placement_error(
                 Code::BadSet,
                 format!(
                     "too many replicas: shard {shard} can have at most {}, not {}",
@@ -39,7 +39,7 @@ impl Placement {
             members,
             learner: None,
             previous_members: None,
-            set_change_epoch: LeaderEpoch(0),
+            replica_set_change_epoch: LeaderEpoch(0),
             latest_epoch: LeaderEpoch(0),
             last_elected: None,
             pending_move: None,
@@ -51,7 +51,7 @@ impl Placement {
     pub(super) fn begin_epoch(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
         let row = self.shard_mut(shard)?;
         if epoch <= row.latest_epoch {
-            return Err(reject(
+            return Err(placement_error(
                 Code::StaleEpoch,
                 format!(
                     "cannot start epoch {epoch} of shard {shard}: the epoch must be higher than the \
@@ -67,7 +67,7 @@ impl Placement {
     pub(super) fn elect(&mut self, shard: ShardId, epoch: LeaderEpoch, node: NodeId, boot: Boot) -> Outcome {
         let row = self.shard_mut(shard)?;
         if epoch != row.latest_epoch || epoch == LeaderEpoch(0) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::StaleEpoch,
                 format!(
                     "cannot elect a leader of shard {shard} in epoch {epoch}: the current epoch is {}",
@@ -79,7 +79,7 @@ impl Placement {
         match row.leader() {
             Some(leader) if leader == elected => return Ok(()),
             Some(leader) => {
-                return Err(reject(
+                return Err(placement_error(
                     Code::AlreadyElected,
                     format!(
                         "cannot elect another leader: node {} was already elected for shard {shard} in \
@@ -91,7 +91,7 @@ impl Placement {
             None => {}
         }
         if !row.members.contains(&node) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::NotMember,
                 format!("node {node} has no replica of shard {shard} and cannot lead it; elect a member"),
             ));
@@ -102,8 +102,8 @@ impl Placement {
 
     pub(super) fn finish_set_change(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
         let row = self.shard_mut(shard)?;
-        if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.set_change_epoch {
-            return Err(reject(
+        if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.replica_set_change_epoch {
+            return Err(placement_error(
                 Code::StaleEpoch,
                 format!(
                     "cannot confirm the replica set of shard {shard}: the request is from leader epoch \

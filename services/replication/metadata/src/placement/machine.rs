@@ -23,9 +23,9 @@ impl Command {
 /// # Errors
 /// [`UnsupportedError`] if the bytes are not a reply.
 pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
-    let wire = v1::PlacementReply::decode(bytes)
+    let wire_reply = v1::PlacementReply::decode(bytes)
         .map_err(|e| UnsupportedError(format!("cannot decode the placement leader's reply: {e}")))?;
-    Ok(reply_from_wire(wire))
+    Ok(reply_from_wire(wire_reply))
 }
 
 fn decode_command(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedError> {
@@ -40,9 +40,9 @@ fn decode_command(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedErr
 }
 
 impl StateMachine for Placement {
-    const GROUP: &'static str = "placement";
+    const RAFT_GROUP_NAME: &'static str = "placement";
 
-    fn check(command: &[u8]) -> Result<(), UnsupportedError> {
+    fn check_supported(command: &[u8]) -> Result<(), UnsupportedError> {
         decode_command(command).map(|_| ())
     }
 

@@ -6,7 +6,7 @@ use meridian_types::{NodeId, counted, there_are};
 
 use super::apply::node_not_found;
 use super::command::{Bootstrap, JoinRequest};
-use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
+use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error};
 use super::rows::{NodeRow, NodeState, RegionInfo};
 use super::state::Placement;
 
@@ -16,7 +16,7 @@ const MAX_ADDRESS_BYTES: usize = 300;
 impl Placement {
     pub(super) fn bootstrap(&mut self, request: Bootstrap) -> Outcome {
         if let Some(info) = self.region_info {
-            return Err(reject(
+            return Err(placement_error(
                 Code::AlreadyFounded,
                 format!(
                     "region {} of cluster {} is already bootstrapped; join it instead",
@@ -25,7 +25,7 @@ impl Placement {
             ));
         }
         if request.cluster.0.is_nil() || request.replication_factor == 0 || request.nodes.is_empty() {
-            return Err(malformed(
+            return Err(malformed_error(
                 "bootstrapping a region needs a cluster UUID, a replication factor of at least 1, and a node",
             ));
         }
@@ -34,7 +34,7 @@ impl Placement {
         for node in &request.nodes {
             check_join(node)?;
             if !seen_ids.insert(node.node) || !seen_disks.insert(node.disk) {
-                return Err(malformed(format!("node {} or its disk is listed twice", node.node)));
+                return Err(malformed_error(format!("node {} or its disk is listed twice", node.node)));
             }
         }
         let Bootstrap { cluster, region, replication_factor, nodes } = request;
@@ -46,7 +46,7 @@ impl Placement {
     pub(super) fn join(&mut self, join: JoinRequest) -> Outcome {
         check_join(&join)?;
         if self.removed_nodes.contains(&join.node) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::UsedId,
                 format!(
                     "node {} was permanently removed; choose a new node id, and format an empty \
@@ -56,7 +56,7 @@ impl Placement {
             ));
         }
         if self.removed_disks.contains(&join.disk) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::UsedDisk,
                 format!(
                     "disk {} belongs to a node that was permanently removed; format an empty directory \
@@ -68,14 +68,14 @@ impl Placement {
         if let Some((other_node, _)) =
             self.nodes().find(|(id, row)| row.disk == join.disk && *id != join.node)
         {
-            return Err(reject(
+            return Err(placement_error(
                 Code::UsedDisk,
                 format!("disk {} belongs to node {other_node}; start the node with that id", join.disk),
             ));
         }
-        let state = match self.nodes.get(&join.node) {
+        let node_state = match self.nodes.get(&join.node) {
             Some(existing) if existing.disk != join.disk => {
-                return Err(reject(
+                return Err(placement_error(
                     Code::UsedId,
                     format!(
                         "node {} is registered with disk {}, not {}: a node that lost its disk must \
@@ -87,7 +87,7 @@ impl Placement {
             Some(existing) => existing.state,
             None => NodeState::Active,
         };
-        self.nodes.insert(join.node, node_row(join, state));
+        self.nodes.insert(join.node, node_row(join, node_state));
         Ok(())
     }
 
@@ -98,12 +98,12 @@ impl Placement {
         let other_active_count =
             self.nodes().filter(|(id, row)| *id != node && row.state == NodeState::Active).count();
         let replication_factor = self.replication_factor();
-        let hosted_shards = || self.shards.iter().filter(|(_, row)| row.members.contains(&node));
-        let unmovable_shards =
-            hosted_shards().filter(|(_, row)| row.members.len().min(replication_factor) > other_active_count);
+        let iter_hosted_shards = || self.shards.iter().filter(|(_, row)| row.members.contains(&node));
+        let unmovable_shards = iter_hosted_shards()
+            .filter(|(_, row)| row.members.len().min(replication_factor) > other_active_count);
         if let Some((shard, row)) = unmovable_shards.min_by_key(|(_, row)| row.members.len()) {
             return Err(if row.members.len() == 1 {
-                reject(
+                placement_error(
                     Code::LastReplica,
                     format!(
                         "node {node} has the only replica of shard {shard} and no other node is active; \
@@ -111,7 +111,7 @@ impl Placement {
                     ),
                 )
             } else {
-                reject(
+                placement_error(
                     Code::NoRoom,
                     format!(
                         "cannot drain node {node}: shard {shard} has {}, but without node {node}, {}; add a \
@@ -129,12 +129,12 @@ impl Placement {
     pub(super) fn set_replication(&mut self, replicas: u8) -> Outcome {
         let active_node_count = self.nodes().filter(|(_, row)| row.state == NodeState::Active).count();
         if replicas == 0 {
-            return Err(malformed(
+            return Err(malformed_error(
                 "a shard needs at least one replica; three replicas tolerate the loss of any one node",
             ));
         }
         if usize::from(replicas) > active_node_count.max(self.replication_factor()) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::NoRoom,
                 format!(
                     "a replica count of {replicas} requires at least {replicas} active nodes, but {}; \
@@ -162,7 +162,7 @@ impl Placement {
         let (state, disk) = (row.state, row.disk);
         if self.shards.values().any(|row| row.members == [node]) {
             let sole_replica_count = self.shards.values().filter(|row| row.members == [node]).count();
-            return Err(reject(
+            return Err(placement_error(
                 Code::OnlyCopy,
                 format!(
                     "node {node} has the only replica of {}; drain it and wait until its replicas have moved",
@@ -172,7 +172,7 @@ impl Placement {
         }
         let assigned_shard_count = self.shards.values().filter(|row| row.involves_node(node)).count();
         if assigned_shard_count > 0 {
-            return Err(reject(
+            return Err(placement_error(
                 Code::InUse,
                 format!(
                     "node {node} is still assigned to {}; drain it and wait until its replicas have moved",
@@ -181,7 +181,7 @@ impl Placement {
             ));
         }
         if state != NodeState::Draining {
-            return Err(reject(
+            return Err(placement_error(
                 Code::NotDraining,
                 format!("node {node} is active and can be assigned replicas at any time; drain it first"),
             ));
@@ -200,11 +200,11 @@ fn node_row(join: JoinRequest, state: NodeState) -> NodeRow {
 
 fn check_join(join: &JoinRequest) -> Result<(), PlacementError> {
     if join.node.0 == 0 || join.disk.0.is_nil() {
-        return Err(malformed("a node needs an id of at least 1 and a disk UUID"));
+        return Err(malformed_error("a node needs an id of at least 1 and a disk UUID"));
     }
     for address in [&join.peer_address, &join.client_address] {
         if address.is_empty() || address.len() > MAX_ADDRESS_BYTES {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "node {} needs a peer address and a client address of at most {MAX_ADDRESS_BYTES} bytes each",
                 join.node
             )));

@@ -26,10 +26,10 @@ impl PlacementError {
     }
 }
 
-pub(crate) fn reject(code: PlacementErrorCode, message: impl Into<String>) -> PlacementError {
+pub(crate) fn placement_error(code: PlacementErrorCode, message: impl Into<String>) -> PlacementError {
     PlacementError::new(code, message)
 }
 
-pub(crate) fn malformed(message: impl Into<String>) -> PlacementError {
+pub(crate) fn malformed_error(message: impl Into<String>) -> PlacementError {
     PlacementError::new(PlacementErrorCode::Malformed, message)
 }

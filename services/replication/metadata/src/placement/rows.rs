@@ -64,8 +64,8 @@ pub struct ShardRow {
     /// The previous replica set, kept until a leader of the current set has committed a frame. Until then, elections
     /// need a majority of both sets.
     pub previous_members: Option<Vec<NodeId>>,
-    /// The epoch that the last replica set change started, or 0 if the set never changed.
-    pub set_change_epoch: LeaderEpoch,
+    /// The leader epoch that began with the last change of the replica set, or 0 if the set never changed.
+    pub replica_set_change_epoch: LeaderEpoch,
     /// The highest epoch started, or 0 if there is none.
     pub latest_epoch: LeaderEpoch,
     /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
@@ -86,8 +86,8 @@ impl ShardRow {
             || self.previous_members.as_ref().is_some_and(|previous| previous.contains(&node))
     }
 
-    /// Whether the node is a voter, the learner or part of a pending move. Voters include the previous replica set,
-    /// because elections may still need it.
+    /// Whether the node is a voter of this shard, its learner, or the source or target of its pending move. Members of
+    /// the previous replica set count as voters, because an election may still need them.
     pub fn involves_node(&self, node: NodeId) -> bool {
         self.is_voter(node)
             || self.learner == Some(node)
@@ -104,7 +104,7 @@ impl ShardRow {
     }
 }
 
-/// An open transaction of another region that this region's readers no longer wait for in one lane.
+/// An open transaction in a lane of another region, which this region's readers have stopped waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SkippedTransaction {
     /// The transaction's lane, which another region writes.
@@ -112,8 +112,8 @@ pub struct SkippedTransaction {
     /// The producer of the transaction.
     pub producer: ProducerId,
     pub first_offset: Offset,
-    /// The lane's end offset when the transaction was skipped. Readers do wait for batches after this offset, because
-    /// their arrival shows that the origin region is back.
+    /// The lane's end offset when the transaction was skipped. The skip does not apply to batches after this offset,
+    /// because their arrival shows that the origin region is reachable again.
     pub lane_end_offset: Offset,
     pub skipped_at: Timestamp,
     /// When this region learned that the skipped transaction had committed after all. `None` if it has not.

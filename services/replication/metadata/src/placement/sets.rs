@@ -3,7 +3,7 @@
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
 use super::apply::node_not_found;
-use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
+use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error};
 use super::rows::{NodeState, ReplicaMove, ShardRow};
 use super::state::Placement;
 
@@ -15,7 +15,7 @@ impl Placement {
         node: Option<NodeId>,
     ) -> Outcome {
         let row = self.require_shard(shard)?;
-        check_set_version(shard, row, version)?;
+        check_replica_set_version(shard, row, version)?;
         if let Some(node) = node {
             self.check_new_member(shard, row, node)?;
         }
@@ -31,12 +31,13 @@ impl Placement {
     ) -> Outcome {
         let members = sorted_members(shard, members)?;
         let row = self.require_shard(shard)?;
-        check_set_version(shard, row, version)?;
-        // Allow reverting to the previous set while the shard has no leader, because only that set may have an
-        // electable member. This is safe because elections need a majority of both sets either way.
+        check_replica_set_version(shard, row, version)?;
+        // While the shard has no leader, allow a revert to the previous replica set, because that set may be the only
+        // one with an electable member. This is safe because an election needs a majority of both sets, before and
+        // after the revert.
         let is_revert = row.previous_members.as_ref() == Some(&members) && row.leader().is_none();
         if row.previous_members.is_some() && !is_revert {
-            return Err(reject(
+            return Err(placement_error(
                 Code::Busy,
                 format!(
                     "the previous replica change of shard {shard} is still in progress; wait until it completes"
@@ -48,7 +49,7 @@ impl Placement {
         let removed_members: Vec<NodeId> =
             row.members.iter().filter(|node| !members.contains(node)).copied().collect();
         if added_members.len() + removed_members.len() != 1 {
-            return Err(reject(
+            return Err(placement_error(
                 Code::BadSet,
                 format!(
                     "a change must add or remove exactly one replica; this change to shard {shard} adds \
@@ -60,7 +61,7 @@ impl Placement {
         }
         if let Some(added_members) = added_members.first() {
             if row.learner != Some(*added_members) && !is_revert {
-                return Err(reject(
+                return Err(placement_error(
                     Code::BadSet,
                     format!(
                         "cannot make node {added_members} a replica of shard {shard}: the node must first copy the \
@@ -75,7 +76,7 @@ impl Placement {
             }
         }
         if row.latest_epoch.0 == u32::MAX || row.version.0 == u32::MAX {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "shard {shard} has reached the maximum leader epoch; restore the region to start a new \
                  incarnation"
             )));
@@ -83,7 +84,7 @@ impl Placement {
         let row = self.shard_mut(shard)?;
         row.version = row.version.next();
         row.latest_epoch = LeaderEpoch(row.latest_epoch.0 + 1);
-        row.set_change_epoch = row.latest_epoch;
+        row.replica_set_change_epoch = row.latest_epoch;
         row.previous_members = Some(std::mem::replace(&mut row.members, members));
         row.learner = row.learner.filter(|learner| !added_members.contains(learner));
         row.pending_move =
@@ -112,7 +113,7 @@ impl Placement {
     pub(crate) fn check_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
         let row = self.require_shard(shard)?;
         if !row.members.contains(&from) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::NotMember,
                 format!(
                     "node {from} has no replica of shard {shard}; choose a source node from {:?}",
@@ -122,7 +123,7 @@ impl Placement {
         }
         self.check_new_member(shard, row, to)?;
         if let Some(pending_move) = row.pending_move {
-            return Err(reject(
+            return Err(placement_error(
                 Code::Busy,
                 format!(
                     "shard {shard} is already being moved from node {} to {}; wait, or cancel that move",
@@ -131,7 +132,7 @@ impl Placement {
             ));
         }
         if row.previous_members.is_some() {
-            return Err(reject(
+            return Err(placement_error(
                 Code::Busy,
                 format!(
                     "the previous replica change of shard {shard} is still in progress; try again shortly"
@@ -144,7 +145,7 @@ impl Placement {
     fn check_new_member(&self, shard: ShardId, row: &ShardRow, node: NodeId) -> Outcome {
         let node_row = self.node(node).ok_or_else(|| node_not_found(node))?;
         if node_row.state != NodeState::Active {
-            return Err(reject(
+            return Err(placement_error(
                 Code::Draining,
                 format!(
                     "node {node} is draining and cannot receive a replica of shard {shard}; choose an active node"
@@ -152,7 +153,7 @@ impl Placement {
             ));
         }
         if row.members.contains(&node) {
-            return Err(reject(
+            return Err(placement_error(
                 Code::AlreadyMember,
                 format!("node {node} already has a replica of shard {shard}; choose another node"),
             ));
@@ -166,11 +167,11 @@ pub(super) fn sorted_members(
     shard: ShardId,
     mut members: Vec<NodeId>,
 ) -> Result<Vec<NodeId>, PlacementError> {
-    let listed_count = members.len();
+    let count_before_dedup = members.len();
     members.sort_unstable();
     members.dedup();
-    if members.is_empty() || members.len() != listed_count {
-        return Err(reject(
+    if members.is_empty() || members.len() != count_before_dedup {
+        return Err(placement_error(
             Code::BadSet,
             format!(
                 "shard {shard} needs at least one replica, and at most one per node; list each node once"
@@ -180,11 +181,11 @@ pub(super) fn sorted_members(
     Ok(members)
 }
 
-fn check_set_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome {
+fn check_replica_set_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome {
     if row.version == version {
         return Ok(());
     }
-    Err(reject(
+    Err(placement_error(
         Code::VersionConflict,
         format!(
             "the replica set of shard {shard} is at version {}, not {version}; fetch the current replica \

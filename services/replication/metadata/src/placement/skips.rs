@@ -1,19 +1,19 @@
-//! Records the open transactions of other regions that this region's readers no longer wait for.
+//! Records skipped transactions: other regions' open transactions that this region's readers no longer wait for.
 //!
-//! The record is in the region's placement, because only the origin may append to a lane, and the catalog may have no
-//! majority while the origin is down.
+//! The record is kept in the region's placement. It cannot be in the lane, because only the origin may append to a
+//! lane. It cannot be in the catalog, which may have no majority while the origin is down.
 
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::v1;
 
-use super::reply::{PlacementError, malformed};
+use super::reply::{PlacementError, malformed_error};
 use super::rows::SkippedTransaction;
 use super::state::Placement;
 use crate::catalog::FeatureLevel;
 
 impl Placement {
     /// All skipped transactions, by lane and offset.
-    pub fn skips(&self) -> impl Iterator<Item = &SkippedTransaction> {
+    pub fn skipped_transactions(&self) -> impl Iterator<Item = &SkippedTransaction> {
         self.skipped_transactions.values()
     }
 
@@ -23,12 +23,13 @@ impl Placement {
     }
 
     /// The offset of a lane before which readers do not wait for open transactions.
-    pub fn skipped_before(&self, lane: Lane) -> Offset {
+    pub fn skipped_transactions_end(&self, lane: Lane) -> Offset {
         self.skips_in_lane(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
     }
 
-    /// Whether a node that supports at most this feature level can apply this region's log.
-    pub fn is_readable_at(&self, max_feature_level: u32) -> bool {
+    /// Whether a node whose highest supported feature level is `max_feature_level` can apply this region's placement
+    /// log.
+    pub fn is_supported_by_level(&self, max_feature_level: u32) -> bool {
         !self.has_skipped_transactions || max_feature_level >= FeatureLevel::V0_3.number()
     }
 
@@ -60,12 +61,12 @@ impl TryFrom<v1::PlacementSkip> for SkippedTransaction {
 
     fn try_from(wire: v1::PlacementSkip) -> Result<Self, PlacementError> {
         let lane = wire.lane.ok_or_else(|| {
-            malformed(
+            malformed_error(
                 "the record of a skipped transaction is invalid: it does not specify the transaction's lane",
             )
         })?;
         Ok(Self {
-            lane: Lane::try_from(&lane).map_err(|error| malformed(error.to_string()))?,
+            lane: Lane::try_from(&lane).map_err(|error| malformed_error(error.to_string()))?,
             producer: ProducerId(wire.producer_id),
             first_offset: Offset(wire.first),
             lane_end_offset: Offset(wire.next),

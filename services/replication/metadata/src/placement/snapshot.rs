@@ -28,7 +28,7 @@ impl Placement {
             removed_nodes: self.removed_nodes.iter().map(|node| node.0).collect(),
             removed_disks: self.removed_disks.iter().map(ToString::to_string).collect(),
             shards: self.shards().map(|(id, row)| shard_to_wire(id, row)).collect(),
-            skips: self.skips().map(Into::into).collect(),
+            skips: self.skipped_transactions().map(Into::into).collect(),
             has_skipped: self.has_skipped_transactions,
         };
         wire_state.encode_to_vec().into()

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::machine::StateMachine;
-use crate::testing::{CLUSTER, disk_uuid};
+use crate::testing::{TEST_CLUSTER_UUID, disk_uuid};
 
 fn join_request(node: u32) -> JoinRequest {
     JoinRequest {
@@ -21,9 +21,14 @@ fn join_request(node: u32) -> JoinRequest {
     }
 }
 
-fn bootstrap(nodes: &[u32], replication_factor: u8) -> PlacementChange {
+fn bootstrap_change(nodes: &[u32], replication_factor: u8) -> PlacementChange {
     let nodes = nodes.iter().map(|node| join_request(*node)).collect();
-    PlacementChange::Bootstrap(Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor, nodes })
+    PlacementChange::Bootstrap(Bootstrap {
+        cluster: TEST_CLUSTER_UUID,
+        region: RegionId(1),
+        replication_factor,
+        nodes,
+    })
 }
 
 fn shard(no: u16) -> ShardId {
@@ -42,7 +47,7 @@ fn begin_epoch(epoch: u32) -> PlacementChange {
     PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(epoch) }
 }
 
-fn elect(epoch: u32, node: u32, boot: u64) -> PlacementChange {
+fn election_change(epoch: u32, node: u32, boot: u64) -> PlacementChange {
     PlacementChange::Elect {
         shard: shard(0),
         epoch: LeaderEpoch(epoch),
@@ -71,7 +76,7 @@ fn move_replica(from: u32, to: u32) -> PlacementChange {
     PlacementChange::Move { shard: shard(0), from: NodeId(from), to: NodeId(to) }
 }
 
-fn drain(node: u32) -> PlacementChange {
+fn drain_change(node: u32) -> PlacementChange {
     PlacementChange::Drain { node: NodeId(node) }
 }
 
@@ -82,7 +87,7 @@ fn remove_node(node: u32) -> PlacementChange {
 /// Returns nodes 1 to 4 with replication factor 3, and shard 0 on nodes 1 to 3.
 fn placement_with_shard() -> Placement {
     let mut state = Placement::default();
-    for change in [bootstrap(&[1, 2, 3, 4], 3), create_shard(0, &[3, 1, 2])] {
+    for change in [bootstrap_change(&[1, 2, 3, 4], 3), create_shard(0, &[3, 1, 2])] {
         state.apply_change(change).unwrap();
     }
     state
@@ -108,11 +113,11 @@ fn bootstrap_must_be_first_and_only_once() {
         assert_rejected(&mut state, PlacementChange::JoinNode(join_request(1))),
         PlacementErrorCode::NotFounded
     );
-    assert_eq!(assert_rejected(&mut state, bootstrap(&[1, 1], 3)), PlacementErrorCode::Malformed);
-    assert_eq!(assert_rejected(&mut state, bootstrap(&[1], 0)), PlacementErrorCode::Malformed);
-    state.apply_change(bootstrap(&[1], 3)).unwrap();
-    assert_eq!(assert_rejected(&mut state, bootstrap(&[1], 3)), PlacementErrorCode::AlreadyFounded);
-    assert_eq!(StateMachine::cluster(&state), Some(CLUSTER));
+    assert_eq!(assert_rejected(&mut state, bootstrap_change(&[1, 1], 3)), PlacementErrorCode::Malformed);
+    assert_eq!(assert_rejected(&mut state, bootstrap_change(&[1], 0)), PlacementErrorCode::Malformed);
+    state.apply_change(bootstrap_change(&[1], 3)).unwrap();
+    assert_eq!(assert_rejected(&mut state, bootstrap_change(&[1], 3)), PlacementErrorCode::AlreadyFounded);
+    assert_eq!(StateMachine::cluster(&state), Some(TEST_CLUSTER_UUID));
     assert_eq!(state.disk_of(NodeId(1)), Some(disk_uuid(1)));
 }
 
@@ -136,7 +141,7 @@ fn node_id_is_permanently_bound_to_disk() {
         ),
         PlacementErrorCode::UsedDisk
     );
-    state.apply_change(drain(4)).unwrap();
+    state.apply_change(drain_change(4)).unwrap();
     state.apply_change(PlacementChange::JoinNode(join_request(4))).unwrap();
     assert!(!state.is_active(NodeId(4)), "a restart does not end a drain");
     state.apply_change(remove_node(4)).unwrap();
@@ -160,18 +165,18 @@ fn node_id_is_permanently_bound_to_disk() {
 #[test]
 fn drain_needs_enough_other_active_nodes() {
     let mut state = placement_with_shard();
-    state.apply_change(drain(4)).unwrap();
-    state.apply_change(drain(4)).unwrap();
-    assert_eq!(assert_rejected(&mut state, drain(1)), PlacementErrorCode::NoRoom);
+    state.apply_change(drain_change(4)).unwrap();
+    state.apply_change(drain_change(4)).unwrap();
+    assert_eq!(assert_rejected(&mut state, drain_change(1)), PlacementErrorCode::NoRoom);
     state.apply_change(PlacementChange::Undrain { node: NodeId(4) }).unwrap();
-    state.apply_change(drain(1)).unwrap();
+    state.apply_change(drain_change(1)).unwrap();
 
     let mut single_node = Placement::default();
-    single_node.apply_change(bootstrap(&[1], 3)).unwrap();
+    single_node.apply_change(bootstrap_change(&[1], 3)).unwrap();
     single_node.apply_change(create_shard(0, &[1])).unwrap();
-    assert_eq!(assert_rejected(&mut single_node, drain(1)), PlacementErrorCode::LastReplica);
+    assert_eq!(assert_rejected(&mut single_node, drain_change(1)), PlacementErrorCode::LastReplica);
     assert_eq!(assert_rejected(&mut single_node, remove_node(1)), PlacementErrorCode::OnlyCopy);
-    assert_eq!(assert_rejected(&mut single_node, drain(7)), PlacementErrorCode::NodeNotFound);
+    assert_eq!(assert_rejected(&mut single_node, drain_change(7)), PlacementErrorCode::NodeNotFound);
 }
 
 #[test]
@@ -180,9 +185,9 @@ fn rejects_removing_assigned_node() {
     assert_eq!(assert_rejected(&mut state, remove_node(4)), PlacementErrorCode::NotDraining);
     assert_eq!(assert_rejected(&mut state, remove_node(1)), PlacementErrorCode::InUse);
     state.apply_change(set_learner(1, Some(4))).unwrap();
-    state.apply_change(drain(1)).unwrap();
+    state.apply_change(drain_change(1)).unwrap();
     state.apply_change(change_members(1, &[1, 2, 3, 4])).unwrap();
-    state.apply_change(elect(1, 2, 1)).unwrap();
+    state.apply_change(election_change(1, 2, 1)).unwrap();
     state.apply_change(finish_set_change(1)).unwrap();
     state.apply_change(change_members(2, &[2, 3, 4])).unwrap();
     assert_eq!(
@@ -190,7 +195,7 @@ fn rejects_removing_assigned_node() {
         PlacementErrorCode::InUse,
         "elections may still need it"
     );
-    state.apply_change(elect(2, 2, 1)).unwrap();
+    state.apply_change(election_change(2, 2, 1)).unwrap();
     state.apply_change(finish_set_change(2)).unwrap();
     state.apply_change(remove_node(1)).unwrap();
 }
@@ -213,16 +218,16 @@ fn creates_shard_once_with_known_members() {
 #[test]
 fn elects_one_leader_in_latest_epoch_only() {
     let mut state = placement_with_shard();
-    assert_eq!(assert_rejected(&mut state, elect(0, 1, 1)), PlacementErrorCode::StaleEpoch);
+    assert_eq!(assert_rejected(&mut state, election_change(0, 1, 1)), PlacementErrorCode::StaleEpoch);
     state.apply_change(begin_epoch(3)).unwrap();
     assert_eq!(assert_rejected(&mut state, begin_epoch(3)), PlacementErrorCode::StaleEpoch);
-    assert_eq!(assert_rejected(&mut state, elect(2, 1, 1)), PlacementErrorCode::StaleEpoch);
-    assert_eq!(assert_rejected(&mut state, elect(4, 1, 1)), PlacementErrorCode::StaleEpoch);
-    assert_eq!(assert_rejected(&mut state, elect(3, 4, 1)), PlacementErrorCode::NotMember);
-    state.apply_change(elect(3, 1, 7)).unwrap();
-    state.apply_change(elect(3, 1, 7)).unwrap();
-    assert_eq!(assert_rejected(&mut state, elect(3, 1, 8)), PlacementErrorCode::AlreadyElected);
-    assert_eq!(assert_rejected(&mut state, elect(3, 2, 7)), PlacementErrorCode::AlreadyElected);
+    assert_eq!(assert_rejected(&mut state, election_change(2, 1, 1)), PlacementErrorCode::StaleEpoch);
+    assert_eq!(assert_rejected(&mut state, election_change(4, 1, 1)), PlacementErrorCode::StaleEpoch);
+    assert_eq!(assert_rejected(&mut state, election_change(3, 4, 1)), PlacementErrorCode::NotMember);
+    state.apply_change(election_change(3, 1, 7)).unwrap();
+    state.apply_change(election_change(3, 1, 7)).unwrap();
+    assert_eq!(assert_rejected(&mut state, election_change(3, 1, 8)), PlacementErrorCode::AlreadyElected);
+    assert_eq!(assert_rejected(&mut state, election_change(3, 2, 7)), PlacementErrorCode::AlreadyElected);
     assert_eq!(shard_row(&state).leader().unwrap().boot, Boot(7));
     state.apply_change(begin_epoch(4)).unwrap();
     assert_eq!(shard_row(&state).leader(), None, "superseded");
@@ -230,7 +235,7 @@ fn elects_one_leader_in_latest_epoch_only() {
 }
 
 #[test]
-fn set_changes_by_one_node_and_starts_new_epoch() {
+fn replica_set_changes_by_one_node_and_starts_new_epoch() {
     let mut state = placement_with_shard();
     state.apply_change(begin_epoch(5)).unwrap();
     assert_eq!(assert_rejected(&mut state, change_members(1, &[1, 2, 3, 4])), PlacementErrorCode::BadSet);
@@ -248,7 +253,7 @@ fn set_changes_by_one_node_and_starts_new_epoch() {
     state.apply_change(change_members(1, &[1, 2, 3, 4])).unwrap();
     let updated_row = shard_row(&state);
     assert_eq!(
-        (updated_row.version, updated_row.latest_epoch, updated_row.set_change_epoch),
+        (updated_row.version, updated_row.latest_epoch, updated_row.replica_set_change_epoch),
         (SetVersion(2), LeaderEpoch(6), LeaderEpoch(6))
     );
     assert_eq!((updated_row.learner, updated_row.previous_members), (None, Some(node_ids(&[1, 2, 3]))));
@@ -262,7 +267,7 @@ fn set_changes_by_one_node_and_starts_new_epoch() {
         PlacementErrorCode::StaleEpoch,
         "nobody leads"
     );
-    state.apply_change(elect(6, 4, 1)).unwrap();
+    state.apply_change(election_change(6, 4, 1)).unwrap();
     assert_eq!(
         assert_rejected(&mut state, change_members(2, &[1, 2, 3])),
         PlacementErrorCode::Busy,
@@ -283,14 +288,14 @@ fn reverts_leaderless_change_and_keeps_both_sets() {
     state.apply_change(change_members(2, &[1, 2, 3])).unwrap();
     let updated_row = shard_row(&state);
     assert_eq!(
-        (updated_row.version, updated_row.latest_epoch, updated_row.set_change_epoch),
+        (updated_row.version, updated_row.latest_epoch, updated_row.replica_set_change_epoch),
         (SetVersion(3), LeaderEpoch(7), LeaderEpoch(7))
     );
     assert_eq!(
         (updated_row.members, updated_row.previous_members),
         (node_ids(&[1, 2, 3]), Some(node_ids(&[1, 2])))
     );
-    state.apply_change(elect(7, 3, 1)).unwrap();
+    state.apply_change(election_change(7, 3, 1)).unwrap();
     state.apply_change(finish_set_change(7)).unwrap();
     assert_eq!(shard_row(&state).previous_members, None);
 }
@@ -299,7 +304,7 @@ fn reverts_leaderless_change_and_keeps_both_sets() {
 fn rejects_draining_node_as_learner_or_member() {
     let mut state = placement_with_shard();
     state.apply_change(set_learner(1, Some(4))).unwrap();
-    state.apply_change(drain(4)).unwrap();
+    state.apply_change(drain_change(4)).unwrap();
     assert_eq!(assert_rejected(&mut state, change_members(1, &[1, 2, 3, 4])), PlacementErrorCode::Draining);
     state.apply_change(set_learner(1, None)).unwrap();
     assert_eq!(assert_rejected(&mut state, set_learner(1, Some(4))), PlacementErrorCode::Draining);
@@ -332,8 +337,9 @@ fn rejects_epoch_overflow() {
 #[test]
 fn applies_batch_changes_independently() {
     let mut state = placement_with_shard();
-    let reply = state
-        .apply(Command { changes: vec![begin_epoch(1), begin_epoch(1), elect(1, 9, 1), elect(1, 2, 1)] });
+    let reply = state.apply(Command {
+        changes: vec![begin_epoch(1), begin_epoch(1), election_change(1, 9, 1), election_change(1, 2, 1)],
+    });
     let error_codes: Vec<_> = reply.iter().map(|outcome| outcome.as_ref().err().map(|e| e.code)).collect();
     assert_eq!(
         error_codes,
@@ -345,7 +351,7 @@ fn applies_batch_changes_independently() {
 fn unknown_changes_and_snapshots_are_unsupported() {
     let unknown_command = v1::PlacementCommand { changes: vec![v1::PlacementChange { change: None }] };
     let bytes = unknown_command.encode_to_vec();
-    assert!(Placement::check(&bytes).is_err());
+    assert!(Placement::check_supported(&bytes).is_err());
     let mut state = placement_with_shard();
     assert!(StateMachine::apply(&mut state, &bytes).is_err());
     assert_eq!(state, placement_with_shard());
@@ -358,28 +364,28 @@ fn unknown_changes_and_snapshots_are_unsupported() {
 }
 
 fn any_change() -> impl Strategy<Value = PlacementChange> {
-    let node = || (0u32..7).prop_map(NodeId);
-    let id = || (0u16..3).prop_map(shard);
-    let epoch = || (0u32..9).prop_map(LeaderEpoch);
-    let version = || (0u32..6).prop_map(SetVersion);
+    let any_node = || (0u32..7).prop_map(NodeId);
+    let any_shard = || (0u16..3).prop_map(shard);
+    let any_epoch = || (0u32..9).prop_map(LeaderEpoch);
+    let any_version = || (0u32..6).prop_map(SetVersion);
     let any_replica_set = || proptest::collection::vec((1u32..7).prop_map(NodeId), 0..5);
     prop_oneof![
         2 => (0u32..7, 0u32..7).prop_map(|(id, d)| PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(d), ..join_request(id) })),
-        1 => node().prop_map(|node| PlacementChange::Drain { node }),
-        1 => node().prop_map(|node| PlacementChange::Undrain { node }),
-        1 => node().prop_map(|node| PlacementChange::RemoveNode { node }),
-        2 => (id(), any_replica_set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),
-        4 => (id(), epoch()).prop_map(|(shard, epoch)| PlacementChange::BeginEpoch { shard, epoch }),
-        6 => (id(), epoch(), node(), 1u64..3)
+        1 => any_node().prop_map(|node| PlacementChange::Drain { node }),
+        1 => any_node().prop_map(|node| PlacementChange::Undrain { node }),
+        1 => any_node().prop_map(|node| PlacementChange::RemoveNode { node }),
+        2 => (any_shard(), any_replica_set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),
+        4 => (any_shard(), any_epoch()).prop_map(|(shard, epoch)| PlacementChange::BeginEpoch { shard, epoch }),
+        6 => (any_shard(), any_epoch(), any_node(), 1u64..3)
             .prop_map(|(shard, epoch, node, boot)| PlacementChange::Elect { shard, epoch, node, boot: Boot(boot) }),
-        6 => (id(), version(), proptest::option::of(node()))
+        6 => (any_shard(), any_version(), proptest::option::of(any_node()))
             .prop_map(|(shard, version, node)| PlacementChange::SetLearner { shard, version, node }),
-        8 => (id(), version(), any_replica_set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, version, members }),
-        4 => (id(), epoch()).prop_map(|(shard, epoch)| PlacementChange::FinishSetChange { shard, epoch }),
-        2 => (id(), node(), node()).prop_map(|(shard, from, to)| PlacementChange::Move { shard, from, to }),
-        1 => id().prop_map(|shard| PlacementChange::CancelMove { shard }),
+        8 => (any_shard(), any_version(), any_replica_set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, version, members }),
+        4 => (any_shard(), any_epoch()).prop_map(|(shard, epoch)| PlacementChange::FinishSetChange { shard, epoch }),
+        2 => (any_shard(), any_node(), any_node()).prop_map(|(shard, from, to)| PlacementChange::Move { shard, from, to }),
+        1 => any_shard().prop_map(|shard| PlacementChange::CancelMove { shard }),
         1 => (0u8..6).prop_map(|replicas| PlacementChange::SetReplication { replicas }),
-        1 => Just(bootstrap(&[1, 2], 3)),
+        1 => Just(bootstrap_change(&[1, 2], 3)),
     ]
 }
 
@@ -389,29 +395,29 @@ proptest! {
         batches in proptest::collection::vec(proptest::collection::vec(any_change(), 1..5), 0..60),
         snapshot_index in 0usize..60,
     ) {
-        let mut direct_state = Placement::default();
-        direct_state.apply_change(bootstrap(&[1, 2, 3, 4], 3)).unwrap();
-        let mut encoded_state = direct_state.clone();
-        let mut snapshotted_state = direct_state.clone();
+        let mut directly_applied_state = Placement::default();
+        directly_applied_state.apply_change(bootstrap_change(&[1, 2, 3, 4], 3)).unwrap();
+        let mut encoded_state = directly_applied_state.clone();
+        let mut snapshotted_state = directly_applied_state.clone();
         for (i, changes) in batches.into_iter().enumerate() {
             let command = Command { changes };
             let encoded_command = command.to_bytes();
             if i == snapshot_index {
                 snapshotted_state = Placement::restore(&snapshotted_state.snapshot()).unwrap();
             }
-            let reply = direct_state.apply(command.clone());
+            let reply = directly_applied_state.apply(command.clone());
             let encoded_reply = StateMachine::apply(&mut encoded_state, &encoded_command).unwrap();
             prop_assert_eq!(&reply_from_bytes(&encoded_reply).unwrap(), &reply, "survives the log and the wire");
             prop_assert_eq!(&snapshotted_state.apply(command), &reply);
         }
-        prop_assert_eq!(direct_state.snapshot(), encoded_state.snapshot());
-        prop_assert_eq!(direct_state.snapshot(), snapshotted_state.snapshot());
-        let restored_state = Placement::restore(&direct_state.snapshot()).unwrap();
-        prop_assert_eq!(&restored_state, &direct_state);
-        prop_assert_eq!(restored_state.snapshot(), direct_state.snapshot());
-        for (_, row) in direct_state.shards() {
+        prop_assert_eq!(directly_applied_state.snapshot(), encoded_state.snapshot());
+        prop_assert_eq!(directly_applied_state.snapshot(), snapshotted_state.snapshot());
+        let restored_state = Placement::restore(&directly_applied_state.snapshot()).unwrap();
+        prop_assert_eq!(&restored_state, &directly_applied_state);
+        prop_assert_eq!(restored_state.snapshot(), directly_applied_state.snapshot());
+        for (_, row) in directly_applied_state.shards() {
             prop_assert!(!row.members.is_empty() && row.members.is_sorted_by(|a, b| a < b));
-            prop_assert!(row.voters().iter().all(|node| direct_state.node(*node).is_some()));
+            prop_assert!(row.voters().iter().all(|node| directly_applied_state.node(*node).is_some()));
             prop_assert!(row.last_elected.is_none_or(|elected| elected.epoch <= row.latest_epoch));
             prop_assert!(row.learner.is_none_or(|node| !row.members.contains(&node)));
         }
@@ -429,9 +435,9 @@ proptest! {
 #[test]
 fn rejects_nil_uuid_and_node_zero() {
     let mut state = placement_with_shard();
-    let nil_disk = JoinRequest { disk: DiskUuid(Uuid::nil()), ..join_request(5) };
+    let nil_disk_request = JoinRequest { disk: DiskUuid(Uuid::nil()), ..join_request(5) };
     assert_eq!(
-        assert_rejected(&mut state, PlacementChange::JoinNode(nil_disk)),
+        assert_rejected(&mut state, PlacementChange::JoinNode(nil_disk_request)),
         PlacementErrorCode::Malformed
     );
     assert_eq!(
@@ -453,7 +459,7 @@ fn rejects_nil_uuid_and_node_zero() {
 #[test]
 fn replication_factor_is_bounded_by_active_nodes() {
     let mut state = Placement::default();
-    state.apply_change(bootstrap(&[1, 2, 3, 4, 5], 3)).unwrap();
+    state.apply_change(bootstrap_change(&[1, 2, 3, 4, 5], 3)).unwrap();
     for replicas in [5, 5, 3, 1] {
         state.apply_change(PlacementChange::SetReplication { replicas }).unwrap();
         assert_eq!(state.replication_factor(), usize::from(replicas));
@@ -472,7 +478,7 @@ fn skipped_transaction_record_only_advances_and_survives_snapshot() {
     use meridian_types::{Lane, Offset, Partition, ProducerId, Timestamp};
 
     let lane = Lane { origin: Origin::first(RegionId(2)), ..Lane::default() };
-    let skip = SkippedTransaction {
+    let skipped_transaction = SkippedTransaction {
         lane,
         producer: ProducerId(7),
         first_offset: Offset(3),
@@ -480,17 +486,24 @@ fn skipped_transaction_record_only_advances_and_survives_snapshot() {
         skipped_at: Timestamp(1),
         committed_at: None,
     };
-    let later_skip =
-        SkippedTransaction { lane_end_offset: Offset(12), committed_at: Some(Timestamp(5)), ..skip };
+    let later_skip = SkippedTransaction {
+        lane_end_offset: Offset(12),
+        committed_at: Some(Timestamp(5)),
+        ..skipped_transaction
+    };
     let mut state = placement_with_shard();
-    let changes = [skip, later_skip, skip].map(PlacementChange::PutSkip).to_vec();
+    let changes =
+        [skipped_transaction, later_skip, skipped_transaction].map(PlacementChange::PutSkip).to_vec();
     StateMachine::apply(&mut state, &Command { changes }.to_bytes()).unwrap();
     let mut state = Placement::from_bytes(&state.to_bytes()).unwrap();
-    assert_eq!(state.skips().collect::<Vec<_>>(), [&later_skip]);
-    assert_eq!(state.skipped_before(lane), Offset(12));
-    assert_eq!(state.skipped_before(Lane { partition: Partition(1), ..lane }), Offset::ZERO);
-    StateMachine::apply(&mut state, &Command { changes: vec![PlacementChange::RemoveSkip(skip)] }.to_bytes())
-        .unwrap();
+    assert_eq!(state.skipped_transactions().collect::<Vec<_>>(), [&later_skip]);
+    assert_eq!(state.skipped_transactions_end(lane), Offset(12));
+    assert_eq!(state.skipped_transactions_end(Lane { partition: Partition(1), ..lane }), Offset::ZERO);
+    StateMachine::apply(
+        &mut state,
+        &Command { changes: vec![PlacementChange::RemoveSkip(skipped_transaction)] }.to_bytes(),
+    )
+    .unwrap();
     let state = Placement::from_bytes(&state.to_bytes()).unwrap();
     assert_eq!(state, Placement { has_skipped_transactions: true, ..placement_with_shard() });
 }

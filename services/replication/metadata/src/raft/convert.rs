@@ -95,14 +95,15 @@ pub(crate) fn snapshot_meta_to_wire(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta
 }
 
 pub(crate) fn snapshot_meta_from_wire(
-    wire: v1::RaftSnapshotMeta,
+    wire_meta: v1::RaftSnapshotMeta,
 ) -> Result<SnapshotMeta, InvalidMessageError> {
-    let stored_membership = wire.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?;
+    let stored_membership =
+        wire_meta.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?;
     let membership = membership_from_wire(
         stored_membership.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?,
     )?;
     Ok(SnapshotMeta {
-        last_log_id: wire.last_log_id.as_ref().map(log_id_from_wire),
+        last_log_id: wire_meta.last_log_id.as_ref().map(log_id_from_wire),
         last_membership: StoredMembership::new(
             stored_membership.log_id.as_ref().map(log_id_from_wire),
             membership,

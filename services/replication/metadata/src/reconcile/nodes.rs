@@ -1,5 +1,5 @@
-//! Reconciles the catalog's nodes with a region's placement: which nodes join or leave it, which the catalog must
-//! remove, and which cannot be removed yet.
+//! Reconciles the catalog's nodes with a region's placement. Decides which nodes join or leave the placement, which
+//! nodes the catalog must remove, and which nodes cannot be removed yet.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::placement::{
 
 /// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeChanges {
+pub struct RequiredNodeChanges {
     /// Placement changes for nodes that join or whose addresses changed.
     pub joins: Vec<PlacementChange>,
     /// Placement changes that drain replaced nodes and remove them once they are empty.
@@ -22,11 +22,16 @@ pub struct NodeChanges {
     pub removed_from_placement: Vec<NodeId>,
 }
 
-/// Computes the required changes from the leader's view of the group. A node joins only once it has caught up, so
-/// nothing relies on a node that was added but never started.
-pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &LeaderView) -> NodeChanges {
-    let Some(info) = placement.region_info() else { return NodeChanges::default() };
-    let mut changes = NodeChanges::default();
+/// Computes the node changes that bring the placement in line with the catalog. A node joins the placement only once
+/// the Raft leader's `view` shows that the node has caught up, so nothing relies on a node that was added but never
+/// started.
+pub fn required_node_changes(
+    catalog: &Catalog,
+    placement: &Placement,
+    view: &LeaderView,
+) -> RequiredNodeChanges {
+    let Some(info) = placement.region_info() else { return RequiredNodeChanges::default() };
+    let mut changes = RequiredNodeChanges::default();
     for node in catalog.nodes().filter(|node| node.region == info.region) {
         if placement.is_removed(node.id) {
             changes.removed_from_placement.push(node.id);
@@ -49,8 +54,8 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     }
     changes.removal_steps =
         replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
-    // If a replaced node stores a shard that has no replica set yet, remove the node only while it is unreachable,
-    // because removal abandons that shard's data.
+    // Removing a replaced node abandons the data of any shard that the node stores but that has no replica set yet.
+    // Such a node is therefore removed only while it is unreachable.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
     let past_shard_holders =
         || catalog.region(info.region).map(|region| region.past_shard_holders()).unwrap_or_default();
@@ -63,8 +68,9 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     changes
 }
 
-/// Checks that removing a node loses no data from before a restore. Placement does not know who stores a past shard
-/// until that shard has a replica set, so it would accept the removal.
+/// Checks that removing a node loses no data of the region's earlier incarnations. Placement alone would accept such a
+/// removal, because it does not know which nodes store an earlier incarnation's shard until that shard has a replica
+/// set.
 ///
 /// `holders` is [`crate::catalog::RegionRow::past_shard_holders`]. A stale `placement` is safe, because a shard never
 /// loses its replica set.
@@ -114,9 +120,9 @@ mod tests {
     use super::*;
     use crate::catalog::{self, NodeRow, PastIncarnation, RestoreRegion};
     use crate::placement::Bootstrap;
-    use crate::testing::{CLUSTER, genesis, node_row};
+    use crate::testing::{TEST_CLUSTER_UUID, genesis, node_row};
 
-    fn join(node: &NodeRow) -> JoinRequest {
+    fn join_request(node: &NodeRow) -> JoinRequest {
         JoinRequest {
             node: node.id,
             disk: node.disk,
@@ -136,19 +142,19 @@ mod tests {
         let mut view = LeaderView::default();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
-            NodeChanges::default(),
+            RequiredNodeChanges::default(),
             "the region is not founded"
         );
         let bootstrap = Bootstrap {
-            cluster: CLUSTER,
+            cluster: TEST_CLUSTER_UUID,
             region: RegionId(1),
             replication_factor: 3,
-            nodes: vec![join(&node_row(1, 1))],
+            nodes: vec![join_request(&node_row(1, 1))],
         };
         placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
-            NodeChanges::default(),
+            RequiredNodeChanges::default(),
             "node 2 is another region's"
         );
 
@@ -158,7 +164,7 @@ mod tests {
             view.members = BTreeMap::from([(NodeId(3), state)]);
             assert_eq!(
                 required_node_changes(&catalog, &placement, &view),
-                NodeChanges::default(),
+                RequiredNodeChanges::default(),
                 "{state:?}"
             );
         }
@@ -166,13 +172,13 @@ mod tests {
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!(
             changes,
-            NodeChanges {
-                joins: vec![PlacementChange::JoinNode(join(&third_node))],
-                ..NodeChanges::default()
+            RequiredNodeChanges {
+                joins: vec![PlacementChange::JoinNode(join_request(&third_node))],
+                ..RequiredNodeChanges::default()
             }
         );
         placement.apply_change(changes.joins[0].clone()).unwrap();
-        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
+        assert_eq!(required_node_changes(&catalog, &placement, &view), RequiredNodeChanges::default());
 
         placement.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
         third_node.client_address = "http://127.0.0.1:1".to_owned();
@@ -180,7 +186,7 @@ mod tests {
         let changes = required_node_changes(&catalog, &placement, &LeaderView::default());
         assert_eq!(
             changes.joins,
-            [PlacementChange::JoinNode(join(&third_node))],
+            [PlacementChange::JoinNode(join_request(&third_node))],
             "where it is counts, also while it is silent"
         );
         placement.apply_change(changes.joins[0].clone()).unwrap();
@@ -189,10 +195,10 @@ mod tests {
         placement.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
-            NodeChanges { removed_from_placement: vec![NodeId(3)], ..NodeChanges::default() }
+            RequiredNodeChanges { removed_from_placement: vec![NodeId(3)], ..RequiredNodeChanges::default() }
         );
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
-        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
+        assert_eq!(required_node_changes(&catalog, &placement, &view), RequiredNodeChanges::default());
     }
 
     #[test]
@@ -206,8 +212,9 @@ mod tests {
         let new_node = NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) };
         apply(&mut catalog, catalog::Change::RegisterNode(old_node.clone()));
         let mut placement = Placement::default();
-        let nodes = [node_row(1, 1), old_node].iter().map(join).collect();
-        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 1, nodes };
+        let nodes = [node_row(1, 1), old_node].iter().map(join_request).collect();
+        let bootstrap =
+            Bootstrap { cluster: TEST_CLUSTER_UUID, region: RegionId(1), replication_factor: 1, nodes };
         placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
         apply(&mut catalog, catalog::Change::RegisterNode(new_node.clone()));
         let view = LeaderView {
@@ -216,22 +223,24 @@ mod tests {
         };
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
-            NodeChanges::default(),
+            RequiredNodeChanges::default(),
             "nothing is given up before the new node is there"
         );
 
-        placement.apply_change(PlacementChange::JoinNode(join(&new_node))).unwrap();
+        placement.apply_change(PlacementChange::JoinNode(join_request(&new_node))).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!(changes.removal_steps, [PlacementChange::Drain { node: NodeId(3) }]);
         placement.apply_change(changes.removal_steps[0].clone()).unwrap();
-        let mut with_replica = placement.clone();
+        let mut placement_with_replica = placement.clone();
         let origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
         let shard = ShardId { origin, no: ShardNo(0) };
-        with_replica.apply_change(PlacementChange::Undrain { node: NodeId(3) }).unwrap();
-        with_replica.apply_change(PlacementChange::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
-        with_replica.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
+        placement_with_replica.apply_change(PlacementChange::Undrain { node: NodeId(3) }).unwrap();
+        placement_with_replica
+            .apply_change(PlacementChange::CreateShard { shard, members: vec![NodeId(3)] })
+            .unwrap();
+        placement_with_replica.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
         assert_eq!(
-            required_node_changes(&catalog, &with_replica, &view).removal_steps,
+            required_node_changes(&catalog, &placement_with_replica, &view).removal_steps,
             [],
             "its replica is to move first"
         );
@@ -245,20 +254,20 @@ mod tests {
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!((changes.removal_steps, changes.removed_from_placement), (vec![], vec![NodeId(3)]));
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
-        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
+        assert_eq!(required_node_changes(&catalog, &placement, &view), RequiredNodeChanges::default());
     }
 
-    const PAST_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
+    const PAST_INCARNATION_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
-    /// Returns region 1 right after a restore, with no shard placed. Only node 3 stores [`PAST_SHARD`], and node 4
+    /// Returns region 1 right after a restore, with no shard placed. Only node 3 stores [`PAST_INCARNATION_SHARD`], and node 4
     /// replaces node 3.
     fn restored_region() -> (Catalog, Placement) {
-        let mut seqs = vec![Seq::ZERO; 16];
-        seqs[0] = Seq(7);
+        let mut seq_by_shard = vec![Seq::ZERO; 16];
+        seq_by_shard[0] = Seq(7);
         let past_incarnation = PastIncarnation {
-            origin: PAST_SHARD.origin,
-            remote_seqs: vec![Seq::ZERO; 16],
-            node_seqs: [(NodeId(3), seqs)].into(),
+            origin: PAST_INCARNATION_SHARD.origin,
+            highest_remote_seqs: vec![Seq::ZERO; 16],
+            shard_seqs_by_node: [(NodeId(3), seq_by_shard)].into(),
         };
         let restore = RestoreRegion {
             region: RegionId(1),
@@ -277,8 +286,9 @@ mod tests {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         }
         let mut placement = Placement::default();
-        let nodes = [node_row(3, 1), node_row(4, 1)].iter().map(join).collect();
-        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication_factor: 1, nodes };
+        let nodes = [node_row(3, 1), node_row(4, 1)].iter().map(join_request).collect();
+        let bootstrap =
+            Bootstrap { cluster: TEST_CLUSTER_UUID, region: RegionId(1), replication_factor: 1, nodes };
         placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
         placement.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
         (catalog, placement)
@@ -287,19 +297,26 @@ mod tests {
     #[test]
     fn rejects_removing_node_that_stores_unplaced_shards() {
         let (catalog, mut placement) = restored_region();
-        let holders = catalog.region(RegionId(1)).unwrap().past_shard_holders();
-        let error = check_removal(&holders, &placement, NodeId(3)).unwrap_err();
+        let past_shard_holders = catalog.region(RegionId(1)).unwrap().past_shard_holders();
+        let error = check_removal(&past_shard_holders, &placement, NodeId(3)).unwrap_err();
         assert!(error.message.contains("node 3 still stores 1 shard from before"), "{error}");
-        assert_eq!(check_removal(&holders, &placement, NodeId(4)), Ok(()), "node 4 holds nothing");
+        assert_eq!(check_removal(&past_shard_holders, &placement, NodeId(4)), Ok(()), "node 4 holds nothing");
 
-        let mut after_removal = placement.clone();
-        after_removal.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
-        assert_eq!(check_removal(&holders, &after_removal, NodeId(3)), Ok(()), "a removal can be repeated");
+        let mut placement_after_removal = placement.clone();
+        placement_after_removal.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
+        assert_eq!(
+            check_removal(&past_shard_holders, &placement_after_removal, NodeId(3)),
+            Ok(()),
+            "a removal can be repeated"
+        );
 
         placement
-            .apply_change(PlacementChange::CreateShard { shard: PAST_SHARD, members: vec![NodeId(3)] })
+            .apply_change(PlacementChange::CreateShard {
+                shard: PAST_INCARNATION_SHARD,
+                members: vec![NodeId(3)],
+            })
             .unwrap();
-        assert_eq!(check_removal(&holders, &placement, NodeId(3)), Ok(()));
+        assert_eq!(check_removal(&past_shard_holders, &placement, NodeId(3)), Ok(()));
         assert!(
             placement.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).is_err(),
             "now placement refuses it"

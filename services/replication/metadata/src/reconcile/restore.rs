@@ -8,9 +8,9 @@ use crate::catalog::{Catalog, RestoreRegion};
 use crate::members::QuorumStatus;
 use crate::placement::Placement;
 
-/// Returns the restore that is needed if a majority of the region's voters were replaced, with `past_incarnations` left
-/// empty. `statuses` must come from *every* remaining node, because any one of them may know of a voter set that still
-/// has a majority.
+/// Returns the restore command that the region needs if a majority of its voters were replaced. The command's
+/// `past_incarnations` is left empty. `statuses` must come from *every* remaining node, because any one node may know
+/// of a voter set that still has a majority.
 pub fn required_restore(
     catalog: &Catalog,
     region: &RegionName,
@@ -32,18 +32,20 @@ pub fn required_restore(
         return None;
     }
     let voters = match statuses_with_voters.first() {
-        // The catalog checks only one voter set, so pass the one that lost its majority.
+        // During a membership change there are two voter sets, but the catalog checks only one. Pass the set that has
+        // lost its majority.
         Some(status) => {
             let mut voter_sets = status.voter_sets.iter();
             voter_sets.find(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?.clone()
         }
-        // The region was restored earlier, and then lost a majority of its founders before they bootstrapped its
-        // placement.
+        // The region has been restored before. It needs another restore if a majority of its founders was lost before
+        // they bootstrapped its placement.
         None if !region_row.founders.is_empty() => {
             let founders: BTreeSet<NodeId> = region_row.founders.iter().copied().collect();
             Some(founders).filter(|set| set.difference(&lost_nodes).count() <= set.len() / 2)?
         }
-        // No former member remains, so take the nodes that are not replacements as the voters.
+        // No node reports a voter set, so assume that the voters were the region's original nodes, which replaced no
+        // other node. A restore is needed only if all those nodes are lost.
         None => {
             let original_nodes =
                 catalog.nodes().filter(|node| node.region == region_row.id && node.replaces.is_none());
@@ -60,16 +62,17 @@ pub fn required_restore(
     })
 }
 
-/// Returns the restore that is needed if a shard's replica set, but not the placement group, has permanently lost its
-/// majority. Such a set cannot be repaired, because that needs a leader. `past_incarnations` is left empty.
+/// Returns the region restore that is needed if a shard's replica set has permanently lost its majority while the
+/// placement group still has a majority. Such a replica set cannot be repaired, because a repair needs a shard leader.
+/// The result's `past_incarnations` is empty.
 ///
-/// `unreachable` lists the replaced nodes that no node can reach. Reachable nodes, and those whose loss leaves a
-/// majority, are drained instead.
+/// `unreachable` lists the replaced nodes that no node can reach. A replaced node is drained without a restore if it is
+/// reachable, or if its replica sets keep a majority without it.
 pub fn required_shard_restore(
     catalog: &Catalog,
     region: &RegionName,
     placement: &Placement,
-    unreachable: &BTreeSet<NodeId>,
+    unreachable_nodes: &BTreeSet<NodeId>,
 ) -> Option<RestoreRegion> {
     let row = catalog.region_by_name(region)?;
     // A node counts as lost only after its replacement has joined.
@@ -78,7 +81,7 @@ pub fn required_shard_restore(
     let lost_nodes: BTreeSet<NodeId> = catalog
         .replaced_nodes(region)
         .into_iter()
-        .filter(|id| unreachable.contains(id) && replaced_ids.contains(id))
+        .filter(|id| unreachable_nodes.contains(id) && replaced_ids.contains(id))
         .collect();
     let has_lost_majority =
         |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost_nodes.contains(id)).count() <= set.len();

@@ -5,7 +5,7 @@ use meridian_types::{Origin, RegionId, ShardId, ShardNo, Timestamp};
 use super::*;
 use crate::catalog::{Change, Command, NodeRow};
 use crate::placement::{self, Bootstrap, JoinRequest};
-use crate::testing::{CLUSTER, genesis, node_row};
+use crate::testing::{TEST_CLUSTER_UUID, genesis, node_row};
 
 fn command_at(ms: u64, change: Change) -> Command {
     Command::new(Timestamp(ms), change)
@@ -18,7 +18,11 @@ fn bootstrapped_catalog() -> Catalog {
 }
 
 /// Assigns `statuses` to the region's remaining nodes in id order, and returns the required restore.
-fn restore_for(catalog: &Catalog, region: &RegionName, statuses: &[QuorumStatus]) -> Option<RestoreRegion> {
+fn required_restore_for_statuses(
+    catalog: &Catalog,
+    region: &RegionName,
+    statuses: &[QuorumStatus],
+) -> Option<RestoreRegion> {
     let reports = catalog.remaining_nodes(region).into_iter().zip(statuses.iter().cloned()).collect();
     required_restore(catalog, region, &reports)
 }
@@ -35,8 +39,9 @@ fn leader_without_majority_does_not_block_restore() {
     let status_with_leader =
         |leader: Option<u32>| QuorumStatus { voter_sets: vec![voters.into()], leader: leader.map(NodeId) };
 
-    // Node 12 was the leader when the others died. It added node 21 as a learner and still sends it heartbeats.
-    let restore = restore_for(
+    // Node 12 was the leader when the other voters died. Node 12 added node 21 as a learner, and still sends
+    // heartbeats to node 21.
+    let restore = required_restore_for_statuses(
         &catalog,
         &us_region,
         &[status_with_leader(None), status_with_leader(Some(12)), QuorumStatus::default()],
@@ -45,13 +50,17 @@ fn leader_without_majority_does_not_block_restore() {
     assert_eq!(restore.voters, voters);
     assert_eq!(restore.lost_nodes, [NodeId(1), NodeId(11)]);
 
-    let leader_confirmed =
+    let statuses_with_leader =
         [status_with_leader(Some(12)), status_with_leader(Some(12)), QuorumStatus::default()];
-    assert_eq!(restore_for(&catalog, &us_region, &leader_confirmed), None, "a majority responds to node 12");
+    assert_eq!(
+        required_restore_for_statuses(&catalog, &us_region, &statuses_with_leader),
+        None,
+        "a majority responds to node 12"
+    );
     let replaced_leader_statuses =
         [status_with_leader(None), status_with_leader(Some(11)), QuorumStatus::default()];
     assert_eq!(
-        restore_for(&catalog, &us_region, &replaced_leader_statuses),
+        required_restore_for_statuses(&catalog, &us_region, &replaced_leader_statuses),
         None,
         "node 11 is running and may have a majority"
     );
@@ -71,22 +80,25 @@ fn restores_once_every_known_voter_set_lost_majority() {
     for id in [11, 12] {
         add_node(&mut catalog, id, None);
     }
-    assert_eq!(restore_for(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]), None);
-    assert_eq!(restore_for(&catalog, &us_region, &[]), None);
+    assert_eq!(
+        required_restore_for_statuses(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]),
+        None
+    );
+    assert_eq!(required_restore_for_statuses(&catalog, &us_region, &[]), None);
     add_node(&mut catalog, 21, Some(1));
     assert_eq!(
-        restore_for(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]),
+        required_restore_for_statuses(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]),
         None,
         "two of three are left: placement sees to it"
     );
     assert_eq!(
-        restore_for(&catalog, &us_region, std::slice::from_ref(&empty_status)),
+        required_restore_for_statuses(&catalog, &us_region, std::slice::from_ref(&empty_status)),
         None,
         "11 and 12 took part, and are not lost"
     );
     add_node(&mut catalog, 22, Some(11));
     assert_eq!(catalog.remaining_nodes(&us_region), to_node_set(&[12, 21, 22]));
-    let restore = restore_for(
+    let restore = required_restore_for_statuses(
         &catalog,
         &us_region,
         &[status_with_voters(&[1, 11, 12]), empty_status.clone(), empty_status.clone()],
@@ -102,19 +114,20 @@ fn restores_once_every_known_voter_set_lost_majority() {
         status_with_voters(&[12, 21, 22]),
         status_with_voters(&[12, 21, 22]),
     ];
-    assert_eq!(restore_for(&catalog, &us_region, &stale_statuses), None);
-    let with_live_leader = QuorumStatus { leader: Some(NodeId(11)), ..status_with_voters(&[1, 11, 12]) };
+    assert_eq!(required_restore_for_statuses(&catalog, &us_region, &stale_statuses), None);
+    let status_with_live_leader =
+        QuorumStatus { leader: Some(NodeId(11)), ..status_with_voters(&[1, 11, 12]) };
     assert_eq!(
-        restore_for(&catalog, &us_region, &[with_live_leader]),
+        required_restore_for_statuses(&catalog, &us_region, &[status_with_live_leader]),
         None,
         "somebody leads: it is not lost"
     );
-    let joint_status = QuorumStatus {
+    let joint_consensus_status = QuorumStatus {
         voter_sets: vec![to_node_set(&[1, 11, 12]), to_node_set(&[1, 11, 12, 21, 22])],
         leader: None,
     };
     assert_eq!(
-        restore_for(&catalog, &us_region, &[joint_status]).unwrap().voters,
+        required_restore_for_statuses(&catalog, &us_region, &[joint_consensus_status]).unwrap().voters,
         [NodeId(1), NodeId(11), NodeId(12)]
     );
 
@@ -123,15 +136,23 @@ fn restores_once_every_known_voter_set_lost_majority() {
     };
     assert_eq!((queried_node_ids(&[21, 22]), queried_node_ids(&[22])), (vec![2, 12], vec![2, 12, 21]));
     catalog.apply(command_at(9, Change::RestoreRegion(restore.clone()))).unwrap();
-    assert_eq!(restore_for(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]), None, "done");
+    assert_eq!(
+        required_restore_for_statuses(&catalog, &us_region, &[status_with_voters(&[1, 11, 12])]),
+        None,
+        "done"
+    );
 
-    // Two founders of the new incarnation are lost before they bootstrap it.
+    // Two of the new incarnation's three founders are lost before the incarnation is bootstrapped.
     assert_eq!(catalog.region_by_name(&us_region).unwrap().founders, [NodeId(12), NodeId(21), NodeId(22)]);
     add_node(&mut catalog, 31, Some(21));
     let empty_statuses = [empty_status.clone(), empty_status.clone()];
-    assert_eq!(restore_for(&catalog, &us_region, &empty_statuses), None, "two of three can found it");
+    assert_eq!(
+        required_restore_for_statuses(&catalog, &us_region, &empty_statuses),
+        None,
+        "two of three can found it"
+    );
     add_node(&mut catalog, 32, Some(22));
-    let second_restore = restore_for(&catalog, &us_region, &empty_statuses).unwrap();
+    let second_restore = required_restore_for_statuses(&catalog, &us_region, &empty_statuses).unwrap();
     assert_eq!(second_restore.voters, [NodeId(12), NodeId(21), NodeId(22)]);
 }
 
@@ -144,15 +165,15 @@ fn restores_if_only_a_shard_lost_majority() {
         let node = NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 1) };
         let NodeRow { disk, peer_address, client_address, .. } = node.clone();
         catalog.apply(command_at(9, Change::RegisterNode(node))).unwrap();
-        let join = JoinRequest { node: NodeId(id), disk, peer_address, client_address };
+        let join_request = JoinRequest { node: NodeId(id), disk, peer_address, client_address };
         match placement.region_info() {
-            Some(_) => placement.apply_change(placement::PlacementChange::JoinNode(join)).unwrap(),
+            Some(_) => placement.apply_change(placement::PlacementChange::JoinNode(join_request)).unwrap(),
             None => {
                 let bootstrap = Bootstrap {
-                    cluster: CLUSTER,
+                    cluster: TEST_CLUSTER_UUID,
                     region: RegionId(1),
                     replication_factor: 3,
-                    nodes: vec![join],
+                    nodes: vec![join_request],
                 };
                 placement.apply_change(placement::PlacementChange::Bootstrap(bootstrap)).unwrap();
             }
@@ -163,7 +184,8 @@ fn restores_if_only_a_shard_lost_majority() {
         add_node(&mut catalog, &mut placement, id, None);
     }
     let shard = |no: u16| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) };
-    // A mirrored shard can be fetched again, whichever replicas are lost.
+    // A mirrored shard never needs a restore, even if all its replicas are lost, because its frames can be fetched
+    // again.
     let mirrored_shard = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(0) };
     let members = [13, 14, 15].map(NodeId).to_vec();
     placement
@@ -216,6 +238,6 @@ fn restores_if_all_original_nodes_are_lost() {
     let us_region = RegionName::new("r1").unwrap();
     let node = NodeRow { replaces: Some(NodeId(1)), ..node_row(21, 1) };
     catalog.apply(command_at(9, Change::RegisterNode(node))).unwrap();
-    let restore = restore_for(&catalog, &us_region, &[QuorumStatus::default()]).unwrap();
+    let restore = required_restore_for_statuses(&catalog, &us_region, &[QuorumStatus::default()]).unwrap();
     assert_eq!((restore.voters, restore.lost_nodes), (vec![NodeId(1)], vec![NodeId(1)]));
 }

@@ -31,7 +31,7 @@ use super::error::StoreError;
 
 const ANCHOR_MAGIC: &[u8; 8] = b"MRDNANCH";
 const ANCHOR_FORMAT_VERSION: u32 = 1;
-const SLOT_BYTES: usize = 4096;
+const ANCHOR_SLOT_BYTES: usize = 4096;
 const SLOT_HEADER_BYTES: usize = 20;
 const CRC_RANGE: std::ops::Range<usize> = 16..20;
 /// The unit that a disk writes atomically.
@@ -42,10 +42,11 @@ const SECTOR_BYTES: usize = 512;
 pub(crate) struct AnchorFile {
     path: PathBuf,
     file: Box<dyn SlotFile>,
-    state: RaftAnchor,
+    anchor: RaftAnchor,
 }
 
-/// File operations of the anchor. Tests substitute a fake whose cache and disk can differ.
+/// The operations on the anchor file. Tests substitute a fake file whose cached contents can differ from its contents
+/// on disk.
 trait SlotFile: fmt::Debug + Send + Sync {
     fn read(&self) -> io::Result<Vec<u8>>;
     fn write(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()>;
@@ -55,7 +56,7 @@ trait SlotFile: fmt::Debug + Send + Sync {
 impl SlotFile for File {
     fn read(&self) -> io::Result<Vec<u8>> {
         // Read one extra byte to detect an oversized file.
-        let mut bytes = vec![0; self.metadata()?.len().min(2 * SLOT_BYTES as u64 + 1) as usize];
+        let mut bytes = vec![0; self.metadata()?.len().min(2 * ANCHOR_SLOT_BYTES as u64 + 1) as usize];
         self.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
     }
@@ -71,13 +72,13 @@ impl SlotFile for File {
 
 impl AnchorFile {
     /// Creates and syncs the file atomically.
-    pub(crate) fn create(path: &Path, mut state: RaftAnchor) -> Result<Self, StoreError> {
-        let io_error = || StoreError::io(path);
+    pub(crate) fn create(path: &Path, mut anchor: RaftAnchor) -> Result<Self, StoreError> {
+        let io_error_mapper = || StoreError::io(path);
         let temp_path = path.with_extension("new");
-        let mut bytes = Vec::with_capacity(2 * SLOT_BYTES);
+        let mut bytes = Vec::with_capacity(2 * ANCHOR_SLOT_BYTES);
         for generation in [0, 1] {
-            state.generation = generation;
-            bytes.extend_from_slice(&encode_slot(path, &state)?);
+            anchor.generation = generation;
+            bytes.extend_from_slice(&encode_slot(path, &anchor)?);
         }
         let file = OpenOptions::new()
             .read(true)
@@ -85,30 +86,30 @@ impl AnchorFile {
             .create(true)
             .truncate(true)
             .open(&temp_path)
-            .map_err(io_error())?;
-        file.write_all_at(&bytes, 0).map_err(io_error())?;
-        file.sync_all().map_err(io_error())?;
-        std::fs::rename(&temp_path, path).map_err(io_error())?;
+            .map_err(io_error_mapper())?;
+        file.write_all_at(&bytes, 0).map_err(io_error_mapper())?;
+        file.sync_all().map_err(io_error_mapper())?;
+        std::fs::rename(&temp_path, path).map_err(io_error_mapper())?;
         sync_parent_dir(path)?;
-        Ok(Self { path: path.to_owned(), file: Box::new(file), state })
+        Ok(Self { path: path.to_owned(), file: Box::new(file), anchor })
     }
 
     /// Opens the file. `None` if it does not exist.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, StoreError> {
-        let io_error = || StoreError::io(path);
+        let io_error_mapper = || StoreError::io(path);
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io_error()(error)),
+            Err(error) => return Err(io_error_mapper()(error)),
         };
         Self::read(path, Box::new(file)).map(Some)
     }
 
-    /// Reads the anchor file read-only, so that it works while another process owns the store. `None` if the file does
-    /// not exist.
+    /// Reads the anchor's state without opening the file for writing, so that the call works while another process owns
+    /// the store. Returns `None` if the file does not exist.
     pub(crate) fn read_state_only(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
         match File::open(path) {
-            Ok(file) => Self::read(path, Box::new(file)).map(|anchor| Some(anchor.state)),
+            Ok(file) => Self::read(path, Box::new(file)).map(|anchor| Some(anchor.anchor)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(StoreError::io(path)(error)),
         }
@@ -116,12 +117,18 @@ impl AnchorFile {
 
     fn read(path: &Path, file: Box<dyn SlotFile>) -> Result<Self, StoreError> {
         let bytes = file.read().map_err(StoreError::io(path))?;
-        if bytes.len() != 2 * SLOT_BYTES {
-            return Err(StoreError::damaged(path, format!("its size is not {} bytes", 2 * SLOT_BYTES)));
+        if bytes.len() != 2 * ANCHOR_SLOT_BYTES {
+            return Err(StoreError::damaged(
+                path,
+                format!("its size is not {} bytes", 2 * ANCHOR_SLOT_BYTES),
+            ));
         }
-        let slots = [decode_slot(path, &bytes[..SLOT_BYTES])?, decode_slot(path, &bytes[SLOT_BYTES..])?];
-        for (slot, state) in slots.iter().enumerate() {
-            if state.generation % 2 != slot as u64 {
+        let slots = [
+            decode_slot(path, &bytes[..ANCHOR_SLOT_BYTES])?,
+            decode_slot(path, &bytes[ANCHOR_SLOT_BYTES..])?,
+        ];
+        for (slot, anchor) in slots.iter().enumerate() {
+            if anchor.generation % 2 != slot as u64 {
                 return Err(StoreError::damaged(
                     path,
                     format!("copy {slot} of the Raft state is stored at the wrong position in the file"),
@@ -139,17 +146,17 @@ impl AnchorFile {
                 ),
             ));
         }
-        let state = if even_slot.generation > odd_slot.generation { even_slot } else { odd_slot };
-        Ok(Self { path: path.to_owned(), file, state })
+        let anchor = if even_slot.generation > odd_slot.generation { even_slot } else { odd_slot };
+        Ok(Self { path: path.to_owned(), file, anchor })
     }
 
-    /// Rewrites both slots of the anchor file, because their contents may exist only in the page cache. The older slot
-    /// goes first, so that the two slots' write counters on disk stay consecutive.
+    /// Rewrites both slots of the anchor file to make them durable, because their contents may exist only in the page
+    /// cache. The older slot is written first, so that the two slots' write counters on disk stay consecutive.
     pub(crate) fn rewrite_slots(&self) -> Result<(), StoreError> {
         let slots = self.file.read().map_err(StoreError::io(&self.path))?;
-        for generation in [self.state.generation + 1, self.state.generation] {
-            let byte_offset = (generation % 2) as usize * SLOT_BYTES;
-            self.write_slot(&slots[byte_offset..byte_offset + SLOT_BYTES], byte_offset as u64)?;
+        for generation in [self.anchor.generation + 1, self.anchor.generation] {
+            let byte_offset = (generation % 2) as usize * ANCHOR_SLOT_BYTES;
+            self.write_slot(&slots[byte_offset..byte_offset + ANCHOR_SLOT_BYTES], byte_offset as u64)?;
         }
         // Sync the directory too, in case the process that created the file was killed before syncing it.
         sync_parent_dir(&self.path)
@@ -164,22 +171,22 @@ impl AnchorFile {
         sync_result.map_err(StoreError::io(&self.path))
     }
 
-    pub(crate) fn state(&self) -> &RaftAnchor {
-        &self.state
+    pub(crate) fn anchor(&self) -> &RaftAnchor {
+        &self.anchor
     }
 
     /// Applies `change` to the stored state and syncs the file. After an error the process must exit, because the
     /// disk's contents are unknown.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut RaftAnchor)) -> Result<(), StoreError> {
-        let mut next_state = self.state.clone();
+        let mut next_state = self.anchor.clone();
         change(&mut next_state);
-        if next_state == self.state {
+        if next_state == self.anchor {
             return Ok(());
         }
-        next_state.generation = self.state.generation + 1;
+        next_state.generation = self.anchor.generation + 1;
         let slot = encode_slot(&self.path, &next_state)?;
-        self.write_slot(&slot, (next_state.generation % 2) * SLOT_BYTES as u64)?;
-        self.state = next_state;
+        self.write_slot(&slot, (next_state.generation % 2) * ANCHOR_SLOT_BYTES as u64)?;
+        self.anchor = next_state;
         Ok(())
     }
 }
@@ -198,7 +205,7 @@ fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
             source: std::io::Error::other("internal error: the Raft state does not fit in one disk sector"),
         });
     }
-    let mut slot = vec![0; SLOT_BYTES];
+    let mut slot = vec![0; ANCHOR_SLOT_BYTES];
     slot[..8].copy_from_slice(ANCHOR_MAGIC);
     slot[8..12].copy_from_slice(&ANCHOR_FORMAT_VERSION.to_le_bytes());
     slot[12..16].copy_from_slice(&(encoded_state.len() as u32).to_le_bytes());
@@ -258,8 +265,8 @@ mod tests {
         for term in 1..5 {
             anchor.update(|state| state.vote = vote(term)).unwrap();
             let reopened_anchor = AnchorFile::open(&path).unwrap().unwrap();
-            assert_eq!(reopened_anchor.state(), anchor.state());
-            assert_eq!(reopened_anchor.state().vote, vote(term));
+            assert_eq!(reopened_anchor.anchor(), anchor.anchor());
+            assert_eq!(reopened_anchor.anchor().vote, vote(term));
         }
     }
 
@@ -313,14 +320,15 @@ mod tests {
             let bytes = std::fs::read(&path).unwrap();
             let file = FakeFile::default();
             *file.0.lock() = FakeFileState { cache: bytes.clone(), disk: bytes, ..FakeFileState::default() };
-            let open = || AnchorFile::read(&path, Box::new(file.clone())).unwrap();
+            let open_anchor = || AnchorFile::read(&path, Box::new(file.clone())).unwrap();
 
             file.0.lock().fail_next_sync = true;
-            assert!(open().update(|state| state.vote = vote(term)).is_err(), "and the process ends");
-            let reopened_anchor = open();
-            assert_eq!(reopened_anchor.state().vote, vote(term), "the cache has it");
+            assert!(open_anchor().update(|state| state.vote = vote(term)).is_err(), "and the process ends");
+            let reopened_anchor = open_anchor();
+            assert_eq!(reopened_anchor.anchor().vote, vote(term), "the cache has it");
             reopened_anchor.rewrite_slots().unwrap();
-            // After a power loss only the disk's contents would remain.
+            // Check that everything in the cache has reached the disk, because only the disk's contents survive a
+            // power loss.
             let state = &mut *file.0.lock();
             assert_eq!(state.disk, state.cache);
             // Write another vote, so that the next iteration tests the file's other slot.
@@ -349,15 +357,15 @@ mod tests {
             corrupted_bytes[byte_offset] ^= 1 << (byte_offset % 8);
             assert_damaged(&corrupted_bytes);
         }
-        for length in [0, 1, SLOT_BYTES, intact_bytes.len() - 1] {
+        for length in [0, 1, ANCHOR_SLOT_BYTES, intact_bytes.len() - 1] {
             assert_damaged(&intact_bytes[..length]);
         }
         // Write 4 never reached the disk but write 5 did, so the slots hold writes 2 and 5.
         let mut lost_write_bytes = intact_bytes.clone();
-        lost_write_bytes[..SLOT_BYTES].copy_from_slice(&file_versions[1][..SLOT_BYTES]);
+        lost_write_bytes[..ANCHOR_SLOT_BYTES].copy_from_slice(&file_versions[1][..ANCHOR_SLOT_BYTES]);
         assert_damaged(&lost_write_bytes);
         let mut duplicated_slot_bytes = intact_bytes.clone();
-        duplicated_slot_bytes.copy_within(..SLOT_BYTES, SLOT_BYTES);
+        duplicated_slot_bytes.copy_within(..ANCHOR_SLOT_BYTES, ANCHOR_SLOT_BYTES);
         assert_damaged(&duplicated_slot_bytes);
     }
 
@@ -367,7 +375,7 @@ mod tests {
         let path = dir.path().join("anchor");
         AnchorFile::create(&path, RaftAnchor::default()).unwrap();
         let mut bytes = std::fs::read(&path).unwrap();
-        for slot in bytes.chunks_mut(SLOT_BYTES) {
+        for slot in bytes.chunks_mut(ANCHOR_SLOT_BYTES) {
             slot[8..12].copy_from_slice(&2u32.to_le_bytes());
             slot[CRC_RANGE].fill(0);
             let crc = crc32c::crc32c(slot);

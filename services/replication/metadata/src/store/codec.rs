@@ -40,30 +40,30 @@ pub(super) fn encode_entry(entry: &Entry) -> Vec<u8> {
 pub(super) fn decode_entry(path: &Path, key: &[u8], bytes: &[u8]) -> Result<Entry, StoreError> {
     let index = index_from_key(key).ok_or_else(|| StoreError::damaged(path, "invalid entry key"))?;
     let damaged_error = |reason: &str| StoreError::damaged(path, format!("entry {index}: {reason}"));
-    let wire: v1::RaftEntry = decode_value(key, bytes).map_err(|reason| damaged_error(&reason))?;
-    let entry = entry_from_wire(wire).map_err(|error| damaged_error(error.0))?;
+    let wire_entry: v1::RaftEntry = decode_value(key, bytes).map_err(|reason| damaged_error(&reason))?;
+    let entry = entry_from_wire(wire_entry).map_err(|error| damaged_error(error.0))?;
     if entry.log_id.index != index {
         return Err(damaged_error("contains a different entry"));
     }
     Ok(entry)
 }
 
-pub(super) fn encode_purged(purged: &LogId) -> Vec<u8> {
+pub(super) fn encode_last_purged(purged: &LogId) -> Vec<u8> {
     encode_value(LAST_PURGED_KEY, &log_id_to_wire(purged))
 }
 
-pub(super) fn decode_purged(path: &Path, bytes: &[u8]) -> Result<LogId, StoreError> {
-    let wire: v1::RaftLogId = decode_value(LAST_PURGED_KEY, bytes)
+pub(super) fn decode_last_purged_id(path: &Path, bytes: &[u8]) -> Result<LogId, StoreError> {
+    let wire_log_id: v1::RaftLogId = decode_value(LAST_PURGED_KEY, bytes)
         .map_err(|reason| StoreError::damaged(path, format!("the purge mark: {reason}")))?;
-    Ok(log_id_from_wire(&wire))
+    Ok(log_id_from_wire(&wire_log_id))
 }
 
 fn encode_value(key: &[u8], message: &impl Message) -> Vec<u8> {
-    let mut bytes = vec![0; 4];
-    message.encode_raw(&mut bytes);
-    let crc = crc32c::crc32c_append(crc32c::crc32c(key), &bytes[4..]);
-    bytes[..4].copy_from_slice(&crc.to_le_bytes());
-    bytes
+    let mut encoded_value = vec![0; 4];
+    message.encode_raw(&mut encoded_value);
+    let crc = crc32c::crc32c_append(crc32c::crc32c(key), &encoded_value[4..]);
+    encoded_value[..4].copy_from_slice(&crc.to_le_bytes());
+    encoded_value
 }
 
 fn decode_value<T: Message + Default>(key: &[u8], bytes: &[u8]) -> Result<T, String> {

@@ -1,5 +1,5 @@
-//! The files of one Raft group on one node: the RocksDB log, the snapshots, and the anchor file, which records the vote
-//! and how much data must exist. One lock serialises all writes.
+//! The files of one Raft group on one node: the RocksDB log, the snapshots and the anchor file. The anchor records the
+//! vote and how far the log must reach, so that lost entries are detected. One lock serialises all writes.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,9 @@ use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::anchor::AnchorFile;
-use super::codec::{ENTRIES_END_KEY, decode_entry, encode_entry, encode_purged, entry_key, index_from_key};
+use super::codec::{
+    ENTRIES_END_KEY, decode_entry, encode_entry, encode_last_purged, entry_key, index_from_key,
+};
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
@@ -125,7 +127,7 @@ impl GroupFiles {
             }
             let mut batch = WriteBatch::default();
             batch.delete_range(entry_key(0).as_slice(), entry_key(purge_through.index + 1).as_slice());
-            batch.put(super::codec::LAST_PURGED_KEY, encode_purged(&purge_through));
+            batch.put(super::codec::LAST_PURGED_KEY, encode_last_purged(&purge_through));
             self.write(batch)?;
             writer.last_purged_id = Some(purge_through);
             if writer.last_log_id.is_none_or(|last| last.index <= purge_through.index) {

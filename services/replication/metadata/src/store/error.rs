@@ -25,7 +25,7 @@ pub enum StoreError {
         path: PathBuf,
         /// The owner recorded in the directory.
         found: String,
-        /// The owner that tried to open it.
+        /// The identity of the node that tried to open the store.
         expected: String,
     },
     /// The data was written by a newer build.

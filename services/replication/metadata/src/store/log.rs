@@ -53,7 +53,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let writer = self.disk.writer();
         writer
             .anchor
-            .state()
+            .anchor()
             .vote
             .as_ref()
             .map(|vote| vote_from_wire(Some(vote)))
@@ -85,7 +85,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.disk.writer().anchor.state().committed.as_ref().map(log_id_from_wire))
+        Ok(self.disk.writer().anchor.anchor().committed.as_ref().map(log_id_from_wire))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>

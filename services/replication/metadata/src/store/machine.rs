@@ -15,12 +15,12 @@ use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::{Entry, LogId, ReplyBytes, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Applies Raft log entries, makes each resulting state visible to readers, and stores snapshots.
-pub(crate) struct MachineStore<M> {
+pub(crate) struct StateMachineStore<M> {
     disk: Arc<GroupFiles>,
     published: Arc<PublishedState<M>>,
 }
 
-impl<M> MachineStore<M> {
+impl<M> StateMachineStore<M> {
     pub(super) fn new(disk: Arc<GroupFiles>, published: Arc<PublishedState<M>>) -> Self {
         Self { disk, published }
     }
@@ -42,7 +42,7 @@ pub(super) fn apply_entry<M: StateMachine>(
     }
 }
 
-impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
+impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
     type SnapshotData = Bytes;
     type SnapshotBuilder = SnapshotBuilder<M>;
 
@@ -63,7 +63,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
         {
             let _guard = self.published.update_lock.lock();
             let previous_version = self.published.version();
-            let mut machine = M::clone(&previous_version.machine);
+            let mut machine = M::clone(&previous_version.state_machine);
             let mut membership = previous_version.membership.clone();
             let mut last_applied_id = previous_version.last_applied_id;
             for (entry, responder) in batch {
@@ -77,7 +77,11 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
                 last_applied_id = Some(entry.log_id);
                 replies.extend(responder.map(|responder| (responder, reply)));
             }
-            self.published.publish(StateVersion { machine: Arc::new(machine), last_applied_id, membership });
+            self.published.publish(StateVersion {
+                state_machine: Arc::new(machine),
+                last_applied_id,
+                membership,
+            });
         }
         // Reply only after the new state is visible to readers, so that the caller sees its own change.
         for (responder, reply) in replies {
@@ -96,7 +100,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
         let _guard = self.published.update_lock.lock();
         if self.published.version().last_applied_id < meta.last_log_id {
             self.published.publish(StateVersion {
-                machine: Arc::new(machine),
+                state_machine: Arc::new(machine),
                 last_applied_id: meta.last_log_id,
                 membership: meta.last_membership.clone(),
             });
@@ -123,7 +127,7 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
             last_log_id: self.version.last_applied_id,
             last_membership: self.version.membership.clone(),
         };
-        let snapshot_bytes = run_blocking(|| self.version.machine.snapshot());
+        let snapshot_bytes = run_blocking(|| self.version.state_machine.snapshot());
         self.disk.save_snapshot(&meta, snapshot_bytes.clone())?;
         Ok(Snapshot { meta, snapshot: snapshot_bytes })
     }

@@ -27,6 +27,6 @@ mod stored;
 mod tests;
 
 pub use error::StoreError;
-pub(crate) use machine::MachineStore;
+pub(crate) use machine::StateMachineStore;
 pub(crate) use open::{NodeIdentity, Store};
 pub use stored::StoredGroup;

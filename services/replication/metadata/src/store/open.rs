@@ -11,12 +11,12 @@ use rocksdb::DB;
 use uuid::Uuid;
 
 use super::anchor::{AnchorFile, sync_parent_dir};
-use super::codec::{LAST_PURGED_KEY, decode_entry, decode_purged};
+use super::codec::{LAST_PURGED_KEY, decode_entry, decode_last_purged_id};
 use super::disk::{GroupFiles, WriterState, db_options, entries_from, rocksdb_error, run_blocking};
 use super::error::StoreError;
 use super::log::LogStore;
-use super::machine::{MachineStore, apply_entry};
-use super::published::{PublishedState, StateVersion, entry_count};
+use super::machine::{StateMachineStore, apply_entry};
+use super::published::{PublishedState, StateVersion, entry_count_through};
 use super::snapshots::read_snapshot_file;
 use crate::machine::StateMachine;
 use crate::raft::{LogId, StoredMembership, log_id_from_wire, vote_from_wire};
@@ -57,7 +57,7 @@ impl<M: StateMachine> Store<M> {
         let anchor = AnchorFile::create(
             &GroupFiles::anchor_path(dir),
             RaftAnchor {
-                group: M::GROUP.to_owned(),
+                group: M::RAFT_GROUP_NAME.to_owned(),
                 node: owner.node.0,
                 disk_uuid: owner.disk.to_string(),
                 ..RaftAnchor::default()
@@ -67,7 +67,7 @@ impl<M: StateMachine> Store<M> {
         sync_parent_dir(dir)?;
         let writer = WriterState { anchor, last_log_id: None, last_purged_id: None };
         let version = StateVersion {
-            machine: Arc::new(M::default()),
+            state_machine: Arc::new(M::default()),
             last_applied_id: None,
             membership: StoredMembership::default(),
         };
@@ -78,9 +78,9 @@ impl<M: StateMachine> Store<M> {
     }
 
     fn reopen(dir: &Path, owner: NodeIdentity, anchor: AnchorFile) -> Result<Self, StoreError> {
-        let recovered_state = read_store::<M>(dir, owner, anchor.state())?;
-        // Reopen the log for writing, because its entries may exist only in the page cache. Opening RocksDB flushes
-        // them to an SST file and writes a new manifest.
+        let recovered_state = read_store::<M>(dir, owner, anchor.anchor())?;
+        // Reopen the log for writing to make its entries durable, because they may exist only in the page cache. When
+        // RocksDB opens for writing, it flushes the entries to an SST file and writes a new manifest.
         let db =
             DB::open(&db_options(false), GroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
         anchor.rewrite_slots()?;
@@ -95,28 +95,28 @@ impl<M: StateMachine> Store<M> {
         })
     }
 
-    pub(crate) fn log(&self) -> LogStore {
+    pub(crate) fn log_store(&self) -> LogStore {
         LogStore::new(Arc::clone(&self.disk))
     }
 
-    pub(crate) fn machine(&self) -> MachineStore<M> {
-        MachineStore::new(Arc::clone(&self.disk), Arc::clone(&self.published_state))
+    pub(crate) fn machine_store(&self) -> StateMachineStore<M> {
+        StateMachineStore::new(Arc::clone(&self.disk), Arc::clone(&self.published_state))
     }
 
     /// The UUID of the cluster that this store belongs to. It is known before the cluster's first command is applied.
     pub(crate) fn cluster(&self) -> Option<ClusterUuid> {
-        Uuid::parse_str(&self.disk.writer().anchor.state().cluster_uuid).ok().map(ClusterUuid)
+        Uuid::parse_str(&self.disk.writer().anchor.anchor().cluster_uuid).ok().map(ClusterUuid)
     }
 
     /// Binds the store to a cluster permanently.
     pub(crate) fn bind_to_cluster(&self, cluster: ClusterUuid) -> Result<(), StoreError> {
         run_blocking(|| {
             let mut writer = self.disk.writer();
-            let bound_cluster = writer.anchor.state().cluster_uuid.clone();
-            if !bound_cluster.is_empty() && bound_cluster != cluster.to_string() {
+            let stored_cluster_uuid = writer.anchor.anchor().cluster_uuid.clone();
+            if !stored_cluster_uuid.is_empty() && stored_cluster_uuid != cluster.to_string() {
                 return Err(StoreError::WrongOwner {
                     path: self.disk.dir.clone(),
-                    found: format!("cluster {bound_cluster}"),
+                    found: format!("cluster {stored_cluster_uuid}"),
                     expected: format!("cluster {cluster}"),
                 });
             }
@@ -124,16 +124,16 @@ impl<M: StateMachine> Store<M> {
         })
     }
 
-    /// Whether Raft has ever stored anything here.
+    /// Whether Raft has ever written a log entry, a vote or a snapshot to this store.
     pub(crate) fn is_initialized(&self) -> bool {
         let writer = self.disk.writer();
-        let anchor = writer.anchor.state();
+        let anchor = writer.anchor.anchor();
         writer.last_log_id.is_some() || anchor.vote.is_some() || anchor.snapshot.is_some()
     }
 }
 
-/// Checks that the log is empty in a directory without an anchor file (the record of the vote and log extent). A crash
-/// during creation leaves an empty log, so entries mean that the file was lost.
+/// Checks that the Raft log is empty in a directory that has no anchor file (the record of the vote and log extent). A
+/// crash while the store is being created leaves an empty log, so any log entry means that the anchor file was lost.
 pub(super) fn check_log_is_empty<M: StateMachine>(dir: &Path) -> Result<(), StoreError> {
     let log_dir = GroupFiles::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
@@ -156,7 +156,7 @@ pub(super) fn read_store<M: StateMachine>(
     owner: NodeIdentity,
     anchor: &RaftAnchor,
 ) -> Result<RecoveredState<M>, StoreError> {
-    check_owner::<M>(dir, owner, anchor)?;
+    check_store_owner::<M>(dir, owner, anchor)?;
     let log_dir = GroupFiles::log_dir(dir);
     if !log_dir.join("CURRENT").exists() {
         return Err(StoreError::damaged(log_dir, "it is missing"));
@@ -176,7 +176,7 @@ fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
     }
 }
 
-fn check_owner<M: StateMachine>(
+fn check_store_owner<M: StateMachine>(
     dir: &Path,
     owner: NodeIdentity,
     anchor: &RaftAnchor,
@@ -184,8 +184,11 @@ fn check_owner<M: StateMachine>(
     let wrong_owner_error = |found: String, expected: String| {
         Err(StoreError::WrongOwner { path: PathBuf::from(dir), found, expected })
     };
-    if anchor.group != M::GROUP {
-        return wrong_owner_error(format!("the group {}", anchor.group), format!("the group {}", M::GROUP));
+    if anchor.group != M::RAFT_GROUP_NAME {
+        return wrong_owner_error(
+            format!("the group {}", anchor.group),
+            format!("the group {}", M::RAFT_GROUP_NAME),
+        );
     }
     if anchor.node != owner.node.0 || anchor.disk_uuid != owner.disk.to_string() {
         return wrong_owner_error(
@@ -225,7 +228,7 @@ fn replay_log<M: StateMachine>(
     let committed_id = anchor.committed.as_ref().map(log_id_from_wire);
     let snapshot_id = anchor.snapshot.as_ref().map(log_id_from_wire);
     let last_purged_id = match db.get(LAST_PURGED_KEY).map_err(|e| rocksdb_error(dir, &e))? {
-        Some(bytes) => Some(decode_purged(&log_dir, &bytes)?),
+        Some(bytes) => Some(decode_last_purged_id(&log_dir, &bytes)?),
         None => None,
     };
     if last_purged_id > snapshot_id {
@@ -239,11 +242,11 @@ fn replay_log<M: StateMachine>(
         path: log_dir.clone(),
         detail: detail.0,
     };
-    let (mut machine, mut last_applied_id, mut membership) = match snapshot_id {
+    let (mut state_machine, mut last_applied_id, mut membership) = match snapshot_id {
         Some(id) => {
             let snapshot = read_snapshot_file(dir, &id)?;
-            let machine = M::restore(&snapshot.snapshot).map_err(newer_version_error)?;
-            (machine, Some(id), snapshot.meta.last_membership)
+            let state_machine = M::restore(&snapshot.snapshot).map_err(newer_version_error)?;
+            (state_machine, Some(id), snapshot.meta.last_membership)
         }
         None => (M::default(), None, StoredMembership::default()),
     };
@@ -253,7 +256,7 @@ fn replay_log<M: StateMachine>(
         let (key, value) = item.map_err(|e| rocksdb_error(dir, &e))?;
         let entry = decode_entry(&log_dir, &key, &value)?;
         let id = entry.log_id;
-        if id.index != entry_count(last_log_id.as_ref())
+        if id.index != entry_count_through(last_log_id.as_ref())
             || last_log_id.is_some_and(|last_log_id| last_log_id.leader_id > id.leader_id)
         {
             return Err(damaged_error(format!(
@@ -265,19 +268,20 @@ fn replay_log<M: StateMachine>(
                 return Err(damaged_error(format!("found entry {id} where {anchored_id} was expected")));
             }
         }
-        if id.index >= entry_count(last_applied_id.as_ref()) && id.index < entry_count(committed_id.as_ref())
+        if id.index >= entry_count_through(last_applied_id.as_ref())
+            && id.index < entry_count_through(committed_id.as_ref())
         {
-            apply_entry(&mut machine, &mut membership, &entry).map_err(newer_version_error)?;
+            apply_entry(&mut state_machine, &mut membership, &entry).map_err(newer_version_error)?;
             last_applied_id = Some(id);
         }
         last_log_id = Some(id);
     }
-    if entry_count(last_log_id.as_ref()) < entry_count(required_last_id.as_ref()) {
+    if entry_count_through(last_log_id.as_ref()) < entry_count_through(required_last_id.as_ref()) {
         return Err(damaged_error(format!(
             "the log ends at entry {last_log_id:?}, but entry {required_last_id:?} was acknowledged"
         )));
     }
-    if entry_count(last_applied_id.as_ref()) < entry_count(committed_id.as_ref()) {
+    if entry_count_through(last_applied_id.as_ref()) < entry_count_through(committed_id.as_ref()) {
         return Err(damaged_error(format!(
             "the log can be replayed only up to entry {last_applied_id:?}, but entry {committed_id:?} was committed"
         )));
@@ -285,6 +289,6 @@ fn replay_log<M: StateMachine>(
     Ok(RecoveredState {
         last_log_id,
         last_purged_id,
-        version: StateVersion { machine: Arc::new(machine), last_applied_id, membership },
+        version: StateVersion { state_machine: Arc::new(state_machine), last_applied_id, membership },
     })
 }

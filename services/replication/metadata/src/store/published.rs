@@ -10,7 +10,7 @@ use crate::raft::{LogId, StoredMembership};
 
 /// A version of the state machine and its position in the log.
 pub(crate) struct StateVersion<M> {
-    pub machine: Arc<M>,
+    pub state_machine: Arc<M>,
     pub last_applied_id: Option<LogId>,
     pub membership: StoredMembership,
 }
@@ -26,7 +26,7 @@ pub(crate) struct PublishedState<M> {
 
 impl<M> PublishedState<M> {
     pub(super) fn new(version: StateVersion<M>) -> Self {
-        let applied_count = watch::Sender::new(entry_count(version.last_applied_id.as_ref()));
+        let applied_count = watch::Sender::new(entry_count_through(version.last_applied_id.as_ref()));
         Self { version: ArcSwap::from_pointee(version), applied_count, update_lock: Mutex::new(()) }
     }
 
@@ -39,13 +39,13 @@ impl<M> PublishedState<M> {
     }
 
     pub(super) fn publish(&self, version: StateVersion<M>) {
-        let applied_count = entry_count(version.last_applied_id.as_ref());
+        let applied_count = entry_count_through(version.last_applied_id.as_ref());
         self.version.store(Arc::new(version));
         self.applied_count.send_replace(applied_count);
     }
 }
 
 /// Returns the number of entries up to and including `id`.
-pub(crate) fn entry_count(id: Option<&LogId>) -> u64 {
+pub(crate) fn entry_count_through(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }

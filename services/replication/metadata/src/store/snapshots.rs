@@ -35,7 +35,7 @@ impl GroupFiles {
         let Some(id) = meta.last_log_id else { return Ok(()) };
         run_blocking(|| {
             let mut writer = self.writer();
-            let previous_id = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
+            let previous_id = writer.anchor.anchor().snapshot.as_ref().map(log_id_from_wire);
             if previous_id.is_some_and(|previous_id| previous_id >= id) {
                 return Ok(());
             }
@@ -53,7 +53,7 @@ impl GroupFiles {
     pub(super) fn load_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
         run_blocking(|| {
             let writer = self.writer();
-            let id = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
+            let id = writer.anchor.anchor().snapshot.as_ref().map(log_id_from_wire);
             id.map(|id| read_snapshot_file(&self.dir, &id)).transpose()
         })
     }

@@ -1,7 +1,7 @@
-//! Inspects a group's files offline, for diagnosing a node that does not start.
+//! Inspects a Raft group's files offline, to diagnose a node that does not start.
 //!
-//! It reports the extent of the log and the state that a start would recover. It never modifies a file, so another
-//! process may own the directory.
+//! The inspection reports the extent of the log and the state that the node would recover on starting. No file is
+//! modified, so another process may be using the directory.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use super::anchor::AnchorFile;
 use super::disk::GroupFiles;
 use super::error::StoreError;
 use super::open::{NodeIdentity, check_log_is_empty, read_store};
-use super::published::entry_count;
+use super::published::entry_count_through;
 use crate::machine::StateMachine;
 
 /// The contents of a group's directory.
 #[derive(Clone, Debug)]
 pub struct StoredGroup<M> {
     /// The state that the node would recover on starting.
-    pub machine: Arc<M>,
+    pub state_machine: Arc<M>,
     /// The Raft term of this node's last vote.
     pub term: u64,
     /// Number of entries ever appended to the log, including purged ones.
@@ -27,14 +27,14 @@ pub struct StoredGroup<M> {
     /// Number of entries that were purged because a snapshot covers them.
     pub purged_entries: u64,
     /// Number of entries applied to the state.
-    pub applied_entries: u64,
+    pub applied_entry_count: u64,
 }
 
 impl<M: StateMachine> StoredGroup<M> {
-    /// Reads a group's directory. `None` if the store has not been created yet.
+    /// Reads a Raft group's directory. Returns `None` if the store has not been created yet.
     ///
     /// # Errors
-    /// Fails whenever a start would reject the directory.
+    /// Fails in the same cases in which a starting node would reject the directory.
     pub fn read(dir: &Path, node: NodeId, disk: DiskUuid) -> Result<Option<Self>, StoreError> {
         let Some(anchor) = AnchorFile::read_state_only(&GroupFiles::anchor_path(dir))? else {
             check_log_is_empty::<M>(dir)?;
@@ -42,11 +42,11 @@ impl<M: StateMachine> StoredGroup<M> {
         };
         let recovered = read_store::<M>(dir, NodeIdentity { node, disk }, &anchor)?;
         Ok(Some(Self {
-            machine: recovered.version.machine,
+            state_machine: recovered.version.state_machine,
             term: anchor.vote.map_or(0, |vote| vote.term),
-            appended_entries: entry_count(recovered.last_log_id.as_ref()),
-            purged_entries: entry_count(recovered.last_purged_id.as_ref()),
-            applied_entries: entry_count(recovered.version.last_applied_id.as_ref()),
+            appended_entries: entry_count_through(recovered.last_log_id.as_ref()),
+            purged_entries: entry_count_through(recovered.last_purged_id.as_ref()),
+            applied_entry_count: entry_count_through(recovered.version.last_applied_id.as_ref()),
         }))
     }
 }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::StoreError;
 use super::log::LogStore;
-use super::machine::MachineStore;
+use super::machine::StateMachineStore;
 use super::open::{NodeIdentity, Store};
 use crate::catalog::{self, Catalog, Change, Command};
 use crate::raft::{CommandBytes, Entry, LeaderId, LogId, TypeConfig, Vote};
@@ -25,11 +25,13 @@ const OWNER: NodeIdentity = NodeIdentity { node: NodeId(1), disk: DiskUuid(Uuid:
 
 struct TestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, MachineStore<Catalog>, TempDir> for TestStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, MachineStore<Catalog>), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachineStore<Catalog>, TempDir> for TestStoreBuilder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, LogStore, StateMachineStore<Catalog>), StorageError<TypeConfig>> {
         let dir = TempDir::new().unwrap();
         let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-        Ok((dir, store.log(), store.machine()))
+        Ok((dir, store.log_store(), store.machine_store()))
     }
 }
 
@@ -42,7 +44,7 @@ fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
-fn entry(term: u64, index: u64, change: Change) -> Entry {
+fn raft_entry(term: u64, index: u64, change: Change) -> Entry {
     let command = Command {
         request_id: catalog::RequestId(Uuid::from_u128(u128::from(index) + 1)),
         proposed_at: Timestamp(index),
@@ -51,7 +53,7 @@ fn entry(term: u64, index: u64, change: Change) -> Entry {
     Entry::new(log_id(term, index), EntryPayload::Normal(CommandBytes(command.to_bytes())))
 }
 
-fn genesis() -> Change {
+fn genesis_change() -> Change {
     Change::Genesis(crate::testing::genesis(&[1, 2, 3]))
 }
 
@@ -72,11 +74,11 @@ struct StoreContents {
     last_applied_id: Option<LogId>,
     entries: Vec<LogId>,
     catalog: Catalog,
-    snapshot: Option<LogId>,
+    snapshot_log_id: Option<LogId>,
 }
 
 async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io::Error> {
-    let mut log = store.log();
+    let mut log = store.log_store();
     let log_state = log.get_log_state().await?;
     let version = store.published_state.version();
     Ok(StoreContents {
@@ -85,18 +87,18 @@ async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io:
         last_purged_id: log_state.last_purged_log_id,
         last_applied_id: version.last_applied_id,
         entries: log.try_get_log_entries(0..).await?.iter().map(|e| e.log_id).collect(),
-        catalog: Catalog::clone(&version.machine),
-        snapshot: store.machine().get_current_snapshot().await?.and_then(|s| s.meta.last_log_id),
+        catalog: Catalog::clone(&version.state_machine),
+        snapshot_log_id: store.machine_store().get_current_snapshot().await?.and_then(|s| s.meta.last_log_id),
     })
 }
 
 /// Fills a store with a vote, a purged prefix, a snapshot, committed entries after it and an uncommitted tail.
 async fn populate_store(dir: &Path) -> StoreContents {
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
-    let mut log = store.log();
+    let mut log = store.log_store();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
-    let mut entries = vec![entry(1, 0, genesis())];
-    entries.extend((1..40).map(|i| entry(1, i, create_stream(format!("s{i}")))));
+    let mut entries = vec![raft_entry(1, 0, genesis_change())];
+    entries.extend((1..40).map(|i| raft_entry(1, i, create_stream(format!("s{i}")))));
     store.disk.append(&entries[..20]).unwrap();
     log.save_committed(Some(log_id(1, 19))).await.unwrap();
     drop(log);
@@ -104,9 +106,9 @@ async fn populate_store(dir: &Path) -> StoreContents {
     drop(store);
     // The recovered entries are now in a table file. Later ones go to the write-ahead log.
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
-    let mut log = store.log();
+    let mut log = store.log_store();
     assert_eq!(store.published_state.version().last_applied_id, Some(log_id(1, 19)));
-    store.machine().get_snapshot_builder().await.build_snapshot().await.unwrap();
+    store.machine_store().get_snapshot_builder().await.build_snapshot().await.unwrap();
     log.purge(log_id(1, 9)).await.unwrap();
     store.disk.append(&entries[20..]).unwrap();
     log.save_vote(&Vote::new(2, 3)).await.unwrap();
@@ -116,9 +118,9 @@ async fn populate_store(dir: &Path) -> StoreContents {
     // Append more entries to the write-ahead log.
     store
         .disk
-        .append(&(40..50).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
+        .append(&(40..50).map(|i| raft_entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
         .unwrap();
-    store.log().save_committed(Some(log_id(1, 44))).await.unwrap();
+    store.log_store().save_committed(Some(log_id(1, 44))).await.unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let contents = read_contents(&store).await.unwrap();
@@ -132,31 +134,34 @@ async fn reopen_recovers_log_and_state_without_quorum() {
     let contents = populate_store(dir.path()).await;
     assert_eq!(contents.vote, Some(Vote::new(2, 3)));
     assert_eq!((contents.last_purged_id, contents.last_log_id), (Some(log_id(1, 9)), Some(log_id(1, 49))));
-    assert_eq!((contents.snapshot, contents.last_applied_id), (Some(log_id(1, 19)), Some(log_id(1, 44))));
+    assert_eq!(
+        (contents.snapshot_log_id, contents.last_applied_id),
+        (Some(log_id(1, 19)), Some(log_id(1, 44)))
+    );
     assert_eq!(contents.entries, (10..50).map(|i| log_id(1, i)).collect::<Vec<_>>());
     assert_eq!(contents.catalog.streams().count(), 44);
-    assert_eq!(contents.catalog.cluster(), Some(crate::testing::CLUSTER));
+    assert_eq!(contents.catalog.cluster(), Some(crate::testing::TEST_CLUSTER_UUID));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncation_survives_reopen() {
     let dir = TempDir::new().unwrap();
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-    let entries: Vec<_> = (0..10).map(|i| entry(1, i, create_stream(format!("a{i}")))).collect();
+    let entries: Vec<_> = (0..10).map(|i| raft_entry(1, i, create_stream(format!("a{i}")))).collect();
     store.disk.append(&entries).unwrap();
-    store.log().truncate_after(Some(log_id(1, 5))).await.unwrap();
-    store.disk.append(&[entry(2, 6, create_stream("b".into()))]).unwrap();
+    store.log_store().truncate_after(Some(log_id(1, 5))).await.unwrap();
+    store.disk.append(&[raft_entry(2, 6, create_stream("b".into()))]).unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
     let contents = read_contents(&store).await.unwrap();
     assert_eq!(contents.last_log_id, Some(log_id(2, 6)));
     assert_eq!(contents.entries.len(), 7);
-    store.log().truncate_after(None).await.unwrap();
+    store.log_store().truncate_after(None).await.unwrap();
     store.disk.close();
     assert!(
         Store::<Catalog>::open(dir.path(), OWNER)
             .unwrap()
-            .log()
+            .log_store()
             .get_log_state()
             .await
             .unwrap()
@@ -179,8 +184,8 @@ fn rejects_directory_of_other_owner() {
         ));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-    store.bind_to_cluster(crate::testing::CLUSTER).unwrap();
-    store.bind_to_cluster(crate::testing::CLUSTER).unwrap();
+    store.bind_to_cluster(crate::testing::TEST_CLUSTER_UUID).unwrap();
+    store.bind_to_cluster(crate::testing::TEST_CLUSTER_UUID).unwrap();
     let other_cluster = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
     assert!(matches!(store.bind_to_cluster(other_cluster), Err(StoreError::WrongOwner { .. })));
 }
@@ -232,10 +237,11 @@ async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
             true
         }
         Ok(store) => {
-            let contents = read_contents(&store).await;
+            let store_contents = read_contents(&store).await;
             store.disk.close();
-            let contents = contents.unwrap_or_else(|error| panic!("{case}: opened, then {error}"));
-            assert_eq!(&contents, expected, "{case}: opened with something else");
+            let store_contents =
+                store_contents.unwrap_or_else(|error| panic!("{case}: opened, then {error}"));
+            assert_eq!(&store_contents, expected, "{case}: opened with something else");
             false
         }
     }
@@ -250,7 +256,7 @@ async fn rejects_corruption_without_modifying_files() {
     let store = Store::<Catalog>::open(&store_dir, OWNER).unwrap();
     store
         .disk
-        .append(&(50..60).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
+        .append(&(50..60).map(|i| raft_entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
         .unwrap();
     let intact_files = read_files(&store_dir);
     store.disk.close();
@@ -272,10 +278,10 @@ async fn rejects_corruption_without_modifying_files() {
         rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (rng_state >> 33) as usize % bound.max(1)
     };
-    let mut rejected_and_harmless: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
+    let mut outcome_counts: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
     for (path, bytes) in intact_files.iter().filter(|(path, bytes)| is_data_file(path) && !bytes.is_empty()) {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let kind = if name == "anchor" {
+        let file_kind = if name == "anchor" {
             "vote"
         } else if name.ends_with(".snapshot") {
             "snapshot"
@@ -288,38 +294,38 @@ async fn rejects_corruption_without_modifying_files() {
         };
         for _ in 0..12 {
             let byte_offset = random_below(bytes.len());
-            let bit = random_below(8);
+            let bit_index = random_below(8);
             let mut corrupted_bytes = bytes.clone();
-            corrupted_bytes[byte_offset] ^= 1 << bit;
+            corrupted_bytes[byte_offset] ^= 1 << bit_index;
             restore_files(&store_dir, &intact_files);
             fs::write(path, &corrupted_bytes).unwrap();
-            let case = format!("seed {seed}: {name} byte {byte_offset} bit {bit}");
-            let rejected_and_harmless = rejected_and_harmless.entry(kind).or_default();
+            let case = format!("seed {seed}: {name} byte {byte_offset} bit {bit_index}");
+            let outcome_counts = outcome_counts.entry(file_kind).or_default();
             if is_rejected(&store_dir, &contents, &case).await {
-                rejected_and_harmless.0 += 1;
+                outcome_counts.0 += 1;
             } else {
-                rejected_and_harmless.1 += 1;
+                outcome_counts.1 += 1;
             }
         }
         for len in [0, bytes.len() / 2, bytes.len() - 1] {
             restore_files(&store_dir, &intact_files);
             fs::write(path, &bytes[..len]).unwrap();
             let case = format!("seed {seed}: {name} cut to {len}");
-            let rejected = is_rejected(&store_dir, &contents, &case).await;
-            assert!(rejected || kind == "manifest", "{case} opened");
+            let was_rejected = is_rejected(&store_dir, &contents, &case).await;
+            assert!(was_rejected || file_kind == "manifest", "{case} opened");
         }
         restore_files(&store_dir, &intact_files);
         fs::remove_file(path).unwrap();
         assert!(
-            is_rejected(&store_dir, &contents, &format!("{name} removed")).await || kind == "manifest",
+            is_rejected(&store_dir, &contents, &format!("{name} removed")).await || file_kind == "manifest",
             "{name} removed"
         );
     }
-    println!("(refused, harmless): {rejected_and_harmless:?}");
-    for kind in ["vote", "snapshot", "write-ahead log"] {
-        assert_eq!(rejected_and_harmless[kind].1, 0, "every bit of a {kind} counts");
-        assert!(rejected_and_harmless[kind].0 > 0);
+    println!("(refused, harmless): {outcome_counts:?}");
+    for file_kind in ["vote", "snapshot", "write-ahead log"] {
+        assert_eq!(outcome_counts[file_kind].1, 0, "every bit of a {file_kind} counts");
+        assert!(outcome_counts[file_kind].0 > 0);
     }
     // An SST file also holds filters and statistics that are never read, so some bit flips in it are harmless.
-    assert!(rejected_and_harmless["table"].0 > 0);
+    assert!(outcome_counts["table"].0 > 0);
 }

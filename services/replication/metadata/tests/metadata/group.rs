@@ -30,7 +30,7 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
         assert!(has_stream(node, &name), "who was answered sees it");
     }
     for node in &nodes {
-        node.handle().barrier(TEST_TIMEOUT).await.unwrap();
+        node.handle().read_barrier(TEST_TIMEOUT).await.unwrap();
         assert!(
             (0..3).all(|i| has_stream(node, &format!("s{i}"))),
             "what was answered before a barrier is seen after it"
@@ -44,7 +44,7 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
     }
     let second_genesis_reply = nodes[2]
         .handle()
-        .propose(command_at(9, Change::Genesis(genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT)
+        .propose(command_at(9, Change::Genesis(make_genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT)
         .await;
     assert_eq!(second_genesis_reply.unwrap().unwrap_err().code, CatalogErrorCode::AlreadyFounded);
     // Bootstrapping again, as a founder would after a crash, changes nothing.
@@ -70,11 +70,11 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
 async fn node_is_alive_if_any_other_node_reaches_it() {
     let (net, mut nodes) = start_cluster(4, |_| ()).await;
     wait_for_convergence(&nodes).await;
-    let find_reachable = |suspects: &[u32]| {
-        let suspects = suspects.iter().map(|id| NodeId(*id)).collect();
+    let find_reachable = |suspected_nodes: &[u32]| {
+        let suspected_nodes = suspected_nodes.iter().map(|id| NodeId(*id)).collect();
         let witnesses = (1..=4).map(NodeId).collect();
         let handle = nodes[0].handle();
-        async move { handle.find_reachable(suspects, witnesses, Duration::from_secs(5)).await }
+        async move { handle.find_reachable(suspected_nodes, witnesses, Duration::from_secs(5)).await }
     };
     assert!(find_reachable(&[1, 4]).await.contains_key(&NodeId(1)), "whoever asks is alive itself");
     net.cut_links(1, 4);
@@ -84,9 +84,9 @@ async fn node_is_alive_if_any_other_node_reaches_it() {
     nodes[3].stop().await;
     let handle = nodes[0].handle();
     let live_witnesses = (1..=3).map(NodeId).collect();
-    let find_reachable =
+    let reachable =
         handle.find_reachable([NodeId(3), NodeId(4)].into(), live_witnesses, Duration::from_secs(5)).await;
-    assert_eq!(find_reachable.into_keys().collect::<Vec<_>>(), [NodeId(3)]);
+    assert_eq!(reachable.into_keys().collect::<Vec<_>>(), [NodeId(3)]);
     for node in &mut nodes {
         node.stop().await;
     }
@@ -134,20 +134,20 @@ async fn leader_failures_lose_no_commands() {
             create_stream(&nodes[other_index].handle(), &format!("s{created_count}")).await;
             created_count += 1;
         }
-        let state_before = nodes[leader].handle().state();
+        let state_before_stop = nodes[leader].handle().state();
         nodes[leader].stop().await;
         for _ in 0..5 {
             create_stream(&nodes[other_index].handle(), &format!("s{created_count}")).await;
             created_count += 1;
         }
         nodes[leader].restart().await;
-        let state_after = nodes[leader].handle().state();
+        let state_after_restart = nodes[leader].handle().state();
         assert!(
-            state_after.revision() >= state_before.revision(),
+            state_after_restart.revision() >= state_before_stop.revision(),
             "round {round}: what it showed it shows at once again"
         );
         assert!(
-            state_before.streams().all(|stream| state_after.stream(stream.id) == Some(stream)),
+            state_before_stop.streams().all(|stream| state_after_restart.stream(stream.id) == Some(stream)),
             "round {round}"
         );
     }
@@ -187,7 +187,7 @@ async fn node_behind_purged_log_receives_snapshot() {
     })
     .await;
 
-    // The node also recovers from its own snapshot and log alone.
+    // With all other nodes stopped, the node must still recover the same state from its own snapshot and log.
     let state_before = nodes[2].handle().state();
     for node in &mut nodes {
         node.stop().await;
@@ -219,7 +219,7 @@ async fn serves_reads_and_times_out_commands_without_quorum() {
             "{error}"
         );
         assert_eq!(ApiError::from(error).reason, Reason::CatalogUnavailable);
-        assert!(third_handle.barrier(Duration::from_millis(500)).await.is_err());
+        assert!(third_handle.read_barrier(Duration::from_millis(500)).await.is_err());
         assert!(has_stream(&nodes[2], "known"), "{phase}");
         nodes[2].stop().await;
         assert!(third_handle.state().cluster().is_some(), "a handle outlives its group");
@@ -230,8 +230,8 @@ async fn serves_reads_and_times_out_commands_without_quorum() {
         nodes[2].restart().await;
     }
     assert!(third_handle.state().cluster().is_some());
-    let stopped_result = nodes[0].handle().propose(create_stream_command("x"), TEST_TIMEOUT).await;
-    assert!(matches!(stopped_result, Err(ProposeError::Stopped { .. })));
+    let stopped_node_result = nodes[0].handle().propose(create_stream_command("x"), TEST_TIMEOUT).await;
+    assert!(matches!(stopped_node_result, Err(ProposeError::Stopped { .. })));
     assert!(has_stream(&nodes[0], "known"), "a stopped node serves what it knows");
     for node in &nodes[..2] {
         node.handle().start().await.unwrap();
@@ -256,7 +256,7 @@ async fn partitioned_leader_cannot_commit_or_read() {
         nodes[old_leader].handle().propose(command.clone(), Duration::from_secs(1)).await.unwrap_err();
     assert!(matches!(error, ProposeError::OutcomeUnknown { .. } | ProposeError::NoLeader { .. }), "{error}");
     assert!(
-        nodes[old_leader].handle().barrier(Duration::from_secs(1)).await.is_err(),
+        nodes[old_leader].handle().read_barrier(Duration::from_secs(1)).await.is_err(),
         "no linearizable read from it"
     );
     create_stream(&nodes[follower_indexes[0]].handle(), "with-the-rest").await;
@@ -277,7 +277,7 @@ async fn resumes_interrupted_bootstrap() {
     let (net, mut nodes) = start_nodes(3, |_| ()).await;
     nodes[1].stop().await;
     nodes[2].stop().await;
-    let command = command_at(1, Change::Genesis(genesis(&net, &[1, 2, 3])));
+    let command = command_at(1, Change::Genesis(make_genesis(&net, &[1, 2, 3])));
     let error = nodes[0].handle().bootstrap(command.clone(), Duration::from_secs(1)).await.unwrap_err();
     assert!(matches!(error, BootstrapError::Propose(_)), "{error}");
     nodes[0].stop().await;
@@ -292,7 +292,7 @@ async fn resumes_interrupted_bootstrap() {
     let state = wait_for_convergence(&nodes).await;
     assert_eq!((state.cluster(), state.revision()), (Some(CLUSTER), 1));
 
-    let mut foreign_genesis = genesis(&net, &[1, 2, 3]);
+    let mut foreign_genesis = make_genesis(&net, &[1, 2, 3]);
     foreign_genesis.cluster = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xBAD));
     let error = first_handle
         .bootstrap(command_at(1, Change::Genesis(foreign_genesis)), TEST_TIMEOUT)
@@ -304,13 +304,14 @@ async fn resumes_interrupted_bootstrap() {
     }
 }
 
-/// Any founder may bootstrap, because the founder with the lowest id may be permanently lost.
+/// Two founders may try to bootstrap at once. This is allowed because the founder with the lowest id, which normally
+/// bootstraps, may be permanently lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_bootstraps_apply_once() {
     let (net, mut nodes) = start_nodes(3, |_| ()).await;
     nodes[0].stop().await;
-    let command = command_at(1, Change::Genesis(genesis(&net, &[1, 2, 3])));
-    let other_command = command_at(2, Change::Genesis(genesis(&net, &[1, 2, 3])));
+    let command = command_at(1, Change::Genesis(make_genesis(&net, &[1, 2, 3])));
+    let other_command = command_at(2, Change::Genesis(make_genesis(&net, &[1, 2, 3])));
     let (second_handle, third_handle) = (nodes[1].handle(), nodes[2].handle());
     let (second_result, third_result) = tokio::join!(
         second_handle.bootstrap(command.clone(), TEST_TIMEOUT),
@@ -373,7 +374,8 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(nodes[2].handle().state().cluster(), None);
     assert!(!nodes[2].handle().is_initialized());
-    // Send a message for the old disk by hand, because the other nodes' channels still use the wiped node's old port.
+    // Send a message addressed to the wiped node's old disk from this test. The other nodes cannot deliver one,
+    // because their channels still use the wiped node's old port.
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(3))).await.unwrap();
     let old_disk_header = RaftHeader { to_node: 3, to_disk: disk_uuid(3).to_string(), ..valid_raft_header() };
     client.barrier(barrier_request(Some(old_disk_header))).await.expect_err("it has another disk");
@@ -393,7 +395,7 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
 async fn change_propagates_to_all_reachable_nodes() {
     let (net, mut nodes) = start_cluster(3, |_| ()).await;
     wait_for_leader(&nodes).await;
-    let propagate = async || {
+    let wait_for_propagation = async || {
         let applied_count = *nodes[0].handle().watch_applied().borrow();
         nodes[0]
             .handle()
@@ -403,16 +405,16 @@ async fn change_propagates_to_all_reachable_nodes() {
     for round in 0..5 {
         let name = format!("s{round}");
         create_stream(&nodes[0].handle(), &name).await;
-        assert_eq!(propagate().await, BTreeSet::new());
+        assert_eq!(wait_for_propagation().await, BTreeSet::new());
         assert!(nodes.iter().all(|node| has_stream(node, &name)), "round {round}");
     }
     net.cut_links(1, 3);
     net.cut_links(2, 3);
     create_stream(&nodes[0].handle(), "unheard").await;
-    let unconfirmed_nodes = propagate().await;
+    let unconfirmed_nodes = wait_for_propagation().await;
     assert_eq!(unconfirmed_nodes, BTreeSet::from([NodeId(3)]), "and it is not waited for as long as that");
     net.heal();
-    assert_eq!(propagate().await, BTreeSet::new());
+    assert_eq!(wait_for_propagation().await, BTreeSet::new());
     assert!(has_stream(&nodes[2], "unheard"));
     for node in &mut nodes {
         node.stop().await;

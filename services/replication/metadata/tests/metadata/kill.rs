@@ -17,7 +17,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tonic::transport::Channel;
 
-/// Minimum number of kills. A slow machine runs up to ten times as many, until enough commands were acknowledged.
+/// Minimum number of times that the test kills the child process. On a slow machine, the test continues until enough
+/// commands are acknowledged, up to ten times this number.
 const MIN_KILLS: usize = 40;
 const CHILD_DIR_ENV: &str = "MERIDIAN_KILL_CHILD";
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,9 +82,9 @@ fn child() {
         print_line("open");
         handle.bootstrap(command_at(1, Change::Genesis(genesis())), STEP_TIMEOUT).await.unwrap();
         print_line("founded");
-        // A command that was logged but not acknowledged before the kill may be applied now, so wait for it before
-        // choosing the next stream name.
-        handle.barrier(STEP_TIMEOUT).await.unwrap();
+        // Wait until all logged commands are applied before choosing the next stream name. The killed process may have
+        // logged a command without acknowledging it.
+        handle.read_barrier(STEP_TIMEOUT).await.unwrap();
         for n in handle.state().streams().last().map_or(1, |stream| stream.id.0 + 1).. {
             let create_request = CreateStream {
                 tenant: TenantId::DEFAULT,
@@ -141,7 +142,8 @@ fn acknowledged_commands_survive_sigkill() {
             lines
         });
         if lines_to_await > 0 {
-            // The lines that the test harness prints are counted too, which only changes when the child is killed.
+            // This count includes lines that the test harness prints. That is harmless, because the count affects only
+            // the moment at which the child is killed.
             for _ in 0..lines_to_await + 2 {
                 line_rx.recv_timeout(STEP_TIMEOUT).expect("the child prints a line");
             }

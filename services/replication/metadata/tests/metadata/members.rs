@@ -46,11 +46,12 @@ async fn propose(node: &TestNode, change: Change) {
 
 /// Waits until all running nodes, apart from `except`, report these voters and learners.
 async fn wait_for_members(nodes: &[TestNode], except: Option<u32>, voters: &[u32], learners: &[u32]) {
-    let ids = |ids: &[u32]| ids.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
+    let to_node_ids = |ids: &[u32]| ids.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
     wait_until(&format!("voters {voters:?}, learners {learners:?}"), || {
         nodes.iter().filter(|node| node.is_up() && Some(node.id) != except).all(|node| {
             let status = node.handle().status();
-            !status.is_joint && (status.voters, status.learners) == (ids(voters), ids(learners))
+            !status.is_joint_consensus
+                && (status.voters, status.learners) == (to_node_ids(voters), to_node_ids(learners))
         })
     })
     .await;
@@ -72,22 +73,22 @@ async fn membership_changes_survive_leader_failures() {
     assert_eq!(nodes[3].handle().status().role, Role::Learner);
     create_stream(&nodes[3].handle(), "asked-of-a-learner").await;
 
-    // With a fifth node, nodes 4 and 5 both become voters, even though the leader has just died.
-    let dead_index = wait_for_leader(&nodes).await;
-    nodes[dead_index].stop().await;
+    // Stop the leader and add a fifth node. Nodes 4 and 5 must both become voters despite the leader's failure.
+    let stopped_leader_index = wait_for_leader(&nodes).await;
+    nodes[stopped_leader_index].stop().await;
     nodes.push(TestNode::new(5, &net, |_| ()).await);
     spawn_reconciler(&nodes[4]);
-    let other_index = (dead_index + 1) % 3;
+    let other_index = (stopped_leader_index + 1) % 3;
     propose(&nodes[other_index], register_node_change(&net, 5, 2)).await;
     wait_for_members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
     create_stream(&nodes[4].handle(), "with-four-of-five").await;
-    nodes[dead_index].restart().await;
-    spawn_reconciler(&nodes[dead_index]);
+    nodes[stopped_leader_index].restart().await;
+    spawn_reconciler(&nodes[stopped_leader_index]);
     wait_for_members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
 
     // Remove a permanently lost node, and then the leader.
-    nodes[dead_index].stop().await;
-    let lost_id = nodes[dead_index].id;
+    nodes[stopped_leader_index].stop().await;
+    let lost_id = nodes[stopped_leader_index].id;
     propose(&nodes[other_index], Change::RemoveNode(NodeId(lost_id))).await;
     let remaining_ids: Vec<u32> = (1..=5).filter(|id| *id != lost_id).collect();
     wait_for_members(&nodes, None, &remaining_ids, &[]).await;
@@ -140,7 +141,7 @@ async fn shrinks_from_two_voters_to_one() {
     wait_for_members(&nodes, Some(removed_id), &[nodes[survivor_index].id], &[]).await;
     nodes[leader_index].stop().await;
     create_stream(&nodes[survivor_index].handle(), "alone").await;
-    tokio::time::timeout(Duration::from_secs(30), nodes[survivor_index].handle().barrier(TEST_TIMEOUT))
+    tokio::time::timeout(Duration::from_secs(30), nodes[survivor_index].handle().read_barrier(TEST_TIMEOUT))
         .await
         .unwrap()
         .unwrap();

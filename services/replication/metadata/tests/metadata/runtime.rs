@@ -43,7 +43,7 @@ fn grants_vote_while_caller_runtime_is_stalled() {
         pre_vote: false,
     };
     let mut call = pin!(router.vote(Request::new(request)));
-    // Poll once and then leave this runtime idle, so that any progress happens on another one.
+    // Poll once and then leave the caller's runtime idle, so that the call can progress only on another runtime.
     let first_poll = caller_runtime.block_on(async { futures::poll!(call.as_mut()) });
     let start = std::time::Instant::now();
     while group.handle().status().term != 7 {
@@ -69,11 +69,12 @@ async fn requests_channels_only_on_raft_threads() {
     for node in 1..=3 {
         net.set_address(node, listener.local_addr().unwrap());
     }
-    // The bootstrap requests votes from the other two nodes, and the barrier contacts any known leader.
+    // Make the group request channels: `bootstrap` asks the other two nodes for votes, and `barrier` contacts the
+    // leader if one is known.
     let genesis_command =
-        command_at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
+        command_at(1, meridian_metadata::catalog::Change::Genesis(make_genesis(&net, &[1, 2, 3])));
     assert!(group.handle().bootstrap(genesis_command, Duration::from_secs(3)).await.is_err(), "alone");
-    assert!(group.handle().barrier(Duration::from_millis(100)).await.is_err(), "alone");
+    assert!(group.handle().read_barrier(Duration::from_millis(100)).await.is_err(), "alone");
     let thread_names = channels.0.lock().unwrap().clone();
     assert!(!thread_names.is_empty());
     assert!(thread_names.iter().all(|thread| thread == "raft-catalog"), "{thread_names:?}");

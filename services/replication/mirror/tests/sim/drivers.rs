@@ -1,4 +1,5 @@
-//! Simulates the drivers of `LinkConnections` and `Feed`, and the network between them.
+//! Simulates the code that executes the effects of `LinkConnections` and `Feed`, and the network between those two
+//! cores.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,12 +33,12 @@ impl Simulation {
     }
 
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        self.source_up && !(self.node_down_until.0 == node && self.now_ms < self.node_down_until.1)
+        self.is_source_up && !(self.node_down_until.0 == node && self.now_ms < self.node_down_until.1)
     }
 
     pub(super) fn on_connected(&mut self, connection_id: ConnectionId, node: NodeId) {
-        self.last_conn_id += 1;
-        let id = self.last_conn_id;
+        self.last_connection_id += 1;
+        let id = self.last_connection_id;
         let session = SourceSession {
             feed: Feed::with_limits(FEED_READ_BYTES, MAX_FRAME_BYTES),
             watched_shards: BTreeSet::new(),
@@ -45,7 +46,7 @@ impl Simulation {
             pushed_bytes: 0,
         };
         let (is_open, is_black_hole, session) = (true, false, Some(session));
-        self.conns.insert(
+        self.connections.insert(
             id,
             SimConnection {
                 id: connection_id,
@@ -78,19 +79,19 @@ impl Simulation {
     /// Cuts a connection. The sink (the mirroring side) notices soon, or never if the network drops the notification
     /// too.
     pub(super) fn cut_connection(&mut self, id: u64) {
-        let is_noticed = self.rng.random_bool(0.7);
-        let Some(connection) = self.conns.get_mut(&id) else { return };
-        let is_noticed = is_noticed && connection.is_open && !connection.is_black_hole;
+        let is_cut_noticed = self.rng.random_bool(0.7);
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let is_cut_noticed = is_cut_noticed && connection.is_open && !connection.is_black_hole;
         connection.is_open = false;
         connection.session = None;
-        if is_noticed {
+        if is_cut_noticed {
             let delay_ms = self.random_up_to(80);
             self.schedule(delay_ms, SimEvent::ConnectionLost(id));
         }
     }
 
-    pub(super) fn on_lost(&mut self, id: u64) {
-        let Some(connection) = self.conns.remove(&id) else { return };
+    pub(super) fn on_connection_lost(&mut self, id: u64) {
+        let Some(connection) = self.connections.remove(&id) else { return };
         self.mirror_conns.remove(&connection.id);
         self.coverage.extra_connections_lost += u64::from(connection.id != ConnectionId::Main);
         if connection.id == ConnectionId::Main {
@@ -100,22 +101,24 @@ impl Simulation {
         self.step_link(ConnectionsInput::Lost(connection.id));
     }
 
-    pub(super) fn is_delivering(&self, connection: u64) -> bool {
-        self.conns.get(&connection).is_some_and(|connection| connection.is_open && !connection.is_black_hole)
+    pub(super) fn is_connection_working(&self, connection: u64) -> bool {
+        self.connections
+            .get(&connection)
+            .is_some_and(|connection| connection.is_open && !connection.is_black_hole)
     }
 
     pub(super) fn has_session(&self, connection: u64) -> bool {
-        self.conns.get(&connection).is_some_and(|connection| connection.session.is_some())
+        self.connections.get(&connection).is_some_and(|connection| connection.session.is_some())
     }
 
     pub(super) fn session(&mut self, connection: u64) -> Option<&mut SourceSession> {
-        self.conns.get_mut(&connection).and_then(|connection| connection.session.as_mut())
+        self.connections.get_mut(&connection).and_then(|connection| connection.session.as_mut())
     }
 
     pub(super) fn step_link(&mut self, input: ConnectionsInput) {
         let mut effects = Vec::new();
         self.link.step(input, self.skewed_time(LinkSide::Sink), &mut effects);
-        let mut stalled_conn = None;
+        let mut stalled_connection_id = None;
         for effect in effects {
             match effect {
                 ConnectionsEffect::On(_, LinkEffect::Append(shard, epoch, frames)) => {
@@ -129,13 +132,14 @@ impl Simulation {
                     );
                 }
                 ConnectionsEffect::On(connection_id, LinkEffect::Reconnect) => {
-                    stalled_conn = self.mirror_conns.get(&connection_id).copied()
+                    stalled_connection_id = self.mirror_conns.get(&connection_id).copied()
                 }
                 ConnectionsEffect::On(connection_id, request) => {
                     let Some(id) = self.mirror_conns.get(&connection_id).copied() else {
                         panic!("seed {}: {request:?} without a connection", self.seed)
                     };
-                    if let (LinkEffect::Credit(bytes), Some(connection)) = (&request, self.conns.get_mut(&id))
+                    if let (LinkEffect::Credit(bytes), Some(connection)) =
+                        (&request, self.connections.get_mut(&id))
                     {
                         connection.granted_bytes += bytes;
                     }
@@ -143,38 +147,38 @@ impl Simulation {
                     self.schedule_in_order(("to source", id), delay_ms, SimEvent::Request(id, request));
                 }
                 ConnectionsEffect::Open(node, max_jitter) => {
-                    self.last_conn_id += 1;
-                    self.pending_dials.insert(node, self.last_conn_id);
+                    self.last_connection_id += 1;
+                    self.pending_dials.insert(node, self.last_connection_id);
                     let delay_ms = self.random_up_to(max_jitter.as_millis() as u64) + self.random_up_to(100);
                     self.schedule(
                         delay_ms,
-                        SimEvent::Open(self.mirror_restart_count, node, self.last_conn_id),
+                        SimEvent::Open(self.mirror_restart_count, node, self.last_connection_id),
                     );
                 }
                 ConnectionsEffect::Close(node) => {
                     self.pending_dials.remove(&node);
                     if let Some(id) = self.mirror_conns.remove(&ConnectionId::Extra(node)) {
-                        self.conns.remove(&id);
+                        self.connections.remove(&id);
                     }
                 }
             }
         }
-        if let Some(id) = stalled_conn {
-            self.on_lost(id);
+        if let Some(id) = stalled_connection_id {
+            self.on_connection_lost(id);
         }
     }
 
     // Handling of requests at the source.
 
     pub(super) fn handle_request(&mut self, connection: u64, request: LinkEffect) {
-        if !self.is_delivering(connection) {
+        if !self.is_connection_working(connection) {
             return;
         }
         match request {
             LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => {
                 let shard_index = usize::from(shard.no.0);
                 let has_replica = self
-                    .conns
+                    .connections
                     .get(&connection)
                     .is_some_and(|connection| self.replica_nodes[shard_index].contains(&connection.node));
                 let mark = has_replica.then(|| self.source_shards[shard_index].source_mark());
@@ -217,13 +221,18 @@ impl Simulation {
         }
     }
 
-    /// Sends a shard's mark, after a delay, to every session that watches it.
+    /// Schedules a `SourceAdvanced` event with the shard's current source mark for every session that watches the
+    /// shard, after a random delay.
     pub(super) fn notify_watchers(&mut self, shard_index: usize) {
         let is_watching = |connection: &SimConnection| {
             connection.session.as_ref().is_some_and(|session| session.watched_shards.contains(&shard_index))
         };
-        let watching_conn_ids: Vec<u64> =
-            self.conns.iter().filter(|(_, connection)| is_watching(connection)).map(|(id, _)| *id).collect();
+        let watching_conn_ids: Vec<u64> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| is_watching(connection))
+            .map(|(id, _)| *id)
+            .collect();
         for connection in watching_conn_ids {
             let mark = self.source_shards[shard_index].source_mark();
             let delay_ms = self.random_up_to(5);
@@ -237,7 +246,7 @@ impl Simulation {
 
     /// Rejects the fetches of shards whose replica has left the connection's node.
     pub(super) fn reject_moved_shards(&mut self, connection: u64) {
-        let Some(node) = self.conns.get(&connection).map(|connection| connection.node) else { return };
+        let Some(node) = self.connections.get(&connection).map(|connection| connection.node) else { return };
         for shard_index in 0..SHARD_COUNT {
             if self.replica_nodes[shard_index].contains(&node) {
                 continue;
@@ -275,7 +284,7 @@ impl Simulation {
                             session.pushed_bytes += total_bytes(frames);
                             let is_credit_overdrawn = session.pushed_bytes > session.granted_bytes;
                             self.coverage.credit_overdrafts += u64::from(is_credit_overdrawn);
-                            self.invariants.check_pushed(usize::from(shard.no.0), frames);
+                            self.invariants.check_pushed_are_committed(usize::from(shard.no.0), frames);
                         }
                         FeedEffect::Withdrawn(bytes) => {
                             let Some(session) = self.session(connection) else { return };
@@ -317,46 +326,47 @@ impl Simulation {
     // Handling of responses at the sink (the mirroring side).
 
     pub(super) fn handle_response(&mut self, id: u64, reply: SourceReply) {
-        if !self.is_delivering(id) {
+        if !self.is_connection_working(id) {
             return;
         }
         let Some((connection_id, node)) =
-            self.conns.get(&id).map(|connection| (connection.id, connection.node))
+            self.connections.get(&id).map(|connection| (connection.id, connection.node))
         else {
             return;
         };
-        let effect = match reply {
+        let feed_effect = match reply {
             SourceReply::Pong(round_trip) => {
                 return self
                     .step_link(ConnectionsInput::Received(connection_id, LinkInput::Pong(round_trip)));
             }
-            SourceReply::Feed(effect) => effect,
+            SourceReply::Feed(feed_effect) => feed_effect,
         };
-        let input = match effect {
+        let input = match feed_effect {
             FeedEffect::Mark(shard, mark) => LinkInput::Mark(shard, mark),
             FeedEffect::Push { shard, frames } => {
-                if let Some(connection) = self.conns.get_mut(&id) {
+                if let Some(connection) = self.connections.get_mut(&id) {
                     connection.received_bytes += total_bytes(&frames);
                 }
                 LinkInput::Frames { shard, frames }
             }
             FeedEffect::Withdrawn(bytes) => {
-                if let Some(connection) = self.conns.get_mut(&id) {
+                if let Some(connection) = self.connections.get_mut(&id) {
                     connection.granted_bytes -= bytes;
                 }
                 LinkInput::Withdrawn(bytes)
             }
             FeedEffect::Reject { shard, reason, last_seq, message } => {
                 self.coverage.behind_rejections += u64::from(reason == RejectReason::Behind);
-                let holders = &self.replica_nodes[usize::from(shard.no.0)];
-                let holders = holders.iter().copied().filter(|holder| *holder != node).collect();
+                let other_replica_nodes = &self.replica_nodes[usize::from(shard.no.0)];
+                let other_replica_nodes =
+                    other_replica_nodes.iter().copied().filter(|holder| *holder != node).collect();
                 return self.step_link(ConnectionsInput::Rejected {
                     connection: connection_id,
                     shard,
                     reason,
                     last_seq,
                     message,
-                    holders,
+                    holders: other_replica_nodes,
                 });
             }
             FeedEffect::LookUp { .. } | FeedEffect::Read { .. } => return,

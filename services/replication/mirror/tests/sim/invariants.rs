@@ -9,7 +9,7 @@ use super::site::SimShard;
 /// An upper bound on the size of a simulated frame.
 pub const MAX_FRAME_BYTES: u64 = 3_000;
 
-pub struct Invariants {
+pub struct InvariantChecker {
     seed: u64,
     /// Every frame that each origin shard has ever committed.
     committed_frames: Vec<Vec<Frame>>,
@@ -18,7 +18,7 @@ pub struct Invariants {
     buffered_batches: Vec<(usize, u64, u64)>,
 }
 
-impl Invariants {
+impl InvariantChecker {
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -33,22 +33,24 @@ impl Invariants {
         if self.frozen_shard == Some(shard_index) {
             return;
         }
-        let recorded_count = self.committed_frames[shard_index].len();
+        let previous_committed_count = self.committed_frames[shard_index].len();
         let committed_count = origin.committed_seq() as usize;
-        // Invariant 1 across restarts: a leader that has applied its epoch's first frame has every committed frame.
+        // Acknowledged frames must survive restarts (invariant 1): a leader that has applied its epoch's first frame
+        // has every committed frame.
         assert!(
-            committed_count >= recorded_count || !origin.is_ready(),
-            "seed {}: {shard_index} was committed to {recorded_count}",
+            committed_count >= previous_committed_count || !origin.is_ready(),
+            "seed {}: {shard_index} was committed to {previous_committed_count}",
             self.seed
         );
-        if committed_count > recorded_count {
+        if committed_count > previous_committed_count {
             self.committed_frames[shard_index]
-                .extend_from_slice(&origin.durable_frames[recorded_count..committed_count]);
+                .extend_from_slice(&origin.durable_frames[previous_committed_count..committed_count]);
         }
     }
 
-    /// Stops recording a shard whose origin is about to diverge, so that the mirror is checked against the old history.
-    pub fn freeze(&mut self, shard_index: usize) {
+    /// Stops recording a shard's committed frames, because the origin's log is about to diverge. The mirror is then
+    /// checked against the frames from before the divergence.
+    pub fn stop_recording_shard(&mut self, shard_index: usize) {
         self.frozen_shard = Some(shard_index);
     }
 
@@ -67,14 +69,14 @@ impl Invariants {
     }
 
     /// Invariant 4: only committed frames leave the region.
-    pub fn check_pushed(&self, shard_index: usize, frames: &[Frame]) {
+    pub fn check_pushed_are_committed(&self, shard_index: usize, frames: &[Frame]) {
         for frame in frames {
             self.assert_committed(shard_index, frame, "left its region");
         }
     }
 
-    /// Invariants 3 and 5: a mirror is a byte-exact prefix of its origin's committed log. Gaps and duplicates are
-    /// checked at flush time.
+    /// Checks that a mirror is a byte-exact prefix of its origin's committed log (invariants 3 and 5). Gaps and
+    /// duplicates are checked separately, when frames are flushed.
     pub fn check_mirrored(&self, shard_index: usize, frame: &Frame) {
         self.assert_committed(shard_index, frame, "was appended to the copy");
     }
@@ -105,7 +107,7 @@ impl Invariants {
     }
 
     /// Discards the buffered batches after the mirroring side has crashed.
-    pub fn clear_buffered(&mut self) {
+    pub fn clear_buffered_batches(&mut self) {
         self.buffered_batches.clear();
     }
 
@@ -119,8 +121,8 @@ impl Invariants {
     ) {
         self.buffered_batches.retain(|&(shard_index, seq, _)| mirrors[shard_index].applied_seq() < seq);
         let buffered_bytes: u64 = self.buffered_batches.iter().map(|&(_, _, bytes)| bytes).sum();
-        // Closed connections may each have exceeded their credit by one frame. Those frames are still buffered, but no
-        // connection accounts for them.
+        // Allow one extra frame for each connection that may have closed. Such a connection may have exceeded its
+        // credit by one frame, which is still buffered but no longer counts against any connection's credit.
         let max_overdraft_bytes = (max_connections - 1) * MAX_FRAME_BYTES;
         let outstanding_bytes = unused_credit.iter().sum::<i64>().saturating_add_unsigned(buffered_bytes);
         let limit_bytes = credit_bytes.max(buffered_bytes) + max_overdraft_bytes;

@@ -1,9 +1,9 @@
-//! Deterministic simulation of a link between two sites, driven by one seed.
+//! Deterministic simulation of a link between two regions, driven by one seed.
 //!
-//! It runs the real cores (`Replica` at both ends, `Feed` and `LinkConnections`). The source region has one or more nodes
-//! that each hold some shards; a single replica stands in for all replicas of a shard. The drivers are simulated:
-//! ordered channels and disks with delays, a TCP-like network that can be cut at any message or go silent forever,
-//! process crashes and clock jumps.
+//! The simulation runs the real cores (`Replica` at both ends, `Feed` and `LinkConnections`). The source region has one
+//! or more nodes that each hold some shards; a single replica stands in for all replicas of a shard. Everything around
+//! the cores is simulated: ordered channels and disks with delays, a TCP-like network that can be cut at any message or
+//! go silent forever, process crashes and clock jumps.
 
 mod drivers;
 mod invariants;
@@ -27,7 +27,7 @@ use meridian_types::{
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-use invariants::Invariants;
+use invariants::InvariantChecker;
 use site::{ReplicaOutput, SimShard};
 
 pub const SHARD_COUNT: usize = 3;
@@ -46,9 +46,9 @@ pub struct Coverage {
     pub mirror_crashes: u64,
     pub connection_cuts: u64,
     pub black_holes: u64,
-    pub clock_jumps: u64,
+    pub clock_jump_count: u64,
     pub lost_reads: u64,
-    pub stalls: u64,
+    pub stall_count: u64,
     pub behind_rejections: u64,
     pub divergence_faults: u64,
     pub origin_shorter_faults: u64,
@@ -57,7 +57,7 @@ pub struct Coverage {
     pub extra_connections_opened: u64,
     pub extra_connections_lost: u64,
     pub replica_moves: u64,
-    pub nodes_down: u64,
+    pub node_outages: u64,
     pub credit_withdrawals: u64,
 }
 
@@ -82,11 +82,11 @@ enum SimEvent {
     Request(u64, LinkEffect),
     /// A message in flight to the mirroring side.
     Response(u64, SourceReply),
-    /// A disk read of the source.
+    /// A disk read that the source's feed requested.
     DiskRead(u64, FeedEffect),
     SourceAdvanced(u64, usize, SourceMark),
     SendMarks(u64, u64),
-    /// The mirroring side's watcher reads a shard's state.
+    /// The mirror polls the state of one of its local shards.
     PollMirror(u64, usize),
     MirrorChanged(u64, usize, Box<MirrorState>),
     Append(u64, usize, LeaderEpoch, Vec<Frame>),
@@ -131,7 +131,7 @@ pub struct Simulation {
     last_arrival_ms: BTreeMap<(&'static str, u64), u64>,
     source_shards: Vec<SimShard>,
     mirror_shards: Vec<SimShard>,
-    source_up: bool,
+    is_source_up: bool,
     mirror_up: bool,
     boot_count: u64,
     /// Number of restarts of the mirroring side. Simulation events scheduled before its last restart are dropped.
@@ -139,8 +139,8 @@ pub struct Simulation {
     link: LinkConnections,
     config: LinkConfig,
     /// The connections that at least one end considers open.
-    conns: BTreeMap<u64, SimConnection>,
-    last_conn_id: u64,
+    connections: BTreeMap<u64, SimConnection>,
+    last_connection_id: u64,
     /// The connections that the mirroring side considers open.
     mirror_conns: BTreeMap<ConnectionId, u64>,
     /// The current attempt number of each connection being opened.
@@ -150,17 +150,17 @@ pub struct Simulation {
     replica_nodes: Vec<BTreeSet<NodeId>>,
     node_down_until: (NodeId, u64),
     dial_cursor: u32,
-    poll_scheduled: Vec<bool>,
+    poll_scheduled_by_shard: Vec<bool>,
     flush_scheduled: [Vec<bool>; 2],
     durable_marks: BTreeMap<ShardId, Seq>,
     faults_stopped: bool,
     diverged_shard: Option<usize>,
     batches: Vec<(Bytes, u32)>,
-    disk_delay_ms: [u64; 2],
+    disk_delay_ms_by_side: [u64; 2],
     /// Whether the source's next disk read never completes.
     drop_next_read: bool,
     latency_ms: u64,
-    invariants: Invariants,
+    invariants: InvariantChecker,
     trace_hasher: DefaultHasher,
     pub coverage: Coverage,
 }
@@ -174,7 +174,7 @@ impl Simulation {
             credit_bytes: [600, 4_000, 30_000][rng.random_range(0..3)],
             stall_timeout_ms: 3_000,
             retry_delay_ms: 200,
-            hosting_incarnation: 1,
+            local_incarnation: 1,
         };
         let source_node_count = rng.random_range(1..=3);
         let replica_nodes = (0..SHARD_COUNT).map(|_| random_nodes(&mut rng, source_node_count)).collect();
@@ -193,30 +193,30 @@ impl Simulation {
             mirror_shards: (0..SHARD_COUNT)
                 .map(|shard_index| SimShard::new(id(shard_index), ShardKind::Mirror))
                 .collect(),
-            source_up: false,
+            is_source_up: false,
             mirror_up: false,
             boot_count: 0,
             mirror_restart_count: 0,
             link: LinkConnections::new(config, NodeId(9)),
             config,
-            conns: BTreeMap::new(),
-            last_conn_id: 0,
+            connections: BTreeMap::new(),
+            last_connection_id: 0,
             mirror_conns: BTreeMap::new(),
             pending_dials: BTreeMap::new(),
             source_node_count,
             replica_nodes,
             node_down_until: (NodeId(0), 0),
             dial_cursor: 0,
-            poll_scheduled: vec![false; SHARD_COUNT],
+            poll_scheduled_by_shard: vec![false; SHARD_COUNT],
             flush_scheduled: [vec![false; SHARD_COUNT], vec![false; SHARD_COUNT]],
             durable_marks: BTreeMap::new(),
             faults_stopped: false,
             diverged_shard: None,
             batches: batches.into(),
-            disk_delay_ms: [0, 0],
+            disk_delay_ms_by_side: [0, 0],
             drop_next_read: false,
             latency_ms: [1, 10, 60][rng.random_range(0..3)],
-            invariants: Invariants::new(seed),
+            invariants: InvariantChecker::new(seed),
             trace_hasher: DefaultHasher::new(),
             coverage,
             rng,
@@ -256,10 +256,10 @@ impl Simulation {
         };
         self.crash(LinkSide::Source);
         let retained_count = self.rng.random_range(0..self.mirror_shards[shard_index].durable_frames.len());
-        let reset_promise = self.rng.random_bool(0.5);
-        self.source_shards[shard_index].rewind(retained_count, reset_promise);
+        let should_reset_promise = self.rng.random_bool(0.5);
+        self.source_shards[shard_index].rewind_durable_log(retained_count, should_reset_promise);
         self.diverged_shard = Some(shard_index);
-        self.invariants.freeze(shard_index);
+        self.invariants.stop_recording_shard(shard_index);
         // Extend the new history, so that it is sometimes shorter and sometimes longer than the mirror.
         for _ in 0..self.rng.random_range(0..200) {
             self.step();
@@ -286,7 +286,7 @@ impl Simulation {
     /// Stops injecting faults. Crashed processes still restart.
     fn stop_faults(&mut self) {
         self.faults_stopped = true;
-        self.disk_delay_ms = [0, 0];
+        self.disk_delay_ms_by_side = [0, 0];
     }
 
     fn run_until_converged(&mut self) {
@@ -309,13 +309,14 @@ impl Simulation {
             assert_eq!((status.lag_events, status.lag_bytes), (0, 0), "seed {}", self.seed);
             assert!(status.faults.is_empty(), "seed {}: {:?}", self.seed, status.faults);
         }
-        self.coverage.stalls += status.stall_count;
+        self.coverage.stall_count += status.stall_count;
     }
 
-    /// Whether all shards are caught up, durable and reported, and all credit is refunded.
+    /// Whether every mirrored shard has caught up and been reported to the source as durable, and all flow-control
+    /// credit has been returned.
     fn has_converged(&self) -> bool {
         let active_connections =
-            || self.mirror_conns.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
+            || self.mirror_conns.values().filter_map(|conn| self.connections.get(conn)?.session.as_ref());
         if active_connections().count() != self.mirror_conns.len()
             || !self.mirror_conns.contains_key(&ConnectionId::Main)
         {
@@ -346,7 +347,7 @@ impl Simulation {
     }
 
     fn describe_state(&self) -> String {
-        let logs: Vec<String> = (0..SHARD_COUNT)
+        let log_summaries: Vec<String> = (0..SHARD_COUNT)
             .map(|shard_index| {
                 let (source, sink) = (&self.source_shards[shard_index], &self.mirror_shards[shard_index]);
                 format!(
@@ -358,12 +359,13 @@ impl Simulation {
                 )
             })
             .collect();
-        let session = |conn: &SimConnection| {
+        let session_bytes = |conn: &SimConnection| {
             conn.session.as_ref().map(|session| (session.granted_bytes, session.pushed_bytes))
         };
-        let credit: Vec<_> = self.conns.values().map(|conn| (conn.id, conn.node, session(conn))).collect();
+        let credit_by_connection: Vec<_> =
+            self.connections.values().map(|conn| (conn.id, conn.node, session_bytes(conn))).collect();
         format!(
-            "applied/appended {logs:?}, given and pushed {credit:?} of {}, board {:?}, holders {:?}, link {:?}",
+            "applied/appended {log_summaries:?}, given and pushed {credit_by_connection:?} of {}, board {:?}, holders {:?}, link {:?}",
             self.config.credit_bytes, self.durable_marks, self.replica_nodes, self.link
         )
     }
@@ -401,8 +403,8 @@ impl Simulation {
             SimEvent::Checkpoint(side) => {
                 let shard_index = self.rng.random_range(0..SHARD_COUNT);
                 self.shards(side)[shard_index].checkpoint_index();
-                let delay_ms = self.random_up_to(300);
-                self.schedule(delay_ms, SimEvent::Checkpoint(side));
+                let report_delay_ms = self.random_up_to(300);
+                self.schedule(report_delay_ms, SimEvent::Checkpoint(side));
             }
             SimEvent::Start(side) if !self.is_up(side) => self.start(side),
             SimEvent::Request(conn, request) => self.handle_request(conn, request),
@@ -426,12 +428,12 @@ impl Simulation {
                 }
             }
             SimEvent::PollMirror(generation, shard_index) if generation == self.mirror_restart_count => {
-                self.poll_scheduled[shard_index] = false;
+                self.poll_scheduled_by_shard[shard_index] = false;
                 if let Some(state) = self.mirror_shards[shard_index].mirror_state() {
-                    let delay_ms = self.random_up_to(8);
+                    let report_delay_ms = self.random_up_to(8);
                     self.schedule_in_order(
                         ("copies", generation),
-                        delay_ms,
+                        report_delay_ms,
                         SimEvent::MirrorChanged(generation, shard_index, Box::new(state)),
                     );
                 }
@@ -455,7 +457,7 @@ impl Simulation {
                 self.schedule(100, SimEvent::Tick(generation));
             }
             SimEvent::Connect(generation) if generation == self.mirror_restart_count => self.connect(),
-            SimEvent::ConnectionLost(conn) => self.on_lost(conn),
+            SimEvent::ConnectionLost(conn) => self.on_connection_lost(conn),
             SimEvent::Fault => self.inject_fault(),
             _ => self.coverage.stale_events += 1,
         }
@@ -467,7 +469,7 @@ impl Simulation {
             self.invariants.record_committed(shard_index, &self.source_shards[shard_index]);
         }
         if !self.mirror_conns.is_empty() && self.diverged_shard.is_none() {
-            let active_connections = self.mirror_conns.values().filter_map(|conn| self.conns.get(conn));
+            let active_connections = self.mirror_conns.values().filter_map(|conn| self.connections.get(conn));
             let unused_credit: Vec<i64> = active_connections
                 .map(|conn| conn.granted_bytes as i64 - conn.received_bytes as i64)
                 .collect();
@@ -485,7 +487,7 @@ impl Simulation {
 
     fn is_up(&self, side: LinkSide) -> bool {
         match side {
-            LinkSide::Source => self.source_up,
+            LinkSide::Source => self.is_source_up,
             LinkSide::Sink => self.mirror_up,
         }
     }
@@ -497,8 +499,6 @@ impl Simulation {
         }
     }
 
-    // Starting and crashing either side of the link.
-
     fn start(&mut self, side: LinkSide) {
         self.boot_count += 1;
         let boot = self.boot_count;
@@ -509,14 +509,14 @@ impl Simulation {
             self.after_replica_step(side, shard_index, observations);
         }
         match side {
-            LinkSide::Source => self.source_up = true,
+            LinkSide::Source => self.is_source_up = true,
             LinkSide::Sink => {
                 self.mirror_up = true;
                 self.link = LinkConnections::new(self.config, NodeId(9));
-                let generation = self.mirror_restart_count;
-                self.schedule(0, SimEvent::Tick(generation));
+                let mirror_generation = self.mirror_restart_count;
+                self.schedule(0, SimEvent::Tick(mirror_generation));
                 let delay_ms = self.random_up_to(100);
-                self.schedule(delay_ms, SimEvent::Connect(generation));
+                self.schedule(delay_ms, SimEvent::Connect(mirror_generation));
             }
         }
     }
@@ -524,15 +524,15 @@ impl Simulation {
     fn crash(&mut self, side: LinkSide) {
         for shard_index in 0..SHARD_COUNT {
             let queued_writes = self.shards(side)[shard_index].queued_writes() as u64;
-            let retained_count = self.random_up_to(queued_writes) as usize;
-            self.shards(side)[shard_index].crash(retained_count);
+            let surviving_write_count = self.random_up_to(queued_writes) as usize;
+            self.shards(side)[shard_index].crash(surviving_write_count);
             self.flush_scheduled[side as usize][shard_index] = false;
         }
         match side {
             LinkSide::Source => {
-                self.source_up = false;
+                self.is_source_up = false;
                 self.durable_marks.clear();
-                for conn in self.conns.keys().copied().collect::<Vec<_>>() {
+                for conn in self.connections.keys().copied().collect::<Vec<_>>() {
                     self.cut_connection(conn);
                 }
             }
@@ -541,10 +541,10 @@ impl Simulation {
                 self.mirror_restart_count += 1;
                 self.mirror_conns.clear();
                 self.pending_dials.clear();
-                self.poll_scheduled = vec![false; SHARD_COUNT];
-                self.invariants.clear_buffered();
-                self.coverage.stalls += self.link.status(self.skewed_time(LinkSide::Sink)).stall_count;
-                self.conns.clear();
+                self.poll_scheduled_by_shard = vec![false; SHARD_COUNT];
+                self.invariants.clear_buffered_batches();
+                self.coverage.stall_count += self.link.status(self.skewed_time(LinkSide::Sink)).stall_count;
+                self.connections.clear();
             }
         }
         let delay_ms = self.random_up_to(400);
@@ -578,17 +578,17 @@ impl Simulation {
             && !self.flush_scheduled[side as usize][shard_index]
         {
             self.flush_scheduled[side as usize][shard_index] = true;
-            let disk_delay_ms = self.disk_delay_ms[side as usize];
+            let disk_delay_ms = self.disk_delay_ms_by_side[side as usize];
             let delay_ms = 1 + self.random_up_to(10) + disk_delay_ms;
             self.schedule(delay_ms, SimEvent::Flush(side, shard_index));
         }
         match side {
             LinkSide::Source => self.notify_watchers(shard_index),
-            LinkSide::Sink if !self.poll_scheduled[shard_index] => {
-                self.poll_scheduled[shard_index] = true;
+            LinkSide::Sink if !self.poll_scheduled_by_shard[shard_index] => {
+                self.poll_scheduled_by_shard[shard_index] = true;
                 let delay_ms = self.random_up_to(5);
-                let generation = self.mirror_restart_count;
-                self.schedule(delay_ms, SimEvent::PollMirror(generation, shard_index));
+                let mirror_generation = self.mirror_restart_count;
+                self.schedule(delay_ms, SimEvent::PollMirror(mirror_generation, shard_index));
             }
             LinkSide::Sink => {}
         }
@@ -605,7 +605,7 @@ impl Simulation {
         let now = self.skewed_time(side).0;
         let mut observations = Vec::new();
         for _ in 0..flush_count {
-            if !self.shards(side)[shard_index].flush_one(now, &mut observations) {
+            if !self.shards(side)[shard_index].confirm_oldest_write(now, &mut observations) {
                 break;
             }
         }
@@ -632,8 +632,8 @@ impl Simulation {
             self.after_replica_step(LinkSide::Source, shard_index, observations);
         }
         if !self.faults_stopped {
-            let delay_ms = self.random_up_to(60);
-            self.schedule(delay_ms, SimEvent::Publish);
+            let next_publish_delay_ms = self.random_up_to(60);
+            self.schedule(next_publish_delay_ms, SimEvent::Publish);
         }
     }
 
@@ -643,9 +643,9 @@ impl Simulation {
         if self.faults_stopped {
             return;
         }
-        let conn = self.random_connection();
+        let connection_id = self.random_connection();
         match self.rng.random_range(0..15) {
-            0 | 1 if self.source_up => {
+            0 | 1 if self.is_source_up => {
                 self.coverage.source_crashes += 1;
                 self.crash(LinkSide::Source);
             }
@@ -653,22 +653,24 @@ impl Simulation {
                 self.coverage.mirror_crashes += 1;
                 self.crash(LinkSide::Sink);
             }
-            4..=6 if conn.is_some() => {
+            4..=6 if connection_id.is_some() => {
                 self.coverage.connection_cuts += 1;
-                self.cut_connection(conn.unwrap_or_default());
+                self.cut_connection(connection_id.unwrap_or_default());
             }
-            7 if conn.is_some() => {
+            7 if connection_id.is_some() => {
                 self.coverage.black_holes += 1;
-                if let Some(conn) = conn.and_then(|conn| self.conns.get_mut(&conn)) {
-                    conn.is_black_hole = true;
+                if let Some(connection_id) =
+                    connection_id.and_then(|connection_id| self.connections.get_mut(&connection_id))
+                {
+                    connection_id.is_black_hole = true;
                 }
             }
             8 => {
                 let side = self.rng.random_range(0..2);
-                self.disk_delay_ms[side] = [0, 200, 5_000][self.rng.random_range(0..3)];
+                self.disk_delay_ms_by_side[side] = [0, 200, 5_000][self.rng.random_range(0..3)];
             }
             9 => {
-                self.coverage.clock_jumps += 1;
+                self.coverage.clock_jump_count += 1;
                 let side = self.rng.random_range(0..2);
                 self.clock_skew_ms[side] = self.rng.random_range(-600_000..600_000);
             }
@@ -679,12 +681,13 @@ impl Simulation {
                 self.replica_nodes[shard_index] = random_nodes(&mut self.rng, self.source_node_count);
             }
             13 => {
-                self.coverage.nodes_down += 1;
+                self.coverage.node_outages += 1;
                 let node = NodeId(self.rng.random_range(1..=self.source_node_count));
                 self.node_down_until = (node, self.now_ms + self.random_up_to(600));
-                let node_conns = self.conns.iter().filter(|(_, conn)| conn.node == node);
-                for conn in node_conns.map(|(id, _)| *id).collect::<Vec<_>>() {
-                    self.cut_connection(conn);
+                let node_connections =
+                    self.connections.iter().filter(|(_, connection_id)| connection_id.node == node);
+                for connection_id in node_connections.map(|(id, _)| *id).collect::<Vec<_>>() {
+                    self.cut_connection(connection_id);
                 }
             }
             _ => {}
@@ -695,7 +698,7 @@ impl Simulation {
 
     fn random_connection(&mut self) -> Option<u64> {
         let open_conn_ids: Vec<u64> =
-            self.conns.iter().filter(|(_, conn)| conn.is_open).map(|(id, _)| *id).collect();
+            self.connections.iter().filter(|(_, conn)| conn.is_open).map(|(id, _)| *id).collect();
         let random_index = self.rng.random_range(0..open_conn_ids.len().max(1));
         open_conn_ids.get(random_index).copied()
     }

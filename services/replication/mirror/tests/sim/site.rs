@@ -41,7 +41,7 @@ impl Index {
         if header.kind == FrameKind::Events {
             self.lane_end_offsets.insert((header.stream, header.partition), header.next_offset());
             self.totals.events += u64::from(header.events);
-            self.totals.bytes += u64::from(header.payload_len);
+            self.totals.payload_bytes += u64::from(header.payload_len);
         }
         self.applied_mark = Some(AppliedMark {
             seq: header.seq,
@@ -77,21 +77,21 @@ pub struct SimShard {
     pub durable_frames: Vec<Frame>,
     promised_epoch: LeaderEpoch,
     checkpointed_index: Index,
-    process: Option<VolatileState>,
+    volatile_state: Option<VolatileState>,
 }
 
 impl SimShard {
     pub fn new(id: ShardId, kind: ShardKind) -> Self {
         let (durable_frames, promised_epoch, checkpointed_index) =
             (Vec::new(), LeaderEpoch(0), Index::default());
-        Self { id, kind, durable_frames, promised_epoch, checkpointed_index, process: None }
+        Self { id, kind, durable_frames, promised_epoch, checkpointed_index, volatile_state: None }
     }
 
     /// Opens the shard, replays the frames missing from its index and starts an election.
     pub fn start(&mut self, boot: u64, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
         let index = self.checkpointed_index.clone();
         let recovery = RecoveredState {
-            applied: index.applied_mark,
+            applied_mark: index.applied_mark,
             next_offsets: index.lane_end_offsets.clone(),
             promised_epoch: self.promised_epoch,
         };
@@ -103,14 +103,14 @@ impl SimShard {
             .start_election(self.id, replica.promised_epoch(), replica.log_end().to_log_end())
             .expect("the only node elects itself");
         let epoch = election.epoch;
-        self.process =
+        self.volatile_state =
             Some(VolatileState { replica, queued_writes: VecDeque::new(), index, election, fault: None });
         self.step(Input::Fence { epoch }, now_ms, observations);
     }
 
     /// Crashes the process. The first `retained_count` queued writes reach the disk without being confirmed.
     pub fn crash(&mut self, retained_count: usize) {
-        let Some(process) = self.process.take() else { return };
+        let Some(process) = self.volatile_state.take() else { return };
         for write in process.queued_writes.into_iter().take(retained_count) {
             match write {
                 QueuedWrite::Frame(frame) => self.durable_frames.push(frame),
@@ -120,11 +120,11 @@ impl SimShard {
     }
 
     pub fn step(&mut self, input: Input, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
-        let Some(process) = &mut self.process else { return };
+        let Some(process) = &mut self.volatile_state else { return };
         let mut effects = Vec::new();
         process.replica.step(input, Timestamp(now_ms), &mut effects);
         for effect in effects {
-            let Some(process) = &mut self.process else { return };
+            let Some(process) = &mut self.volatile_state else { return };
             match effect {
                 Effect::Append(frame) => {
                     observations.push(ReplicaOutput::Appended(frame.clone()));
@@ -161,9 +161,9 @@ impl SimShard {
         self.step(Input::Publish(publish), now_ms, observations);
     }
 
-    /// Confirms the oldest queued write. Returns false if there was none.
-    pub fn flush_one(&mut self, now_ms: u64, observations: &mut Vec<ReplicaOutput>) -> bool {
-        let Some(process) = &mut self.process else { return false };
+    /// Simulates syncing the oldest queued write to disk. Returns `false` if no write was queued.
+    pub fn confirm_oldest_write(&mut self, now_ms: u64, observations: &mut Vec<ReplicaOutput>) -> bool {
+        let Some(process) = &mut self.volatile_state else { return false };
         match process.queued_writes.pop_front() {
             Some(QueuedWrite::Frame(frame)) => {
                 let (seq, chain_hash) = (frame.header.seq, frame.header.chain_hash);
@@ -182,42 +182,43 @@ impl SimShard {
     }
 
     pub fn queued_writes(&self) -> usize {
-        self.process.as_ref().map_or(0, |process| process.queued_writes.len())
+        self.volatile_state.as_ref().map_or(0, |process| process.queued_writes.len())
     }
 
     /// Makes the current index durable.
     pub fn checkpoint_index(&mut self) {
-        if let Some(process) = &self.process {
+        if let Some(process) = &self.volatile_state {
             self.checkpointed_index = process.index.clone();
         }
     }
 
     pub fn committed_seq(&self) -> u64 {
-        self.process.as_ref().map_or(0, |process| process.replica.marks().committed.0)
+        self.volatile_state.as_ref().map_or(0, |process| process.replica.log_positions().committed.0)
     }
 
     pub fn applied_seq(&self) -> u64 {
-        self.process.as_ref().map_or(0, |process| process.index.seq().0)
+        self.volatile_state.as_ref().map_or(0, |process| process.index.seq().0)
     }
 
-    /// Returns the number of appended frames, or of frames on disk while the process is down.
+    /// Returns the seq of the last appended frame. While the process is down, returns the seq of the last frame on
+    /// disk.
     pub fn appended_seq(&self) -> u64 {
-        self.process
+        self.volatile_state
             .as_ref()
-            .map_or(self.durable_frames.len() as u64, |process| process.replica.marks().appended.0)
+            .map_or(self.durable_frames.len() as u64, |process| process.replica.log_positions().appended.0)
     }
 
     pub fn is_ready(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.replica.is_ready())
+        self.volatile_state.as_ref().is_some_and(|process| process.replica.is_ready())
     }
 
     pub fn has_faulted(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.fault.is_some())
+        self.volatile_state.as_ref().is_some_and(|process| process.fault.is_some())
     }
 
     /// Returns the position that this shard reports when it is a link's source.
     pub fn source_mark(&self) -> SourceMark {
-        let index = self.process.as_ref().map(|process| &process.index);
+        let index = self.volatile_state.as_ref().map(|process| &process.index);
         SourceMark {
             seq: Seq(self.applied_seq()),
             totals: index.map(|index| index.totals).unwrap_or_default(),
@@ -229,8 +230,8 @@ impl SimShard {
 
     /// Returns the shard's state as a mirror, or `None` while the process is down.
     pub fn mirror_state(&self) -> Option<MirrorState> {
-        let process = self.process.as_ref()?;
-        let log_positions = process.replica.marks();
+        let process = self.volatile_state.as_ref()?;
+        let log_positions = process.replica.log_positions();
         Some(MirrorState {
             appended_seq: log_positions.appended,
             chain_hash: process.replica.chain_hash(),
@@ -273,8 +274,8 @@ impl SimShard {
 
     /// Simulates restoring an old disk: only the first `retained_count` frames remain, and the promised epoch is
     /// optionally reset.
-    pub fn rewind(&mut self, retained_count: usize, reset_promise: bool) {
-        assert!(self.process.is_none());
+    pub fn rewind_durable_log(&mut self, retained_count: usize, reset_promise: bool) {
+        assert!(self.volatile_state.is_none());
         self.durable_frames.truncate(retained_count);
         self.checkpointed_index = Index::default();
         if reset_promise {

@@ -145,10 +145,10 @@ async fn serve_subscription(
     (start, started_message): (v1::SubscribeStart, v1::SubscribeStarted),
     mut next: Cursor,
     mut requests: Streaming<v1::SubscribeRequest>,
-    messages: mpsc::Sender<Result<v1::SubscribeResponse, Status>>,
+    response_tx: mpsc::Sender<Result<v1::SubscribeResponse, Status>>,
 ) -> Option<()> {
     let send_message =
-        async |message| messages.send(Ok(v1::SubscribeResponse { response: Some(message) })).await.ok();
+        async |message| response_tx.send(Ok(v1::SubscribeResponse { response: Some(message) })).await.ok();
     let mut change_rx = service.0.subscribe();
     let mut credit_bytes = start.credit_bytes as i64;
     let mut last_reported_cursor: Option<Cursor> = None;
@@ -157,7 +157,8 @@ async fn serve_subscription(
         change_rx.mark_unchanged();
         while credit_bytes > 0 {
             let batch = service.0.with_state(|state, _| {
-                // If the stream was deleted, the reader finds out when it resubscribes.
+                // If the stream was deleted, end the subscription. The reader learns of the deletion when it
+                // resubscribes.
                 let stream = state.stream(start.stream.as_ref()).ok()?;
                 (stream.id() == next.stream).then(|| stream.next_batch(&mut next, &start.only_partitions))
             })?;

@@ -38,8 +38,8 @@ impl GroupService for FakeService {
         request: Request<v1::CommitRequest>,
     ) -> Result<Response<v1::CommitResponse>, Status> {
         let request = request.into_inner();
-        let lost = self.0.with_state(|state, now| state.commit(&request, now))?;
-        Ok(Response::new(v1::CommitResponse { lost }))
+        let lost_partitions = self.0.with_state(|state, now| state.commit(&request, now))?;
+        Ok(Response::new(v1::CommitResponse { lost: lost_partitions }))
     }
 
     async fn create_group(

@@ -43,9 +43,9 @@ impl QueueService for FakeService {
             let (events, next_due_ms) = state.with_queue(queue_ref, now, |queue| {
                 (queue.lease(&request, now), queue.next_deadline_ms(now))
             })?;
-            let retry_at = next_due_ms.map_or(deadline_ms, |next_due_ms| next_due_ms.min(deadline_ms));
+            let retry_at_ms = next_due_ms.map_or(deadline_ms, |next_due_ms| next_due_ms.min(deadline_ms));
             Ok(if events.is_empty() && now < deadline_ms {
-                PollResult::RetryAt(retry_at)
+                PollResult::RetryAt(retry_at_ms)
             } else {
                 PollResult::Ready(events)
             })
@@ -114,10 +114,10 @@ impl QueueService for FakeService {
         request: Request<v1::RedriveRequest>,
     ) -> Result<Response<v1::RedriveResponse>, Status> {
         let v1::RedriveRequest { stream, group, max_events, .. } = request.into_inner();
-        let redriven = self.0.with_state(|state, now| {
+        let redriven_count = self.0.with_state(|state, now| {
             state.mark_changed();
             state.with_queue((stream.as_ref(), &group), now, |queue| queue.redrive(max_events, now))
         })?;
-        Ok(Response::new(v1::RedriveResponse { redriven, gone: 0 }))
+        Ok(Response::new(v1::RedriveResponse { redriven: redriven_count, gone: 0 }))
     }
 }

@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 
 use super::{FakeService, unsupported};
 
-/// The page size of a bus with hooks: small, so that tests exercise paging.
+/// The page size of list calls when test hooks are installed. It is small so that tests exercise paging.
 const TEST_PAGE_SIZE: usize = 2;
 
 #[tonic::async_trait]

@@ -59,7 +59,7 @@ fn explain_transport_error(error: transport::Error, connect_error: &ConnectError
     let status = Status::from_error(error.into());
     // tonic reports HTTP/2's INADEQUATE_SECURITY as `PermissionDenied`, which here means that the port requires TLS.
     if status.code() == Code::PermissionDenied {
-        connect_error.record(TLS_REQUIRED_MESSAGE);
+        connect_error.record_error(TLS_REQUIRED_MESSAGE);
     }
     let Some(cause) = connect_error.get() else { return status.into() };
     let mut status = Status::unavailable(cause.to_string());
@@ -83,7 +83,7 @@ impl Service<http::Request<Body>> for Channel {
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(http::header::AUTHORIZATION, authorization.clone());
         }
-        self.cluster_pin.attach(request.headers_mut());
+        self.cluster_pin.add_bootstrap_id_header(request.headers_mut());
         let result = self.connection.transport.call(request);
         ResponseFuture {
             inner: result,

@@ -3,29 +3,29 @@
 
 use std::sync::Arc;
 
-use meridian_wire::{BOOTSTRAP_KEY, is_split_brain};
+use meridian_wire::{BOOTSTRAP_ID_KEY, is_split_brain};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
-/// The bootstrap ID that a client is pinned to, shared by all its connections. The ID distinguishes clusters that share
-/// a UUID after a split brain.
+/// The bootstrap ID that a client first received, which all its connections then require. The ID distinguishes clusters
+/// that have the same UUID but were bootstrapped separately (split brain).
 #[derive(Clone, Default)]
 pub(crate) struct ClusterPin(Arc<Mutex<Option<HeaderValue>>>);
 
 impl ClusterPin {
     /// Adds the pinned bootstrap ID to a request, so that a node rejects the request if its cluster was bootstrapped
     /// separately (split brain).
-    pub(super) fn attach(&self, request: &mut HeaderMap) {
+    pub(super) fn add_bootstrap_id_header(&self, request: &mut HeaderMap) {
         if let Some(bootstrap_id) = &*self.0.lock() {
-            request.insert(BOOTSTRAP_KEY, bootstrap_id.clone());
+            request.insert(BOOTSTRAP_ID_KEY, bootstrap_id.clone());
         }
     }
 
-    /// Pins the bootstrap ID in a response's headers. Fails if that ID shows a split brain, which is possible when the
-    /// request was sent before any ID was pinned.
+    /// Remembers (pins) the bootstrap ID from a response's headers. Fails if that ID and the pinned ID show a split
+    /// brain. This can happen if the request was sent before any ID was pinned.
     pub(super) fn check_and_pin(&self, response: &HeaderMap) -> Result<(), Status> {
-        let Some(received_id) = response.get(BOOTSTRAP_KEY) else { return Ok(()) };
+        let Some(received_id) = response.get(BOOTSTRAP_ID_KEY) else { return Ok(()) };
         let mut pinned_id = self.0.lock();
         if pinned_id
             .as_ref()
@@ -50,10 +50,10 @@ mod tests {
         let pin = ClusterPin::default();
         let simulate_response = |value: &'static str| {
             let (mut response, mut request) = (HeaderMap::new(), HeaderMap::new());
-            response.insert(BOOTSTRAP_KEY, HeaderValue::from_static(value));
+            response.insert(BOOTSTRAP_ID_KEY, HeaderValue::from_static(value));
             let is_accepted = pin.check_and_pin(&response).is_ok();
-            pin.attach(&mut request);
-            (is_accepted, request[BOOTSTRAP_KEY].to_str().unwrap().to_owned())
+            pin.add_bootstrap_id_header(&mut request);
+            (is_accepted, request[BOOTSTRAP_ID_KEY].to_str().unwrap().to_owned())
         };
         assert_eq!(simulate_response("a/1"), (true, "a/1".to_owned()));
         assert_eq!(simulate_response("a/2"), (false, "a/1".to_owned()));

@@ -32,7 +32,7 @@ impl Credentials {
         Self { auth_header: bearer_header(key), key_file: None }
     }
 
-    /// Uses the key in a file, and follows changes to it.
+    /// Creates credentials from an API key file. The file is reloaded periodically, so that a changed key takes effect.
     pub fn from_file(path: &Path) -> Result<Self, ApiKeyError> {
         let auth_header = bearer_header(&read_api_key(path)?);
         Ok(Self {
@@ -54,7 +54,7 @@ impl Credentials {
     }
 
     /// Reloads the API key file, and returns whether the key now differs from the one that the server rejected.
-    pub fn differs_from(&mut self, rejected_header: Option<&HeaderValue>) -> bool {
+    pub fn reload_finds_new_key(&mut self, rejected_header: Option<&HeaderValue>) -> bool {
         self.reload();
         self.auth_header.is_some() && self.auth_header.as_ref() != rejected_header
     }
@@ -108,7 +108,7 @@ mod tests {
         write_private_file(&path, &old_key.reveal());
         let mut credentials = Credentials::from_file(&path).unwrap();
         assert_eq!(credentials.auth_header(), bearer_header(&old_key));
-        assert!(!credentials.differs_from(bearer_header(&old_key).as_ref()));
+        assert!(!credentials.reload_finds_new_key(bearer_header(&old_key).as_ref()));
 
         write_private_file(&path, "half a k");
         tokio::time::advance(KEY_RELOAD_INTERVAL).await;
@@ -116,8 +116,11 @@ mod tests {
         write_private_file(&new_key_path, &new_key.reveal());
         std::fs::rename(&new_key_path, &path).unwrap();
         assert_eq!(credentials.auth_header(), bearer_header(&old_key), "not each call looks");
-        assert!(credentials.differs_from(bearer_header(&old_key).as_ref()), "who was refused looks at once");
+        assert!(
+            credentials.reload_finds_new_key(bearer_header(&old_key).as_ref()),
+            "who was refused looks at once"
+        );
         assert_eq!(credentials.auth_header(), bearer_header(&new_key));
-        assert!(!Credentials::from_key(&old_key).differs_from(bearer_header(&old_key).as_ref()));
+        assert!(!Credentials::from_key(&old_key).reload_finds_new_key(bearer_header(&old_key).as_ref()));
     }
 }

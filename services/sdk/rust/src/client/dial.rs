@@ -28,7 +28,7 @@ use crate::tls::{CertificateError, TlsOptions};
 /// Idle time before TCP keep-alive starts probing for a lost machine.
 const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Sent data must be acknowledged within this time.
+/// The kernel closes the connection if sent data gets no TCP acknowledgement within this time.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client's TLS configuration. The system's root CAs are loaded on first use.
@@ -58,7 +58,7 @@ pub(super) struct ConnectErrorSlot(Arc<Mutex<Option<ConnectError>>>);
 impl ConnectErrorSlot {
     /// Records why connecting failed. The error is cleared when a connection succeeds, or when a later TCP connect
     /// fails.
-    pub fn record(&self, message: impl Into<String>) {
+    pub fn record_error(&self, message: impl Into<String>) {
         *self.0.lock() = Some(ConnectError { advice: message.into(), is_client_cert: false });
     }
 
@@ -99,39 +99,39 @@ impl LazyConnection {
                 connect_error,
             };
         }
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(endpoint.get_connect_timeout());
-        tcp.set_keepalive(Some(TCP_KEEPALIVE_IDLE));
-        tcp.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
+        let mut tcp_connector = HttpConnector::new();
+        tcp_connector.enforce_http(false);
+        tcp_connector.set_nodelay(true);
+        tcp_connector.set_connect_timeout(endpoint.get_connect_timeout());
+        tcp_connector.set_keepalive(Some(TCP_KEEPALIVE_IDLE));
+        tcp_connector.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
         #[cfg(target_os = "linux")]
-        tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
-        let connector = Connector { tcp, tls: tls.clone(), connect_error: connect_error.clone() };
+        tcp_connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+        let connector = Connector { tcp_connector, tls: tls.clone(), connect_error: connect_error.clone() };
         Self { transport: endpoint.connect_with_connector_lazy(connector), connect_error }
     }
 }
 
 struct Connector {
-    tcp: HttpConnector,
+    tcp_connector: HttpConnector,
     tls: LazyTls,
     connect_error: ConnectErrorSlot,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<InspectedStream>;
+    type Response = TokioIo<DiagnosingStream>;
     type Error = StdError;
     type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
-        self.tcp.poll_ready(context).map_err(Into::into)
+        self.tcp_connector.poll_ready(context).map_err(Into::into)
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_tls = uri.scheme_str() == Some("https");
         let (tls, connect_error) = (self.tls.clone(), self.connect_error.clone());
-        let tcp = self.tcp.call(uri);
+        let tcp = self.tcp_connector.call(uri);
         let connect_future = async move {
             let tcp = tcp.await.inspect_err(|_| connect_error.clear())?.into_inner();
             let stream = if is_tls {
@@ -141,7 +141,7 @@ impl Service<Uri> for Connector {
                 MaybeTlsStream::plain(tcp)
             };
             connect_error.clear();
-            Ok(TokioIo::new(InspectedStream { stream, connect_error, has_read: false }))
+            Ok(TokioIo::new(DiagnosingStream { stream, connect_error, has_read_bytes: false }))
         };
         connect_future.boxed()
     }
@@ -161,13 +161,13 @@ fn describe_tls_error(error: &TlsError) -> String {
 }
 
 /// A stream that inspects its first bytes and its errors to diagnose misconfiguration.
-struct InspectedStream {
+struct DiagnosingStream {
     stream: MaybeTlsStream<TcpStream>,
     connect_error: ConnectErrorSlot,
-    has_read: bool,
+    has_read_bytes: bool,
 }
 
-/// Explains a server's first bytes if they are not HTTP/2.
+/// Returns an error message if a server's first bytes show that it speaks TLS or HTTP/1 instead of plaintext HTTP/2.
 fn diagnose_first_bytes(first_bytes: &[u8]) -> Option<&'static str> {
     match first_bytes {
         // A TLS alert record.
@@ -184,7 +184,7 @@ fn diagnose_first_bytes(first_bytes: &[u8]) -> Option<&'static str> {
 pub(super) const TLS_REQUIRED_MESSAGE: &str =
     "this port requires TLS, but the client connected in plaintext; use https://";
 
-impl InspectedStream {
+impl DiagnosingStream {
     fn record_io_error(&self, io_error: &io::Error) {
         let error = io_error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
         if let Some(error) = error {
@@ -193,7 +193,7 @@ impl InspectedStream {
     }
 }
 
-impl AsyncRead for InspectedStream {
+impl AsyncRead for DiagnosingStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -203,17 +203,17 @@ impl AsyncRead for InspectedStream {
         let previous_len = buf.filled().len();
         let read_result = ready!(Pin::new(&mut this.stream).poll_read(context, buf));
         let read_result = read_result.inspect_err(|error| this.record_io_error(error));
-        if !this.has_read && buf.filled().len() > previous_len {
-            this.has_read = true;
+        if !this.has_read_bytes && buf.filled().len() > previous_len {
+            this.has_read_bytes = true;
             if let Some(message) = diagnose_first_bytes(&buf.filled()[previous_len..]) {
-                this.connect_error.record(message);
+                this.connect_error.record_error(message);
             }
         }
         Poll::Ready(read_result)
     }
 }
 
-impl AsyncWrite for InspectedStream {
+impl AsyncWrite for DiagnosingStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let write_result = ready!(Pin::new(&mut this.stream).poll_write(context, bytes));

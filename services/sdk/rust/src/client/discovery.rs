@@ -51,7 +51,7 @@ impl Drop for ProbeGuard {
     fn drop(&mut self) {
         {
             let mut state = self.0.state.lock();
-            if state.nodes.is_probing(self.1) {
+            if state.nodes.is_being_probed(self.1) {
                 state.mark_failed(self.1);
             }
         }
@@ -77,24 +77,24 @@ impl Client {
         if !self.inner.options.discover {
             return;
         }
-        let (start_at, refresh_index) = {
+        let (refresh_at, refresh_index) = {
             let mut discovery = self.inner.discovery.lock();
             if discovery.is_refreshing {
                 return;
             }
             let now = Instant::now();
-            let start_at = discovery
+            let refresh_at = discovery
                 .last_refresh_at
                 .map_or(now, |last_refresh_at| (last_refresh_at + MIN_REFRESH_INTERVAL).max(now));
             discovery.is_refreshing = true;
-            discovery.last_refresh_at = Some(start_at);
+            discovery.last_refresh_at = Some(refresh_at);
             discovery.refresh_count += 1;
-            (start_at, discovery.refresh_count - 1)
+            (refresh_at, discovery.refresh_count - 1)
         };
         let guard = RefreshGuard(Arc::clone(&self.inner));
         let client = self.clone();
         tokio::spawn(async move {
-            tokio::time::sleep_until(start_at).await;
+            tokio::time::sleep_until(refresh_at).await;
             if tokio::time::timeout(REFRESH_TIMEOUT, client.query_nodes(refresh_index)).await.is_err() {
                 tracing::debug!(endpoints = client.endpoints(), "failed to discover the shard leaders");
             }
@@ -115,14 +115,15 @@ impl Client {
         if !self.inner.options.discover {
             return;
         }
-        // Wait only briefly for the first discovery, because a batch sent to the wrong node only costs an extra hop.
+        // Wait only briefly for the first discovery of the shard leaders. Without it, a batch may go to the wrong
+        // node, but that costs just one extra hop.
         if *updates.borrow_and_update() == 0 {
             let _ = tokio::time::timeout(HEDGE_DELAY, updates.changed()).await;
         }
         self.partition_targets(stream, partitions);
         let is_probing = || self.inner.state.lock().nodes.has_active_probe();
-        let probes_done = async { while is_probing() && updates.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(HEDGE_DELAY, probes_done).await;
+        let wait_for_probes = async { while is_probing() && updates.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(HEDGE_DELAY, wait_for_probes).await;
     }
 
     /// Checks in the background that a discovered address reaches the expected node. Behind a port mapping or load
@@ -152,11 +153,11 @@ impl Client {
 
     async fn query_nodes(&self, refresh_index: usize) {
         let mut candidates = self.inner.state.lock().nodes.nodes_by_preference(Instant::now());
-        let usable_count = {
+        let usable_node_count = {
             let state = self.inner.state.lock();
             candidates.iter().take_while(|node| state.nodes.is_usable(**node, Instant::now())).count()
         };
-        candidates[..usable_count].rotate_left(refresh_index % usable_count.max(1));
+        candidates[..usable_node_count].rotate_left(refresh_index % usable_node_count.max(1));
         let mut candidates = candidates.into_iter();
         let mut pending_queries: Vec<(NodeIndex, Instant)> = Vec::new();
         let mut responses = FuturesUnordered::new();

@@ -1,8 +1,8 @@
-//! Detects unresponsive nodes without exceeding gRPC's default ping rate, which servers and proxies punish with GOAWAY
-//! (`too_many_pings`).
+//! Detects unresponsive nodes.
 //!
-//! TCP keep-alive detects a lost machine or network path. A stalled node keeps its connections open, so one that is
-//! quiet while a response is expected gets a probe request on the same connection.
+//! TCP keep-alive detects a lost machine or network path, but a stalled node keeps its connections open. So if a node
+//! is silent while a response is expected, the client sends a probe request on the same connection. Frequent pings are
+//! not an option: servers and proxies send GOAWAY (`too_many_pings`) if pings exceed gRPC's default rate.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use tonic::transport::Endpoint;
 
 use super::{Channel, cluster_client};
 
-/// Interval of HTTP/2 pings, sent only on a quiet connection with an open call. Servers allow one per five minutes.
+/// Interval between HTTP/2 pings, which are sent only on a quiet connection with an open call. It exceeds five minutes
+/// because servers allow only one ping per five minutes.
 const PING_INTERVAL: Duration = Duration::from_secs(330);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that has sent nothing for this long is probed.
-const PROBE_IDLE_THRESHOLD: Duration = Duration::from_secs(5);
+const IDLE_TIME_BEFORE_PROBE: Duration = Duration::from_secs(5);
 /// How long a node may take to respond to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,7 +59,7 @@ impl LivenessMonitor {
     pub(crate) async fn wait_until_unresponsive(&mut self) -> Status {
         loop {
             if self.pending_probe.is_none() {
-                tokio::time::sleep_until(self.last_received_at + PROBE_IDLE_THRESHOLD).await;
+                tokio::time::sleep_until(self.last_received_at + IDLE_TIME_BEFORE_PROBE).await;
             }
             let send_probe = &self.send_probe;
             let probe = self.pending_probe.get_or_insert_with(|| {
@@ -174,12 +175,12 @@ mod tests {
         let start = Instant::now();
         // Cancelling and polling again causes no extra probes.
         while tokio::time::timeout(Duration::from_secs(1), monitor.wait_until_unresponsive()).await.is_err() {
-            assert!(start.elapsed() < 10 * PROBE_IDLE_THRESHOLD);
+            assert!(start.elapsed() < 10 * IDLE_TIME_BEFORE_PROBE);
         }
         assert_eq!(probe_count.load(Ordering::Relaxed), 4);
         let elapsed = start.elapsed();
         assert!(
-            (4 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT..5 * PROBE_IDLE_THRESHOLD + PROBE_TIMEOUT)
+            (4 * IDLE_TIME_BEFORE_PROBE + PROBE_TIMEOUT..5 * IDLE_TIME_BEFORE_PROBE + PROBE_TIMEOUT)
                 .contains(&elapsed),
             "{elapsed:?}"
         );
@@ -187,7 +188,7 @@ mod tests {
         let mut monitor = LivenessMonitor::with_probe(|| panic!("an active node must not be probed"));
         for _ in 0..10 {
             let result = tokio::time::timeout(
-                PROBE_IDLE_THRESHOLD - Duration::from_secs(1),
+                IDLE_TIME_BEFORE_PROBE - Duration::from_secs(1),
                 monitor.wait_until_unresponsive(),
             )
             .await;

@@ -49,7 +49,7 @@ use self::liveness::configure_keep_alive;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
 use self::routes::Routes;
-use self::targeted::Forwarding;
+use self::targeted::ForwardingSupport;
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
 use crate::backoff::Backoff;
 use crate::fault::{self, ConnectError, Fault};
@@ -66,9 +66,9 @@ const MAX_HTTP2_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// Maximum gRPC message size. It fits the largest batch plus the enclosing message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
 /// The minimum time allowed for a call's last attempt.
-const LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+const MIN_LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the client waits for any node to respond before it reports "no response".
-const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
+const NO_RESPONSE_THRESHOLD: Duration = Duration::from_millis(500);
 const HTTP_SCHEME: &str = "http://";
 const HTTPS_SCHEME: &str = "https://";
 
@@ -84,21 +84,21 @@ pub struct Client {
 struct Inner {
     /// The configured endpoints, comma-separated, for messages.
     endpoint_list: String,
-    state: Mutex<State>,
+    state: Mutex<ClientState>,
     discovery: Mutex<Discovery>,
     discovery_version: watch::Sender<u64>,
     options: ClientOptions,
     /// The credentials sent with each call.
     credentials: Mutex<Credentials>,
     cluster_pin: ClusterPin,
-    /// Whether to use the tenant in which the principal has grants, instead of the configured one. `own_tenant` caches
-    /// that tenant.
+    /// Whether to use the tenant in which the principal has grants, instead of the configured tenant. The principal's
+    /// tenant is cached in `own_tenant`.
     use_own_tenant: AtomicBool,
     own_tenant: OnceCell<TenantName>,
 }
 
 /// The client's view of the region and its connections.
-struct State {
+struct ClientState {
     nodes: NodeTable,
     /// One entry per node, indexed by `NodeIndex`.
     connections: Vec<NodeConnection>,
@@ -111,7 +111,7 @@ struct State {
     discovered_url_scheme: &'static str,
     /// Whether any node has ever responded.
     has_connected: bool,
-    /// Since when no contacted node has responded.
+    /// The start of the current period in which no contacted node has responded, if any.
     unresponsive_since: Option<Instant>,
     /// The errors since the last successful call.
     recent_errors: NodeErrors,
@@ -125,10 +125,10 @@ struct NodeConnection {
     shared_channel: Option<LazyConnection>,
     /// Whether the node forwards calls to other nodes, once known. Cleared on failure, because a reconnect may reach a
     /// different node.
-    forwarding: Option<Forwarding>,
+    forwarding: Option<ForwardingSupport>,
 }
 
-/// The nodes that a stream's partitions are sent to.
+/// The node to which the client sends the events of each partition of a stream.
 pub(crate) struct PartitionTargets {
     /// The target of each partition, by partition number.
     pub(crate) nodes: Vec<NodeIndex>,
@@ -163,7 +163,7 @@ impl Client {
             .iter()
             .map(|text| NodeConnection::new(text, &options))
             .collect::<Result<Vec<_>, SdkError>>()?;
-        let state = State {
+        let state = ClientState {
             discovered_url_scheme: if endpoints.iter().any(|text| text.starts_with(HTTPS_SCHEME)) {
                 HTTPS_SCHEME
             } else {
@@ -205,7 +205,7 @@ impl Client {
     /// To rotate the key without a restart, write the new key to the file, and revoke the old key a few seconds later.
     ///
     /// # Errors
-    /// [`ApiKeyError`].
+    /// [`ApiKeyError`] if the file cannot be read or does not contain a valid API key.
     pub fn with_api_key_file(self, file: impl AsRef<Path>) -> Result<Self, ApiKeyError> {
         Ok(self.set_credentials(Credentials::from_file(file.as_ref())?))
     }
@@ -268,7 +268,7 @@ impl Client {
     /// Creates a client with different options, but the same endpoints, TLS settings and credentials.
     ///
     /// # Errors
-    /// See [`Client::connect`].
+    /// Fails for the same reasons as [`Client::connect`].
     pub fn with_options(&self, options: ClientOptions) -> Result<Self, SdkError> {
         let new_client = Self::connect(vec![self.inner.endpoint_list.clone()], options)?;
         let (tls, scheme, in_process) = {
@@ -312,9 +312,9 @@ impl Client {
         match fault {
             Fault::Rejected(error)
                 if error.reason == Reason::Unauthenticated
-                    && self.inner.credentials.lock().differs_from(authorization) =>
+                    && self.inner.credentials.lock().reload_finds_new_key(authorization) =>
             {
-                Fault::transport("the API key was rotated")
+                Fault::from_transport_failure("the API key was rotated")
             }
             fault => fault,
         }
@@ -372,14 +372,15 @@ impl Client {
     pub fn trouble(&self) -> Option<String> {
         let state = self.inner.state.lock();
         let is_unresponsive =
-            state.unresponsive_since.is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER);
+            state.unresponsive_since.is_some_and(|since| since.elapsed() >= NO_RESPONSE_THRESHOLD);
         let message =
             state.recent_errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
         let message = message.or_else(|| state.recent_errors.best_message().map(str::to_owned));
         message.or_else(|| is_unresponsive.then(|| "no response".to_owned()))
     }
 
-    /// Like [`Client::trouble`], but only for an error from a node that is reachable and cannot serve the request yet.
+    /// Returns the last error from a node that was reachable but could not serve the request yet. Unlike
+    /// [`Client::trouble`], ignores all other errors.
     #[doc(alias = "last_server_error")]
     pub fn refusal(&self) -> Option<String> {
         self.inner.state.lock().recent_errors.last_rejection().map(str::to_owned)
@@ -404,12 +405,14 @@ impl Client {
         self.dedicated_channel_with_window(node, 0)
     }
 
-    /// Creates a separate connection whose HTTP/2 window fits `bytes` of batches plus one message. A consumer that
-    /// grants this much credit can then buffer everything itself, so a slow reader never ties up server memory.
-    pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, bytes: u64) -> Channel {
-        let bytes = u32::try_from(bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
-        let window_bytes =
-            bytes.saturating_add(MAX_MESSAGE_BYTES as u32).clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);
+    /// Creates a separate connection whose HTTP/2 window fits `bytes` of batches plus one message. If a consumer grants
+    /// `bytes` of credit, all that the server sends then fits in the client's buffers, so a slow reader never ties up
+    /// server memory.
+    pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, doubled_bytes: u64) -> Channel {
+        let doubled_bytes = u32::try_from(doubled_bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
+        let window_bytes = doubled_bytes
+            .saturating_add(MAX_MESSAGE_BYTES as u32)
+            .clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);
         let connection = {
             let state = self.inner.state.lock();
             let NodeConnection { endpoint, connect_error, .. } = &state.connections[node.0];
@@ -531,7 +534,7 @@ impl Client {
         match fault {
             // The node is up but cannot serve this request right now.
             Some(Fault::Retry { reason: Some(reason), .. }) if *reason != Reason::NotReady => {
-                self.inner.state.lock().nodes.rotate_from(node, Instant::now());
+                self.inner.state.lock().nodes.rotate_if_current(node, Instant::now());
                 if *reason == Reason::NotLeader {
                     self.refresh_topology();
                 }
@@ -545,7 +548,8 @@ impl Client {
         }
     }
 
-    /// Retries a call until it succeeds, fails permanently or exceeds `retry_for`.
+    /// Retries a call until it succeeds, fails permanently or has been retried for longer than the client option
+    /// `retry_for`.
     pub(crate) async fn call<T, F>(
         &self,
         attempt_timeout: Duration,
@@ -554,11 +558,11 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with_node(attempt_timeout, |(_, channel)| call(channel)).await
+        self.call_with_node_index(attempt_timeout, |(_, channel)| call(channel)).await
     }
 
     /// Like [`Client::call`], but also passes the chosen node to `call`.
-    pub(crate) async fn call_with_node<T, F>(
+    pub(crate) async fn call_with_node_index<T, F>(
         &self,
         attempt_timeout: Duration,
         call: impl Fn((NodeIndex, Channel)) -> F,
@@ -574,9 +578,10 @@ impl Client {
         loop {
             let node = self.current_node();
             let channel = self.shared_channel(node);
-            // The last attempt starts at the deadline and still gets a short timeout.
-            let attempt_deadline =
-                (Instant::now() + attempt_timeout).min(deadline.max(Instant::now() + LAST_ATTEMPT_TIMEOUT));
+            // Limit the attempt to the call's deadline, but allow at least `MIN_LAST_ATTEMPT_TIMEOUT`, because the last
+            // attempt starts at that deadline.
+            let attempt_deadline = (Instant::now() + attempt_timeout)
+                .min(deadline.max(Instant::now() + MIN_LAST_ATTEMPT_TIMEOUT));
             let authorization = channel.authorization();
             let mut liveness = LivenessMonitor::new(channel.clone());
             let result = async {
@@ -598,7 +603,7 @@ impl Client {
                     fault
                 }
                 // The deadline may have cut this attempt short, so prefer an earlier attempt's error.
-                Err(_) => Fault::transport(errors.best_message().unwrap_or("request timed out")),
+                Err(_) => Fault::from_transport_failure(errors.best_message().unwrap_or("request timed out")),
             };
             let Fault::Retry { retry_after, ref description, .. } = fault else {
                 return Err(fault.into_error(self.endpoints(), started_at.elapsed()));
@@ -609,13 +614,13 @@ impl Client {
             retried = true;
             tracing::debug!(endpoints = self.endpoints(), fault = description, "call failed, retrying");
             if Instant::now() >= deadline {
-                let final_fault = errors.best_message().map_or(fault, Fault::transport);
+                let final_fault = errors.best_message().map_or(fault, Fault::from_transport_failure);
                 return Err(final_fault.into_error(self.endpoints(), started_at.elapsed()));
             }
             self.on_call_failed(node, Some(&fault));
-            let delay = if self.is_blocked(node) { Duration::ZERO } else { backoff.next_delay() };
-            let delay = delay.max(retry_after.unwrap_or_default());
-            tokio::time::sleep_until((Instant::now() + delay).min(deadline)).await;
+            let retry_delay = if self.is_blocked(node) { Duration::ZERO } else { backoff.next_delay() };
+            let retry_delay = retry_delay.max(retry_after.unwrap_or_default());
+            tokio::time::sleep_until((Instant::now() + retry_delay).min(deadline)).await;
         }
     }
 
@@ -623,7 +628,7 @@ impl Client {
     pub(crate) async fn init_producer_once(&self) -> Result<v1::InitProducerResponse, (NodeIndex, Fault)> {
         let node = self.current_node();
         let channel = self.shared_channel(node);
-        // `own_tenant` is already set if the client uses it, because the stream name was resolved earlier.
+        // If `use_own_tenant` is set, resolving the stream name has already filled in `own_tenant`.
         let tenant = self.inner.own_tenant.get().unwrap_or(&self.inner.options.tenant);
         let request = v1::InitProducerRequest { tenant: tenant.to_string() };
         let mut events = events(channel);
@@ -631,7 +636,7 @@ impl Client {
         let fault = match tokio::time::timeout(self.inner.options.attempt_timeout, call).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => fault::classify_status(&status),
-            Err(_) => Fault::transport("request timed out"),
+            Err(_) => Fault::from_transport_failure("request timed out"),
         };
         self.on_call_failed(node, Some(&fault));
         Err((node, fault))
@@ -662,7 +667,7 @@ impl NodeConnection {
     }
 }
 
-impl State {
+impl ClientState {
     /// Returns the settings for opening connections.
     fn transport_settings(&self) -> (&LazyTls, Option<&InProcessConnector>) {
         (&self.tls, self.in_process_connector.as_ref())
@@ -687,8 +692,9 @@ impl State {
         self.tls = tls;
     }
 
-    /// Returns a connection error that needs an operator. Once any node has responded, only errors with the client's
-    /// own certificate count, because node errors may be transient, as during certificate rotation.
+    /// Returns the node's connection error if it is one that an operator must fix. Once any node has responded, only an
+    /// error in the client's own certificate qualifies, because errors on the node's side may be transient, as during
+    /// certificate rotation.
     fn blocking_error(&self, node: NodeIndex) -> Option<ConnectError> {
         self.connections[node.0]
             .connect_error
@@ -740,14 +746,14 @@ impl State {
 }
 
 fn build_endpoint(address: &str, options: &ClientOptions) -> Result<Endpoint, SdkError> {
-    let invalid_endpoint = |reason: String| SdkError::Endpoint { endpoint: address.to_owned(), reason };
+    let invalid_endpoint_error = |reason: String| SdkError::Endpoint { endpoint: address.to_owned(), reason };
     let url = if address.contains("://") { address.to_owned() } else { with_scheme(HTTP_SCHEME, address) };
-    let endpoint = Endpoint::from_shared(url).map_err(|error| invalid_endpoint(error.to_string()))?;
+    let endpoint = Endpoint::from_shared(url).map_err(|error| invalid_endpoint_error(error.to_string()))?;
     if !matches!(endpoint.uri().scheme_str(), Some("http" | "https")) {
-        return Err(invalid_endpoint("the scheme must be https:// or http://".to_owned()));
+        return Err(invalid_endpoint_error("the scheme must be https:// or http://".to_owned()));
     }
     if endpoint.uri().port_u16().is_none() {
-        return Err(invalid_endpoint("the address has no port".to_owned()));
+        return Err(invalid_endpoint_error("the address has no port".to_owned()));
     }
     let endpoint = endpoint
         .connect_timeout(options.connect_timeout)
@@ -773,7 +779,7 @@ pub(crate) fn events(channel: Channel) -> EventServiceClient<Channel> {
     events_with_service(channel)
 }
 
-/// Like [`events`], for a service that wraps a channel.
+/// Builds an event service client with the same message size limits as [`events`], on a service that wraps a channel.
 pub(crate) fn events_with_service<S>(service: S) -> EventServiceClient<S>
 where
     S: GrpcService<Body, ResponseBody = Body, Error: Into<StdError>>,
@@ -787,7 +793,7 @@ pub(crate) fn groups(channel: Channel) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-pub(crate) fn queues(channel: Channel) -> QueueServiceClient<Channel> {
+pub(crate) fn queue_client(channel: Channel) -> QueueServiceClient<Channel> {
     QueueServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 

@@ -1,8 +1,8 @@
-//! Tracks the nodes that a client knows and picks the one to call. Time is passed in.
+//! Tracks the nodes that a client knows and picks the node to call. The caller supplies the current time.
 //!
-//! A node's index never changes. Configured (seed) endpoints are dialled as given, even if the node advertises another
-//! address, because a proxy may be in between. For the same reason a discovered address is used only after a successful
-//! probe, and is probed again after each failure.
+//! A node's index never changes. A proxy may sit between the client and a node, so the address that a node advertises
+//! may be unreachable. Configured (seed) endpoints are therefore dialled as given. A discovered address is used only
+//! after a successful probe, and is probed again after each failure.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::backoff::exponential_delay;
 
 /// The minimum and maximum time for which a failed node is avoided while others are available.
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const NODE_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// The maximum backoff for a discovered address, which may never be reachable from here.
-const MAX_DISCOVERED_BACKOFF: Duration = Duration::from_secs(30);
+const MAX_DISCOVERED_NODE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A node's stable index in the client's node table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -94,14 +94,16 @@ impl NodeTable {
         &self.entries[node.0].endpoint
     }
 
-    /// Finds the node with this ID, preferring a seed entry.
+    /// Finds the node with this ID. If several entries have the ID, prefers an endpoint that the caller configured (a
+    /// seed).
     pub(crate) fn index_of(&self, id: NodeId) -> Option<NodeIndex> {
         let has_id = |node: &NodeEntry| node.id == Some(id) && !node.is_removed;
         let seed = self.entries.iter().position(|node| has_id(node) && node.is_seed);
         seed.or_else(|| self.entries.iter().position(has_id)).map(NodeIndex)
     }
 
-    /// Whether a node is verified, present and not in backoff.
+    /// Whether calls may be sent to a node: its endpoint is configured or confirmed to reach the node, the node has not
+    /// been removed, and its backoff has ended.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
         let node = &self.entries[node.0];
         node.is_verified && !node.is_removed && node.avoid_until.is_none_or(|until| now >= until)
@@ -123,7 +125,7 @@ impl NodeTable {
     }
 
     /// Whether this node's address is being probed.
-    pub(crate) fn is_probing(&self, node: NodeIndex) -> bool {
+    pub(crate) fn is_being_probed(&self, node: NodeIndex) -> bool {
         self.entries[node.0].is_probing
     }
 
@@ -150,17 +152,17 @@ impl NodeTable {
         ordered_nodes
     }
 
-    /// Returns the node for calls that any node can serve. It changes only after a failure.
+    /// Returns the node to use for calls that any node can serve. The choice changes only after a failure.
     pub(crate) fn current_node(&mut self, now: Instant) -> NodeIndex {
         if !self.is_usable(self.current_node, now) {
             self.current_node =
-                self.next_usable(self.current_node, now).unwrap_or_else(|| self.earliest_retry_node());
+                self.next_usable_node(self.current_node, now).unwrap_or_else(|| self.earliest_retry_node());
         }
         self.current_node
     }
 
     /// Returns the next usable node after `node`, preferring those not reported dead.
-    fn next_usable(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
+    fn next_usable_node(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
         let following_nodes =
             || (1..self.entries.len()).map(|step| NodeIndex((node.0 + step) % self.entries.len()));
         let live_node = following_nodes()
@@ -180,17 +182,18 @@ impl NodeTable {
     /// Records that a node was unreachable or unresponsive.
     pub(crate) fn mark_failed(&mut self, node: NodeIndex, now: Instant) {
         let node = &mut self.entries[node.0];
-        let max_backoff = if node.is_seed { BACKOFF_RANGE.1 } else { MAX_DISCOVERED_BACKOFF };
+        let max_backoff = if node.is_seed { NODE_BACKOFF_RANGE.1 } else { MAX_DISCOVERED_NODE_BACKOFF };
         node.avoid_until =
-            Some(now + exponential_delay(BACKOFF_RANGE.0, max_backoff, node.consecutive_failures));
+            Some(now + exponential_delay(NODE_BACKOFF_RANGE.0, max_backoff, node.consecutive_failures));
         node.consecutive_failures = node.consecutive_failures.saturating_add(1);
         (node.is_verified, node.is_probing) = (node.is_seed, false);
     }
 
-    /// Moves on from a node that responded but could not serve the request, if it is still the current one.
-    pub(crate) fn rotate_from(&mut self, node: NodeIndex, now: Instant) {
+    /// Switches to the next usable node after `node` responded but could not serve a request. Does nothing if `node` is
+    /// no longer the current node.
+    pub(crate) fn rotate_if_current(&mut self, node: NodeIndex, now: Instant) {
         if self.current_node == node {
-            self.current_node = self.next_usable(node, now).unwrap_or(node);
+            self.current_node = self.next_usable_node(node, now).unwrap_or(node);
         }
     }
 
@@ -233,12 +236,14 @@ impl NodeTable {
                 changed_nodes.push(node_index);
             }
         }
-        // Retain the nodes of every seed's region, so that a queue worker can return to its own region.
-        let is_seed = |id: u32| self.entries.iter().any(|node| node.is_seed && node.id == Some(NodeId(id)));
+        // Keep the nodes of every region that has a seed endpoint, so that a queue worker can return to its own
+        // region.
+        let is_seed_node =
+            |id: u32| self.entries.iter().any(|node| node.is_seed && node.id == Some(NodeId(id)));
         let seed_regions = topology
             .nodes
             .iter()
-            .filter(|reported_node| is_seed(reported_node.id))
+            .filter(|reported_node| is_seed_node(reported_node.id))
             .map(|reported_node| &reported_node.region);
         let regions: Vec<&String> = seed_regions.chain([&topology.region]).collect();
         for node in self.entries.iter_mut().filter(|node| !node.is_seed) {
@@ -331,7 +336,8 @@ mod tests {
         );
         assert!(nodes.begin_probe(discovered_node, now) && nodes.has_active_probe());
         assert!(!nodes.begin_probe(discovered_node, now), "once at a time");
-        // Behind a port mapping, the address may belong to another node.
+        // Check the identity of the node that answers, because port mapping can send a discovered address to a
+        // different node.
         assert!(nodes.matches_identity(
             discovered_node,
             &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }
@@ -352,9 +358,9 @@ mod tests {
         assert!(nodes.is_usable(discovered_node, now) && !nodes.has_active_probe());
         nodes.mark_failed(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), discovered_node);
-        // After a failure or a move, the address is probed again before use.
+        // After a node fails or its address changes, the node is probed again before it is used.
         nodes.mark_failed(discovered_node, now);
-        assert!(!nodes.is_usable(discovered_node, now + MAX_DISCOVERED_BACKOFF));
+        assert!(!nodes.is_usable(discovered_node, now + MAX_DISCOVERED_NODE_BACKOFF));
         nodes.mark_healthy(discovered_node);
         nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:3")]));
         assert!(!nodes.is_usable(discovered_node, now) && nodes.begin_probe(discovered_node, now));
@@ -368,7 +374,7 @@ mod tests {
         nodes.mark_failed(NodeIndex(0), now);
         nodes.mark_failed(NodeIndex(1), now);
         assert_eq!(nodes.current_node(now), NodeIndex(2));
-        now += BACKOFF_RANGE.1;
+        now += NODE_BACKOFF_RANGE.1;
         assert_eq!(nodes.current_node(now), NodeIndex(2), "it works: no reason to go back");
         nodes.mark_failed(NodeIndex(2), now);
         nodes.mark_failed(NodeIndex(0), now);
@@ -376,10 +382,10 @@ mod tests {
         assert_eq!(nodes.current_node(now), NodeIndex(2), "all failed; it failed least often");
         nodes.mark_healthy(NodeIndex(0));
         assert_eq!(nodes.current_node(now), NodeIndex(0));
-        nodes.rotate_from(NodeIndex(1), now);
+        nodes.rotate_if_current(NodeIndex(1), now);
         assert_eq!(nodes.current_node(now), NodeIndex(0), "that one was not in use");
-        now += BACKOFF_RANGE.1;
-        nodes.rotate_from(NodeIndex(0), now);
+        now += NODE_BACKOFF_RANGE.1;
+        nodes.rotate_if_current(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), NodeIndex(1));
     }
 
@@ -388,7 +394,7 @@ mod tests {
         let mut nodes = NodeTable::new(["a:1".to_owned()]);
         let now = Instant::now();
         nodes.mark_failed(NodeIndex(0), now);
-        nodes.rotate_from(NodeIndex(0), now);
+        nodes.rotate_if_current(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), NodeIndex(0));
         assert_eq!(nodes.nodes_by_preference(now), [NodeIndex(0)]);
     }

@@ -8,7 +8,7 @@ use meridian_types::{
 };
 use meridian_wire::v1::{GetTopologyResponse, ListShardsResponse};
 
-/// The leaders of one region's own shards.
+/// The leader of each shard that one region writes as the origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Routes {
     /// The region's current origin (its ID and incarnation) and its number of shards.
@@ -78,23 +78,23 @@ mod tests {
     #[test]
     fn keeps_leader_reported_with_highest_epoch() {
         let mut routes = Routes::default();
-        let leader = |routes: &Routes| routes.leader(STREAM, Partition(0)).map(|node| node.0);
-        assert_eq!(leader(&routes), None);
+        let leader_id_in = |routes: &Routes| routes.leader(STREAM, Partition(0)).map(|node| node.0);
+        assert_eq!(leader_id_in(&routes), None);
         routes.update(&topology(1), Some(&shard_list(1, 3, Some(1))));
-        assert_eq!(leader(&routes), Some(1));
+        assert_eq!(leader_id_in(&routes), Some(1));
         routes.update(&topology(1), Some(&shard_list(1, 2, Some(2))));
-        assert_eq!(leader(&routes), Some(1), "that node is behind");
+        assert_eq!(leader_id_in(&routes), Some(1), "that node is behind");
         routes.update(&topology(1), Some(&shard_list(1, 4, None)));
-        assert_eq!(leader(&routes), None, "an election is under way");
+        assert_eq!(leader_id_in(&routes), None, "an election is under way");
         routes.update(&topology(1), Some(&shard_list(1, 4, Some(3))));
-        assert_eq!(leader(&routes), Some(3));
+        assert_eq!(leader_id_in(&routes), Some(3));
         routes.update(&topology(1), Some(&shard_list(1, 4, None)));
-        assert_eq!(leader(&routes), Some(3), "a stale report is ignored");
+        assert_eq!(leader_id_in(&routes), Some(3), "a stale report is ignored");
         routes.update(&topology(1), Some(&shard_list(2, 9, Some(2))));
-        assert_eq!(leader(&routes), Some(3), "that is a copy of another region's shard");
+        assert_eq!(leader_id_in(&routes), Some(3), "that is a copy of another region's shard");
         routes.update(&topology(1), None);
-        assert_eq!(leader(&routes), Some(3));
+        assert_eq!(leader_id_in(&routes), Some(3));
         routes.update(&topology(2), None);
-        assert_eq!(leader(&routes), None, "a new incarnation resets the routes");
+        assert_eq!(leader_id_in(&routes), None, "a new incarnation resets the routes");
     }
 }

@@ -1,6 +1,8 @@
-//! Calls that must be served by one of a set of nodes. The connected node normally forwards them. If it is too old or
-//! cannot reach the target, the target is dialled at its advertised address, after checking that the address leads to
-//! it.
+//! Calls that must be served by one of a set of target nodes.
+//!
+//! The connected node normally forwards such a call. If that node's version is too old, or the node cannot reach the
+//! target, the client dials the target's advertised address. The client first checks that the address leads to the
+//! target.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,16 +49,16 @@ fn cluster_client_for(channel: Channel, node: Option<NodeId>) -> ClusterClient {
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Returns the node that served a response, if its version reports that.
+/// Returns the ID of the node that served a response. Returns `None` for older releases, which do not report the ID.
 fn responding_node(metadata: &MetadataMap) -> Option<NodeId> {
     metadata.get(NODE_METADATA_KEY)?.to_str().ok()?.parse().ok().map(NodeId)
 }
 
 /// Whether the connected node forwards calls meant for other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Forwarding {
+pub(super) enum ForwardingSupport {
     Supported,
-    /// The node, which has this ID, is an older version and serves every call itself.
+    /// The node with this ID runs an older version, which serves every call itself instead of forwarding it.
     Unsupported(NodeId),
 }
 
@@ -64,19 +66,19 @@ pub(super) enum Forwarding {
 pub(crate) struct TargetNodes {
     nodes: Vec<NodeId>,
     /// The round-robin position in `nodes` of the node to call. It advances only after a retryable failure.
-    node_cursor: AtomicUsize,
+    round_robin_position: AtomicUsize,
     /// Channels to the nodes that had to be dialled directly.
     direct_channels: Mutex<HashMap<NodeId, Channel>>,
 }
 
 /// Rotates to the next target node when dropped, unless `keep_node` is set. A cancelled call therefore rotates too.
-struct RotationGuard<'a> {
+struct NodeRotationGuard<'a> {
     cursor: &'a AtomicUsize,
     start_position: usize,
     keep_node: bool,
 }
 
-impl Drop for RotationGuard<'_> {
+impl Drop for NodeRotationGuard<'_> {
     fn drop(&mut self) {
         if !self.keep_node {
             // If several concurrent calls to a node fail, only the first rotates to the next node.
@@ -92,9 +94,9 @@ impl Drop for RotationGuard<'_> {
 }
 
 impl TargetNodes {
-    /// `nodes` must not be empty.
+    /// Creates the set of nodes that may serve a call. `nodes` must not be empty.
     pub(crate) fn new(nodes: Vec<NodeId>) -> Self {
-        Self { nodes, node_cursor: AtomicUsize::new(0), direct_channels: Mutex::default() }
+        Self { nodes, round_robin_position: AtomicUsize::new(0), direct_channels: Mutex::default() }
     }
 
     /// Makes one attempt to call a target node through `connected_node`.
@@ -107,8 +109,9 @@ impl TargetNodes {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let start_position = self.node_cursor.load(Ordering::Relaxed);
-        let mut guard = RotationGuard { cursor: &self.node_cursor, start_position, keep_node: false };
+        let start_position = self.round_robin_position.load(Ordering::Relaxed);
+        let mut guard =
+            NodeRotationGuard { cursor: &self.round_robin_position, start_position, keep_node: false };
         let node = self.nodes[start_position % self.nodes.len()];
         let response = self.call_node(client, (connected_node, channel), node, call).await;
         guard.keep_node = response.as_ref().err().is_none_or(|status| !is_retryable(status));
@@ -125,13 +128,14 @@ impl TargetNodes {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let forward_error = match client.forwarding_support(connected_node, channel.clone()).await? {
-            Forwarding::Unsupported(id) if id == node => return call(cluster_client(channel)).await,
-            Forwarding::Unsupported(_) => None,
-            Forwarding::Supported => match call(cluster_client_for(channel.clone(), Some(node))).await {
+        let forward_error = match client.query_forwarding_support(connected_node, channel.clone()).await? {
+            ForwardingSupport::Unsupported(id) if id == node => return call(cluster_client(channel)).await,
+            ForwardingSupport::Unsupported(_) => None,
+            ForwardingSupport::Supported => match call(cluster_client_for(channel.clone(), Some(node))).await
+            {
                 Err(status) if is_node_unreachable(&status) => Some(status),
-                // The wrong node responded, because a load balancer led to a node that does not forward. Dial the
-                // target directly.
+                // A node other than the target responded, because a load balancer sent the call to a node that does
+                // not forward calls. Dial the target directly.
                 Ok(response) if responding_node(response.metadata()) != Some(node) => None,
                 response => return response,
             },
@@ -154,10 +158,10 @@ impl TargetNodes {
         if let Some(cached) = self.direct_channels.lock().get(&node) {
             return Ok(cached.clone());
         }
-        let unreachable_error = |reason: String| {
+        let to_unreachable_error = |reason: String| {
             ApiError::new(Reason::NodeUnreachable, format!("node {node} is unreachable: {reason}"))
         };
-        let to_error = |status: Status| unreachable_error(fault::describe_status(&status));
+        let to_error = |status: Status| to_unreachable_error(fault::describe_status(&status));
         let topology =
             cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
         let node_info = topology.into_inner().nodes.into_iter().find(|node_info| node_info.id == node.0);
@@ -166,16 +170,16 @@ impl TargetNodes {
         })?;
         let direct_channel = client
             .channel_to_address(&address, DIAL_TIMEOUT)
-            .map_err(|error| unreachable_error(error.to_string()))?;
+            .map_err(|error| to_unreachable_error(error.to_string()))?;
         let to_error =
-            |status: Status| unreachable_error(format!("{address}: {}", fault::describe_status(&status)));
+            |status: Status| to_unreachable_error(format!("{address}: {}", fault::describe_status(&status)));
         let responder = cluster_client(direct_channel.clone())
             .get_topology(v1::GetTopologyRequest {})
             .await
             .map_err(to_error)?;
         let responder = responder.get_ref().node;
         if responder != node.0 {
-            return Err(unreachable_error(format!("{address} belongs to node {responder}")));
+            return Err(to_unreachable_error(format!("{address} belongs to node {responder}")));
         }
         self.direct_channels.lock().insert(node, direct_channel.clone());
         Ok(direct_channel)
@@ -192,21 +196,21 @@ fn is_node_unreachable(status: &Status) -> bool {
 }
 
 impl Client {
-    /// Finds out whether the connected node forwards calls. Cached per connection.
-    async fn forwarding_support(
+    /// Returns whether the connected node can forward calls to other nodes. The result is cached per connection.
+    async fn query_forwarding_support(
         &self,
         connected_node: NodeIndex,
         channel: Channel,
-    ) -> Result<Forwarding, Status> {
+    ) -> Result<ForwardingSupport, Status> {
         if let Some(cached) = self.inner.state.lock().connections[connected_node.0].forwarding {
             return Ok(cached);
         }
         let response = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?;
-        let forwarding = match responding_node(response.metadata()) {
-            Some(_) => Forwarding::Supported,
-            None => Forwarding::Unsupported(NodeId(response.get_ref().node)),
+        let forwarding_support = match responding_node(response.metadata()) {
+            Some(_) => ForwardingSupport::Supported,
+            None => ForwardingSupport::Unsupported(NodeId(response.get_ref().node)),
         };
-        self.inner.state.lock().connections[connected_node.0].forwarding = Some(forwarding);
-        Ok(forwarding)
+        self.inner.state.lock().connections[connected_node.0].forwarding = Some(forwarding_support);
+        Ok(forwarding_support)
     }
 }

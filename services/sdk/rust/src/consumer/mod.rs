@@ -28,7 +28,7 @@ use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
 
 /// Maximum queued credit messages. Credit that does not fit is added to the next message.
-const CREDIT_QUEUE_LEN: usize = 16;
+const MAX_QUEUED_CREDIT_MESSAGES: usize = 16;
 
 /// An error that stops a [`Consumer`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -168,7 +168,7 @@ pub struct Mark {
 pub struct Consumer {
     client: Client,
     stream: v1::StreamRef,
-    /// The ID of the deleted stream, when reading one.
+    /// The stream's ID if this consumer reads a stream that has been deleted, otherwise `None`.
     deleted_stream: Option<StreamId>,
     options: ConsumerOptions,
     position: ReadPosition,
@@ -184,7 +184,7 @@ pub struct Consumer {
     /// When the consumer began to wait for a server response that has not arrived yet.
     failing_since: Option<Instant>,
     /// When a node first and last reported that the next batch to read is corrupt.
-    damage_report_times: Option<(Instant, Instant)>,
+    first_last_damage_times: Option<(Instant, Instant)>,
     stall_reporter: StallReporter,
 }
 
@@ -212,7 +212,7 @@ struct OpenBatch {
     encoded_batch: Bytes,
 }
 
-/// The part of a response that is relevant to the caller.
+/// What the consumer has received for its caller: a batch, a gap or a mark.
 enum ReceivedItem {
     /// A batch is ready in `Consumer::current_batch`.
     Batch,
@@ -222,7 +222,7 @@ enum ReceivedItem {
 
 impl Consumer {
     pub(crate) fn new(client: Client, stream: &str, options: ConsumerOptions) -> Result<Self, ConsumeError> {
-        // The tenant is resolved on the first read.
+        // Leave the tenant empty, because it is resolved on the first read.
         let stream = v1::StreamRef {
             tenant: String::new(),
             stream: StreamName::new(stream).map_err(SdkError::from)?.into(),
@@ -246,7 +246,7 @@ impl Consumer {
             backoff,
             retry_at: None,
             failing_since: None,
-            damage_report_times: None,
+            first_last_damage_times: None,
             stall_reporter: StallReporter::default(),
         })
     }
@@ -294,12 +294,13 @@ impl Consumer {
     /// The list is updated with each [`Mark`], so only while the consumer is being read. New entries are also logged as
     /// warnings.
     pub fn stalled_transactions(&self) -> StalledTransactions {
-        self.stall_reporter.watch()
+        self.stall_reporter.subscribe()
     }
 
-    /// Makes the server stop sending events once the stream has more than `stream_partitions` partitions.
+    /// Sets the partition count that the stream had when the group assigned this consumer's partitions. The server
+    /// stops sending events if the stream gains partitions, because the assignment is then stale.
     pub(crate) fn with_assigned_partition_count(mut self, stream_partitions: u32) -> Self {
-        self.position.assigned_stream_partitions = stream_partitions;
+        self.position.partition_count_at_assignment = stream_partitions;
         self
     }
 
@@ -422,7 +423,7 @@ impl Consumer {
                     fault::classify_status(&status),
                     subscription.authorization.as_ref(),
                 ),
-                None => Fault::transport("the server ended the subscription"),
+                None => Fault::from_transport_failure("the server ended the subscription"),
             };
             self.on_failure(fault)?;
         }
@@ -453,7 +454,8 @@ impl Consumer {
         None
     }
 
-    /// Records consumed bytes, and refunds them once they reach a quarter of the credit.
+    /// Records consumed bytes. Once they add up to a quarter of `credit_bytes`, returns them to the node as
+    /// flow-control credit.
     fn refund_credit(&mut self, bytes: u64) {
         let Some(subscription) = &mut self.subscription else { return };
         subscription.consumed_bytes += bytes;
@@ -531,7 +533,8 @@ impl Consumer {
             BatchAction::Skip => self.refund_credit(bytes),
             BatchAction::From(first_new_offset) => {
                 let to_damaged_error = |fault| ConsumeError::Damaged { lane, offset: base_offset, fault };
-                let mut records = decode(batch.batch.clone(), &Limits::STORED).map_err(to_damaged_error)?;
+                let mut records =
+                    decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES).map_err(to_damaged_error)?;
                 let (events, first_offset) =
                     (records.info().events, records.clone().next().map(|r| r.offset));
                 if events != batch.events || first_offset != Some(base_offset) {
@@ -580,15 +583,16 @@ impl Consumer {
                     self.client.on_call_failed(node, Some(&fault));
                 }
                 let remaining_time = self.options.timeout - time_failing;
-                let delay = self
+                let retry_delay = self
                     .backoff
                     .next_delay()
                     .max(retry_after.unwrap_or_default())
                     .min(remaining_time.max(MIN_RETRY_DELAY));
-                self.retry_at = Some(now + delay);
+                self.retry_at = Some(now + retry_delay);
                 Ok(())
             }
-            // A recreated stream is reported as `StreamNotFound` if no earlier event has identified the stream.
+            // Either reason can mean that the stream was recreated: the server reports `StreamNotFound` if the
+            // consumer has not yet learnt the stream's ID from an event.
             Fault::Rejected(error)
                 if matches!(error.reason, Reason::StreamRecreated | Reason::StreamNotFound) =>
             {
@@ -600,7 +604,8 @@ impl Consumer {
 }
 
 impl Consumer {
-    /// Converts a rejection into `OtherStream` if the server reports the ID of a new stream with the same name.
+    /// Returns `OtherStream` if the rejection shows that the stream was recreated with a new ID, and the consumer has a
+    /// cursor. Otherwise returns the rejection itself.
     fn recreated_error(&self, error: ApiError) -> ConsumeError {
         let new_stream_id = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
         match (self.position.cursor(), new_stream_id) {
@@ -611,8 +616,8 @@ impl Consumer {
         }
     }
 
-    /// Makes `StreamNotFound` retryable for a short time. If the stream is recreated meanwhile, the consumer can then
-    /// report the recreation instead.
+    /// Makes `StreamNotFound` retryable for up to `STREAM_RECREATE_GRACE`. If the stream is recreated in that time, the
+    /// consumer can report that the stream was recreated, instead of that it was not found.
     fn retry_if_recently_deleted(&self, fault: Fault, waited: Duration) -> Fault {
         match fault {
             Fault::Rejected(error)
@@ -627,23 +632,27 @@ impl Consumer {
         }
     }
 
-    /// Makes a damaged-data error retryable until the timeout, because the data may be repaired, or be intact on
-    /// another node. The time is tracked separately from `failing_since`, which each successful resubscription resets.
+    /// Makes a damaged-data error retryable until the consumer's timeout, because the data may be repaired, or be
+    /// intact on another node.
+    ///
+    /// The time since the first such error is tracked separately from `failing_since`, because each successful
+    /// resubscription resets `failing_since`.
     fn retry_if_damaged(&mut self, fault: Fault, now: Instant) -> Fault {
         let Fault::Rejected(error) = &fault else { return fault };
         if error.reason != Reason::Damaged {
             return fault;
         }
         let timeout = self.options.timeout;
-        let recent_damage = self
-            .damage_report_times
+        let recent_damage_report_times = self
+            .first_last_damage_times
             .filter(|(_, last_reported_at)| now.saturating_duration_since(*last_reported_at) < timeout);
-        let first_reported_at = recent_damage.map_or(now, |(first_reported_at, _)| first_reported_at);
-        self.damage_report_times = Some((first_reported_at, now));
+        let first_reported_at =
+            recent_damage_report_times.map_or(now, |(first_reported_at, _)| first_reported_at);
+        self.first_last_damage_times = Some((first_reported_at, now));
         if now.saturating_duration_since(first_reported_at) >= timeout {
             return fault;
         }
-        let retry_after = Some(error.retry_after.unwrap_or(DAMAGED_RETRY_DELAY));
+        let retry_after = Some(error.retry_after.unwrap_or(DAMAGED_READ_RETRY_DELAY));
         Fault::Retry { retry_after, reason: Some(error.reason), description: error.to_string() }
     }
 }
@@ -651,7 +660,7 @@ impl Consumer {
 /// How long to wait for a deleted stream to be recreated.
 const STREAM_RECREATE_GRACE: Duration = Duration::from_secs(2);
 /// Delay before rereading damaged data. It gives a repair time to finish, because reopening a subscription is costly.
-const DAMAGED_RETRY_DELAY: Duration = Duration::from_millis(500);
+const DAMAGED_READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 impl Subscription {
@@ -665,7 +674,7 @@ impl Subscription {
         let node = client.current_node();
         let channel = client.dedicated_channel_with_window(node, credit_bytes);
         let (liveness, authorization) = (LivenessMonitor::new(channel.clone()), channel.authorization());
-        let (requests, outgoing) = mpsc::channel(CREDIT_QUEUE_LEN);
+        let (requests, outgoing) = mpsc::channel(MAX_QUEUED_CREDIT_MESSAGES);
         let subscribe_start = v1::SubscribeStart {
             stream: Some(stream.clone()),
             from: Some(start_position(position, not_before)),
@@ -677,7 +686,7 @@ impl Subscription {
             // Accept the maximum message size, so that batches of any size arrive exactly as stored.
             max_message_bytes: MAX_MESSAGE_BYTES as u64,
             only_partitions: position.partitions().map(|partition| partition.0).collect(),
-            assigned_stream_partitions: position.assigned_stream_partitions,
+            assigned_stream_partitions: position.partition_count_at_assignment,
             ..v1::SubscribeStart::default()
         };
         let start_request =

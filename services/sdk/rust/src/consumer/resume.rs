@@ -16,8 +16,9 @@ pub(crate) struct ReadPosition {
     cursor: Option<Cursor>,
     /// The partitions to read. Empty means all.
     partitions: BTreeSet<Partition>,
-    /// The stream's partition count when a group assigned `partitions`, or 0 outside a group.
-    pub(crate) assigned_stream_partitions: u32,
+    /// The stream's partition count at the time that a consumer group assigned `partitions` to this consumer. 0 if the
+    /// consumer is not in a group.
+    pub(crate) partition_count_at_assignment: u32,
 }
 
 /// Whether to skip a received batch, or the offset from which to deliver it.
@@ -35,7 +36,7 @@ impl ReadPosition {
             StartFrom::Cursor(cursor) => Some(cursor.clone()),
             _ => None,
         };
-        Self { start_from, cursor, partitions: BTreeSet::new(), assigned_stream_partitions: 0 }
+        Self { start_from, cursor, partitions: BTreeSet::new(), partition_count_at_assignment: 0 }
     }
 
     /// Restricts reading to these partitions. The client filters too, because older nodes send all partitions.
@@ -113,7 +114,8 @@ impl ReadPosition {
         }
     }
 
-    /// Advances past a gap, and returns the part of it that is new.
+    /// Advances past the gap from `first` up to `next`. Returns the part of the gap that the position had not already
+    /// passed, if any.
     pub(crate) fn on_gap(
         &mut self,
         lane: Lane,
@@ -150,8 +152,8 @@ impl ReadPosition {
         Ok(())
     }
 
-    /// Returns a lane's next offset. A lane missing from the cursor starts at 0, or at `server_start` if reading began
-    /// at a time or at the end.
+    /// Returns a lane's next offset. If the cursor has no entry for the lane, the result is `server_start` for a
+    /// consumer that started at a time or at the end of the stream, and 0 otherwise.
     fn next_offset(&self, lane: Lane, server_start: Offset) -> Result<Offset, ConsumeError> {
         let Some(cursor) = &self.cursor else {
             return Err(ConsumeError::Protocol(
@@ -276,7 +278,7 @@ mod tests {
         let mut position = started_position(StartFrom::Start);
         position.set_partitions([Partition(0)]);
         let unselected_lane = Lane { partition: Partition(1), ..lane(1) };
-        // These skipped offsets would be errors in a selected partition.
+        // Jumps in offsets are ignored in an unselected partition, although they would be errors in a selected one.
         assert_eq!(position.classify_batch(unselected_lane, Offset(3), 2, Offset(3)), Ok(BatchAction::Skip));
         assert_eq!(position.on_gap(unselected_lane, Offset(7), Offset(9)), Ok(None));
         let mut mark = Cursor::start(STREAM);

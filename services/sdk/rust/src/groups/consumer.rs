@@ -9,14 +9,14 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::member::{DeliveryInfo, Notification, ReadPlan};
-use super::options::Hook;
+use super::options::RebalanceCallback;
 use super::session::{Session, Stopper};
 use super::{GroupError, GroupEvent, GroupItem, GroupOptions};
 use crate::client::Client;
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumeError, Consumer, ConsumerOptions, Item, SdkError, StartFrom};
 
-/// Delay before retrying a deleted stream, which may have been recreated.
+/// Delay before trying again to read a stream that was deleted, in case the stream has been recreated.
 const STREAM_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A member of a consumer group. It receives the events of the partitions assigned to it.
@@ -53,7 +53,7 @@ pub struct GroupConsumer {
     heartbeat_task: JoinSet<()>,
     reader: Option<Consumer>,
     /// The assignment version that `reader` was opened for. `None` if it must be reopened.
-    reader_version: Option<u64>,
+    reader_assignment_version: Option<u64>,
     /// Partitions to release when the application requests the next item.
     revoking_partitions: Vec<Partition>,
     /// When reading first failed because the stream does not exist.
@@ -86,7 +86,7 @@ impl Client {
             session,
             heartbeat_task,
             reader: None,
-            reader_version: None,
+            reader_assignment_version: None,
             revoking_partitions: Vec::new(),
             stream_missing_since: None,
             stall_reporter: StallReporter::default(),
@@ -94,10 +94,11 @@ impl Client {
     }
 }
 
-/// Marks the application as waiting for an event. Dropping it starts the `max_handling` timer.
-struct PollGuard(Arc<Session>);
+/// A guard that marks the application as waiting for an event. Dropping the guard starts the `max_handling` timer,
+/// which limits the time until the application requests its next event.
+struct WaitingForEventGuard(Arc<Session>);
 
-impl PollGuard {
+impl WaitingForEventGuard {
     fn begin(session: &Arc<Session>, revoked_partitions: &[Partition]) -> Self {
         let needs_wake = session.with_member(|member, now| {
             let must_rejoin = member.on_poll(now);
@@ -111,7 +112,7 @@ impl PollGuard {
     }
 }
 
-impl Drop for PollGuard {
+impl Drop for WaitingForEventGuard {
     fn drop(&mut self) {
         self.0.with_member(|member, now| member.mark_busy(now));
     }
@@ -151,14 +152,15 @@ impl GroupConsumer {
 
     /// Waits for the next event, gap or rebalance notice. Returns `None` after [`Stopper::stop`] is called.
     ///
-    /// Use this method if you commit manually, but not after every event: [`GroupItem::Revoking`] is the last chance to
-    /// commit.
+    /// Use this method if you commit manually and less often than once per event. The [`GroupItem::Revoking`] notice is
+    /// your last chance to commit a partition.
     ///
     /// # Errors
-    /// See [`GroupConsumer::next`].
+    /// [`GroupError`]. If you call this method again after an error, the consumer resumes or rejoins the group where
+    /// possible.
     pub async fn next_item(&mut self) -> Result<Option<GroupItem>, GroupError> {
         let session = Arc::clone(&self.session);
-        let _guard = PollGuard::begin(&session, &std::mem::take(&mut self.revoking_partitions));
+        let _guard = WaitingForEventGuard::begin(&session, &std::mem::take(&mut self.revoking_partitions));
         // On a single-threaded runtime, yield so that heartbeats go out even while events are ready.
         tokio::task::coop::consume_budget().await;
         loop {
@@ -173,27 +175,27 @@ impl GroupConsumer {
                 }
                 continue;
             }
-            if self.reader_version != Some(version) {
+            if self.reader_assignment_version != Some(version) {
                 self.open_reader()?;
             }
             let item = match self.reader.as_mut().and_then(Consumer::try_next) {
                 Some(event) => Ok(Item::Event(event)),
                 None => tokio::select! {
                     biased;
-                    () = session.notified() => continue,
-                    item = next_from(self.reader.as_mut()) => item,
+                    () = session.wait_for_notification() => continue,
+                    item = next_item_from_reader(self.reader.as_mut()) => item,
                 },
             };
             match item {
                 Ok(item) => {
                     self.stream_missing_since = None;
-                    if let Some(item) = self.deliver(item) {
+                    if let Some(item) = self.to_group_item(item) {
                         return Ok(Some(item));
                     }
                 }
                 Err(error) => {
                     self.on_read_error(error)?;
-                    let _ = tokio::time::timeout(STREAM_RETRY_DELAY, session.notified()).await;
+                    let _ = tokio::time::timeout(STREAM_RETRY_DELAY, session.wait_for_notification()).await;
                 }
             }
         }
@@ -202,7 +204,7 @@ impl GroupConsumer {
     /// Returns a watch channel with the stalled transactions that block this member's partitions. See
     /// [`Consumer::stalled_transactions`].
     pub fn stalled_transactions(&self) -> StalledTransactions {
-        self.stall_reporter.watch()
+        self.stall_reporter.subscribe()
     }
 
     /// Commits all delivered events, and waits until the commit is durable.
@@ -218,7 +220,8 @@ impl GroupConsumer {
     /// Commits an event and all earlier events of its lane, and waits until the commit is durable.
     ///
     /// # Errors
-    /// See [`GroupConsumer::commit`].
+    /// [`GroupError::Lost`] if the event's partition or another partition was reassigned. Otherwise the same errors as
+    /// [`GroupConsumer::commit`].
     pub async fn commit_event(&mut self, event: &GroupEvent) -> Result<(), GroupError> {
         let (lane, next_offset) = (event.lane, event.offset.plus(1));
         if !self.session.with_member(|member, _| member.mark_processed(lane, event.epoch, next_offset)) {
@@ -227,8 +230,8 @@ impl GroupConsumer {
         self.flush_commit().await
     }
 
-    /// Commits and reports lost partitions. Takes `&mut self` because the reader is not `Sync`, so a future borrowing
-    /// `&self` would not be `Send`.
+    /// Commits the processed positions, and fails with `GroupError::Lost` if the member has lost partitions. Takes
+    /// `&mut self` because the reader is not `Sync`, so a future borrowing `&self` would not be `Send`.
     async fn flush_commit(&mut self) -> Result<(), GroupError> {
         match self.session.commit().await? {
             lost if lost.is_empty() => Ok(()),
@@ -316,12 +319,12 @@ impl GroupConsumer {
         } else {
             self.stall_reporter.report(Vec::new());
         }
-        self.reader_version = Some(version);
+        self.reader_assignment_version = Some(version);
         Ok(())
     }
 
     /// Converts a reader item for the application. Returns `None` for marks and for items from an outdated assignment.
-    fn deliver(&self, item: Item) -> Option<GroupItem> {
+    fn to_group_item(&self, item: Item) -> Option<GroupItem> {
         match item {
             Item::Event(event) => {
                 let DeliveryInfo { epoch, may_be_repeated } =
@@ -334,15 +337,16 @@ impl GroupConsumer {
     }
 
     fn try_deliver(&self, lane: Lane, next_offset: Offset, hlc: Hlc) -> Option<DeliveryInfo> {
-        let version = self.reader_version?;
+        let version = self.reader_assignment_version?;
         self.session.with_member(|member, now| member.record_delivery((lane, next_offset, hlc), version, now))
     }
 
     /// Drops the reader, so that the next attempt restarts from the member's position.
     fn on_read_error(&mut self, error: ConsumeError) -> Result<(), GroupError> {
-        (self.reader, self.reader_version) = (None, None);
+        (self.reader, self.reader_assignment_version) = (None, None);
         let missing_since = *self.stream_missing_since.get_or_insert_with(Instant::now);
-        // Keep retrying a deleted stream, because if it was recreated the group soon reports the new stream.
+        // If the stream was deleted, keep retrying for up to the session timeout. The stream may have been recreated,
+        // in which case the group soon reports the new stream.
         if is_stream_deleted(&error) && missing_since.elapsed() < self.options.session_timeout {
             return Ok(());
         }
@@ -363,14 +367,14 @@ fn is_stream_deleted(error: &ConsumeError) -> bool {
 }
 
 /// Returns the reader's next item, or waits forever if there is no reader.
-async fn next_from(reader: Option<&mut Consumer>) -> Result<Item, ConsumeError> {
+async fn next_item_from_reader(reader: Option<&mut Consumer>) -> Result<Item, ConsumeError> {
     match reader {
         Some(reader) => reader.next().await,
         None => std::future::pending().await,
     }
 }
 
-fn run_hook(hook: Option<&Hook>, partitions: &[Partition]) {
+fn run_hook(hook: Option<&RebalanceCallback>, partitions: &[Partition]) {
     if let Some(hook) = hook
         && !partitions.is_empty()
     {

@@ -12,8 +12,9 @@ use meridian_wire::Reason;
 use super::GroupError;
 use crate::SdkError;
 
-/// Minimum time between a response and the next heartbeat, which bounds the cost of a constantly changing group.
-const MIN_HEARTBEAT_GAP: Duration = Duration::from_millis(100);
+/// Minimum time between a heartbeat response and the next heartbeat. This limits the heartbeat rate when the group
+/// changes constantly.
+const MIN_HEARTBEAT_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed heartbeat or commit.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The wake-up interval when nothing is due.
@@ -22,7 +23,7 @@ const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 /// A member's timing settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemberConfig {
-    /// How long the group waits for a heartbeat.
+    /// How long this member's session lasts without a heartbeat.
     pub(super) session_timeout: Duration,
     /// Maximum time between the application's requests for events.
     pub(super) max_poll_interval: Duration,
@@ -38,7 +39,7 @@ pub(super) enum Input {
     /// A heartbeat got a response.
     HeartbeatAcked {
         heartbeat_id: u64,
-        /// When the successful attempt was sent.
+        /// When the heartbeat attempt that got this response was sent.
         sent_at: Instant,
         assignment: Assignment,
     },
@@ -69,7 +70,7 @@ pub(super) enum Effect {
     Notify,
 }
 
-/// The member's part of a heartbeat request.
+/// The fields of a heartbeat request that come from the member's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Heartbeat {
     pub(super) id: u64,
@@ -99,8 +100,9 @@ pub(super) struct AssignedPartition {
     pub(super) epoch: u64,
     pub(super) is_revoked: bool,
     pub(super) redelivered_before_hlc: Hlc,
-    /// A region whose events may all be redeliveries, if there is one.
-    pub(super) redelivered_region: Option<RegionId>,
+    /// If set, every event that originates in this region is flagged as a possible redelivery, regardless of
+    /// `redelivered_before_hlc`.
+    pub(super) possibly_redelivered_region: Option<RegionId>,
 }
 
 /// A membership change for the application. Notifications are delivered in order.
@@ -125,7 +127,7 @@ pub(super) struct ReadPlan {
     pub(super) stream_partition_count: u32,
 }
 
-/// Details of an event that may be delivered.
+/// Details of an event that the member is allowed to deliver to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DeliveryInfo {
     pub(super) epoch: u64,
@@ -169,14 +171,14 @@ struct OwnedPartition {
 /// The next offsets of a lane, with `committed` ≤ `processed` ≤ `delivered`.
 #[derive(Clone, Copy, Debug, Default)]
 struct LaneOffsets {
-    delivered: Offset,
-    processed: Offset,
+    delivered_end: Offset,
+    processed_end_offset: Offset,
     committed: Offset,
 }
 
 impl OwnedPartition {
     fn is_committed(&self) -> bool {
-        self.offsets.values().all(|offsets| offsets.processed <= offsets.committed)
+        self.offsets.values().all(|offsets| offsets.processed_end_offset <= offsets.committed)
     }
 }
 
@@ -238,13 +240,15 @@ impl Member {
     pub(super) fn step(&mut self, input: Input, now: Instant) -> Vec<Effect> {
         match input {
             Input::Tick => {}
-            Input::HeartbeatAcked { heartbeat_id, sent_at, assignment } if self.is_awaiting(heartbeat_id) => {
+            Input::HeartbeatAcked { heartbeat_id, sent_at, assignment }
+                if self.is_awaiting_heartbeat(heartbeat_id) =>
+            {
                 self.heartbeat_in_flight = false;
                 self.session_renewed_at = Some(sent_at);
-                self.next_heartbeat_at = now + MIN_HEARTBEAT_GAP;
+                self.next_heartbeat_at = now + MIN_HEARTBEAT_DELAY;
                 self.apply_assignment(assignment);
             }
-            Input::HeartbeatFailed { heartbeat_id, error } if self.is_awaiting(heartbeat_id) => {
+            Input::HeartbeatFailed { heartbeat_id, error } if self.is_awaiting_heartbeat(heartbeat_id) => {
                 self.on_heartbeat_failed(error, now)
             }
             // Ignore late results of a superseded heartbeat or an ended membership.
@@ -259,7 +263,7 @@ impl Member {
                 // flagged as possible redeliveries.
                 self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_poll_interval });
             } else {
-                self.release_finished(now);
+                self.release_finished_partitions(now);
                 if self.is_commit_due(now) {
                     self.is_committing = true;
                     effects.push(Effect::Commit);
@@ -283,20 +287,21 @@ impl Member {
         let heartbeat_deadline = (!self.heartbeat_in_flight).then_some(self.next_heartbeat_at);
         let session_deadline =
             self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
-        // If the application is waiting, count from now, because it may receive an event immediately.
+        // If the application is waiting for an event, measure the poll interval from now, because an event may arrive
+        // immediately.
         let poll_deadline = Some(self.busy_since.unwrap_or(now) + self.config.max_poll_interval);
-        let auto_commits = self.config.commit_interval.is_some() && !self.is_committing;
-        let commit_deadline = auto_commits.then_some(self.next_commit_at.max(self.commit_retry_at));
-        let release_deadline =
+        let can_auto_commit = self.config.commit_interval.is_some() && !self.is_committing;
+        let commit_deadline = can_auto_commit.then_some(self.next_commit_at.max(self.commit_retry_at));
+        let partition_release_deadline =
             (self.has_finished_partitions() && !self.is_committing).then_some(self.commit_retry_at);
-        [heartbeat_deadline, session_deadline, poll_deadline, commit_deadline, release_deadline]
+        [heartbeat_deadline, session_deadline, poll_deadline, commit_deadline, partition_release_deadline]
             .into_iter()
             .flatten()
             .min()
             .unwrap_or(now + IDLE_WAKEUP_INTERVAL)
     }
 
-    fn is_awaiting(&self, heartbeat_id: u64) -> bool {
+    fn is_awaiting_heartbeat(&self, heartbeat_id: u64) -> bool {
         self.membership == Membership::Active && self.heartbeat_in_flight && heartbeat_id == self.heartbeat_id
     }
 
@@ -333,14 +338,14 @@ impl Member {
         for assigned in assignment.partitions {
             if let Some(owned) = self.owned_partitions.get_mut(&assigned.partition) {
                 (owned.redelivered_before_hlc, owned.redelivered_region) =
-                    (assigned.redelivered_before_hlc, assigned.redelivered_region);
+                    (assigned.redelivered_before_hlc, assigned.possibly_redelivered_region);
                 if assigned.is_revoked && owned.state == PartitionState::Reading {
                     owned.state = PartitionState::Revoked;
                     newly_revoked.push(assigned.partition);
                 }
             } else if !assigned.is_revoked {
-                // Take over the partition only if it is not revoked. A revoked partition can still be listed after
-                // this member has released it, until the group learns of the release.
+                // Take ownership of the partition only if it is not revoked. An assignment can still list a revoked
+                // partition that this member has released, until the coordinator learns of the release.
                 self.owned_partitions
                     .insert(assigned.partition, OwnedPartition::new(&assigned, &assignment.cursor));
                 newly_assigned.push(assigned.partition);
@@ -369,7 +374,8 @@ impl Member {
                 self.deactivate(error.clone());
                 self.membership = Membership::Terminated(error);
             }
-            // Retry until the session expires, since the stream may be recreated or an old node upgraded.
+            // Retry until the session expires, because the cause may be temporary: a deleted stream may be recreated,
+            // or an old node may be upgraded.
             error if self.session_renewed_at.is_some() => {
                 tracing::debug!(%error, "heartbeat failed, retrying");
             }
@@ -426,25 +432,25 @@ impl Member {
     }
 
     /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
-    fn release_finished(&mut self, now: Instant) {
-        let previous_count = self.owned_partitions.len();
+    fn release_finished_partitions(&mut self, now: Instant) {
+        let previous_owned_count = self.owned_partitions.len();
         self.owned_partitions
             .retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
-        if self.owned_partitions.len() < previous_count {
+        if self.owned_partitions.len() < previous_owned_count {
             (self.heartbeat_in_flight, self.next_heartbeat_at) = (false, now);
         }
     }
 
     fn is_commit_due(&mut self, now: Instant) -> bool {
-        let mut is_due = self.has_finished_partitions();
+        let mut is_commit_wanted = self.has_finished_partitions();
         if let Some(interval) = self.config.commit_interval
             && now >= self.next_commit_at
         {
-            is_due = true;
+            is_commit_wanted = true;
             self.next_commit_at = now + interval;
         }
         let can_commit = !self.is_committing && now >= self.commit_retry_at;
-        is_due && can_commit && self.owned_partitions.values().any(|owned| !owned.is_committed())
+        is_commit_wanted && can_commit && self.owned_partitions.values().any(|owned| !owned.is_committed())
     }
 
     fn on_commit_ended(&mut self, outcome: CommitOutcome, now: Instant) {
@@ -458,7 +464,7 @@ impl Member {
             let finished_partitions =
                 self.owned_partitions.values_mut().filter(|owned| owned.state == PartitionState::Finished);
             finished_partitions.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
-                offsets.committed = offsets.processed;
+                offsets.committed = offsets.processed_end_offset;
             });
         }
     }
@@ -467,22 +473,22 @@ impl Member {
 impl OwnedPartition {
     fn new(row: &AssignedPartition, cursor: &Cursor) -> Self {
         let lanes = cursor.lanes().filter(|(lane, _)| lane.partition == row.partition);
-        let offsets = |next_offset| LaneOffsets {
-            delivered: next_offset,
-            processed: next_offset,
+        let lane_offsets_at = |next_offset| LaneOffsets {
+            delivered_end: next_offset,
+            processed_end_offset: next_offset,
             committed: next_offset,
         };
         Self {
             epoch: row.epoch,
             redelivered_before_hlc: row.redelivered_before_hlc,
-            redelivered_region: row.redelivered_region,
+            redelivered_region: row.possibly_redelivered_region,
             state: PartitionState::Reading,
-            offsets: lanes.map(|(lane, next_offset)| (lane.origin, offsets(next_offset))).collect(),
+            offsets: lanes.map(|(lane, next_offset)| (lane.origin, lane_offsets_at(next_offset))).collect(),
         }
     }
 }
 
-/// Calls made on behalf of the application.
+/// Methods that record what the application does, such as requesting an event.
 impl Member {
     /// Records that the application requests an event, and so has processed the previous one. Returns true if the
     /// member must rejoin now.
@@ -500,7 +506,7 @@ impl Member {
         should_rejoin
     }
 
-    /// Records that the application has stopped waiting for an event.
+    /// Records that the application is busy from `now` on, that is, no longer waiting for its next event.
     pub(super) fn mark_busy(&mut self, now: Instant) {
         self.busy_since = Some(now);
     }
@@ -511,7 +517,7 @@ impl Member {
         if let Some(offsets) =
             owned_partition.and_then(|owned_partition| owned_partition.offsets.get_mut(&lane.origin))
         {
-            offsets.processed = offsets.delivered;
+            offsets.processed_end_offset = offsets.delivered_end;
         }
     }
 
@@ -524,7 +530,7 @@ impl Member {
         }
     }
 
-    /// A counter that increases whenever the read plan changes.
+    /// Returns a counter that increases whenever the set of partitions to read (`read_plan`) changes.
     pub(super) fn plan_version(&self) -> u64 {
         self.plan_version
     }
@@ -537,7 +543,7 @@ impl Member {
             if owned.state == PartitionState::Reading && !self.paused_partitions.contains(&partition) {
                 partitions.push(partition);
                 for (&origin, offsets) in &owned.offsets {
-                    start_cursor.set(origin, partition, offsets.delivered);
+                    start_cursor.set(origin, partition, offsets.delivered_end);
                 }
             }
         }
@@ -560,12 +566,12 @@ impl Member {
         if version != self.plan_version {
             return None;
         }
-        let owned = self.owned_partitions.get_mut(&lane.partition)?;
-        owned.offsets.entry(lane.origin).or_default().delivered = next_offset;
+        let owned_partition = self.owned_partitions.get_mut(&lane.partition)?;
+        owned_partition.offsets.entry(lane.origin).or_default().delivered_end = next_offset;
         self.last_delivered_lane = Some(lane);
-        let may_be_repeated =
-            hlc < owned.redelivered_before_hlc || owned.redelivered_region == Some(lane.origin.region);
-        Some(DeliveryInfo { epoch: owned.epoch, may_be_repeated })
+        let may_be_repeated = hlc < owned_partition.redelivered_before_hlc
+            || owned_partition.redelivered_region == Some(lane.origin.region);
+        Some(DeliveryInfo { epoch: owned_partition.epoch, may_be_repeated })
     }
 
     /// Records that the application has finished with revoked partitions.
@@ -584,16 +590,21 @@ impl Member {
     /// Marks all delivered events as processed.
     pub(super) fn mark_all_processed(&mut self) {
         self.owned_partitions.values_mut().flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
-            offsets.processed = offsets.delivered;
+            offsets.processed_end_offset = offsets.delivered_end;
         });
     }
 
     /// Marks a lane as processed up to `next_offset`. Returns false if its partition is no longer owned in `epoch`.
     pub(super) fn mark_processed(&mut self, lane: Lane, epoch: u64, next_offset: Offset) -> bool {
-        let owned = self.owned_partitions.get_mut(&lane.partition).filter(|owned| owned.epoch == epoch);
-        let Some(owned) = owned.filter(|_| lane.stream == self.stream) else { return false };
-        let offsets = owned.offsets.entry(lane.origin).or_default();
-        offsets.processed = offsets.processed.max(next_offset);
+        let owned_partition = self
+            .owned_partitions
+            .get_mut(&lane.partition)
+            .filter(|owned_partition| owned_partition.epoch == epoch);
+        let Some(owned_partition) = owned_partition.filter(|_| lane.stream == self.stream) else {
+            return false;
+        };
+        let offsets = owned_partition.offsets.entry(lane.origin).or_default();
+        offsets.processed_end_offset = offsets.processed_end_offset.max(next_offset);
         true
     }
 
@@ -625,16 +636,16 @@ impl Member {
     /// Returns the processed but uncommitted positions, if any.
     pub(super) fn pending_commit(&self) -> Option<PendingCommit> {
         let mut cursor = Cursor::start(self.stream);
-        let mut epochs = Vec::new();
+        let mut owned_epochs = Vec::new();
         for (&partition, owned) in self.owned_partitions.iter().filter(|(_, owned)| !owned.is_committed()) {
-            epochs.push((partition, owned.epoch));
+            owned_epochs.push((partition, owned.epoch));
             for (&origin, offsets) in
-                owned.offsets.iter().filter(|(_, offsets)| offsets.processed > offsets.committed)
+                owned.offsets.iter().filter(|(_, offsets)| offsets.processed_end_offset > offsets.committed)
             {
-                cursor.set(origin, partition, offsets.processed);
+                cursor.set(origin, partition, offsets.processed_end_offset);
             }
         }
-        (!epochs.is_empty()).then_some(PendingCommit { owned_epochs: epochs, cursor })
+        (!owned_epochs.is_empty()).then_some(PendingCommit { owned_epochs, cursor })
     }
 
     /// Records a successful commit, and drops the `lost` partitions.
@@ -656,8 +667,8 @@ impl Member {
         }
     }
 
-    /// Builds the last heartbeat, or `None` if no longer a member. Unless the heartbeat leaves the group, the
-    /// partitions stay assigned until the session expires.
+    /// Builds the member's final heartbeat, or returns `None` if the member is no longer in the group. If `leaves` is
+    /// false, the member's partitions stay assigned to it until its session expires.
     pub(super) fn final_heartbeat(&mut self, leaves: bool) -> Option<Heartbeat> {
         let is_member = self.membership == Membership::Active;
         is_member.then(|| Heartbeat { long_poll_timeout: Duration::ZERO, ..self.start_heartbeat(leaves) })

@@ -20,18 +20,18 @@ fn lane(partition: u32) -> Lane {
     Lane { stream: STREAM, partition: Partition(partition), origin: Origin::first(RegionId(1)) }
 }
 
-fn assigned(partition: u32, epoch: u64) -> AssignedPartition {
+fn assigned_partition(partition: u32, epoch: u64) -> AssignedPartition {
     AssignedPartition {
         partition: Partition(partition),
         epoch,
         is_revoked: false,
         redelivered_before_hlc: Hlc(5),
-        redelivered_region: None,
+        possibly_redelivered_region: None,
     }
 }
 
-fn revoked(partition: u32, epoch: u64) -> AssignedPartition {
-    AssignedPartition { is_revoked: true, ..assigned(partition, epoch) }
+fn revoked_partition(partition: u32, epoch: u64) -> AssignedPartition {
+    AssignedPartition { is_revoked: true, ..assigned_partition(partition, epoch) }
 }
 
 fn unreachable_error() -> SdkError {
@@ -53,7 +53,7 @@ impl Fixture {
     }
 
     /// Creates a member that has joined and owns these partitions, each from offset 10.
-    fn joined(partitions: &[u32]) -> Self {
+    fn joined_with_partitions(partitions: &[u32]) -> Self {
         let mut fixture = Self::new(Some(5 * SECOND));
         let heartbeat = fixture.next_heartbeat();
         assert_eq!(
@@ -62,10 +62,10 @@ impl Fixture {
             "the first is answered at once"
         );
         let assignment: Vec<AssignedPartition> =
-            partitions.iter().map(|partition| assigned(*partition, 1)).collect();
+            partitions.iter().map(|partition| assigned_partition(*partition, 1)).collect();
         fixture.respond(heartbeat.id, 1, &assignment);
         let expected_partitions = partitions.iter().copied().map(Partition).collect();
-        assert_eq!(fixture.notifications(), [Notification::Assigned(expected_partitions)]);
+        assert_eq!(fixture.take_notifications(), [Notification::Assigned(expected_partitions)]);
         fixture.member.on_poll(fixture.now);
         fixture
     }
@@ -121,11 +121,11 @@ impl Fixture {
         self.step(Input::HeartbeatAcked { heartbeat_id: heartbeat, sent_at: self.now, assignment })
     }
 
-    fn notifications(&mut self) -> Vec<Notification> {
+    fn take_notifications(&mut self) -> Vec<Notification> {
         std::iter::from_fn(|| self.member.next_notification()).collect()
     }
 
-    /// Tries to deliver the event before `next_offset`, and returns whether that was allowed.
+    /// Tries to deliver the event at offset `next_offset - 1`, and returns whether the member allowed the delivery.
     fn deliver(&mut self, partition: u32, next_offset: u64) -> bool {
         let version = self.member.plan_version();
         self.member
@@ -153,7 +153,7 @@ impl Fixture {
 
 #[test]
 fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
-    let mut fixture = Fixture::joined(&[0, 2]);
+    let mut fixture = Fixture::joined_with_partitions(&[0, 2]);
     assert!(fixture.step(Input::Tick).is_empty(), "not at once, whatever the group does");
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
@@ -168,13 +168,13 @@ fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
 
 #[test]
 fn new_assignment_preserves_existing_positions() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 14));
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     let old_version = fixture.member.plan_version();
-    fixture.respond(heartbeat.id, 2, &[assigned(0, 1), assigned(1, 1)]);
-    assert_eq!(fixture.notifications(), [Notification::Assigned(vec![Partition(1)])]);
+    fixture.respond(heartbeat.id, 2, &[assigned_partition(0, 1), assigned_partition(1, 1)]);
+    assert_eq!(fixture.take_notifications(), [Notification::Assigned(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 14), (1, 10)]);
     let late_delivery =
         fixture.member.record_delivery((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
@@ -182,8 +182,8 @@ fn new_assignment_preserves_existing_positions() {
 }
 
 #[test]
-fn marks_events_before_owner_failure_as_repeated() {
-    let mut fixture = Fixture::joined(&[0]);
+fn marks_events_stored_before_previous_owner_failed_as_redelivered() {
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     let version = fixture.member.plan_version();
     let redelivery_flags = [3, 4, 5, 6].map(|hlc| {
         let delivery =
@@ -195,31 +195,31 @@ fn marks_events_before_owner_failure_as_repeated() {
 
 #[test]
 fn tolerates_failed_heartbeats_within_session() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     for _ in 0..3 {
         fixture.advance_clock(2 * SECOND);
         let heartbeat = fixture.next_heartbeat();
         assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1)]);
         fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable_error() });
     }
-    assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
+    assert_eq!((fixture.take_notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
     fixture.advance_clock(2 * SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
+    fixture.respond(heartbeat.id, 1, &[assigned_partition(0, 1)]);
     fixture.advance_clock(SESSION_TIMEOUT - SECOND);
     assert!(fixture.deliver(0, 11), "its time begins with the heartbeat that was answered");
 }
 
 #[test]
 fn stops_delivery_when_session_expires_locally() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 11));
     fixture.member.on_poll(fixture.now);
     fixture.advance_clock(SECOND);
     let unanswered_heartbeat = fixture.next_heartbeat();
     fixture.advance_clock(SESSION_TIMEOUT - SECOND);
     assert!(!fixture.deliver(0, 12), "before the task has looked");
-    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)])]);
+    assert_eq!(fixture.take_notifications(), [Notification::Lost(vec![Partition(0)])]);
     assert!(fixture.pending_commit().is_empty(), "others may have it");
     let heartbeat = fixture.next_heartbeat();
     assert!(heartbeat.generation > 0, "the generation distinguishes it from a replacement process");
@@ -227,41 +227,41 @@ fn stops_delivery_when_session_expires_locally() {
         heartbeat.owned_epochs.is_empty() && heartbeat.long_poll_timeout == Duration::ZERO,
         "the member rejoins"
     );
-    fixture.respond(unanswered_heartbeat.id, 1, &[assigned(0, 1)]);
+    fixture.respond(unanswered_heartbeat.id, 1, &[assigned_partition(0, 1)]);
     assert!(fixture.read_positions().is_empty(), "that answer is too late");
-    fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
+    fixture.respond(heartbeat.id, 3, &[assigned_partition(0, 1)]);
     assert_eq!(fixture.read_positions(), [(0, 10)], "from what was committed");
 }
 
 #[test]
 fn ignores_response_to_older_heartbeat() {
-    let mut fixture = Fixture::joined(&[0, 1]);
+    let mut fixture = Fixture::joined_with_partitions(&[0, 1]);
     fixture.advance_clock(SECOND);
     let older_heartbeat = fixture.next_heartbeat();
-    fixture.respond(older_heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
-    fixture.notifications();
+    fixture.respond(older_heartbeat.id, 2, &[assigned_partition(0, 1), revoked_partition(1, 1)]);
+    fixture.take_notifications();
     fixture.advance_clock(SECOND);
     let pending_heartbeat = fixture.next_heartbeat();
     fixture.member.finish_revoked(&[Partition(1)]);
     let newer_heartbeat = fixture.next_heartbeat();
     assert_eq!(newer_heartbeat.owned_epochs, [(Partition(0), 1)]);
     for stale_heartbeat in [older_heartbeat, pending_heartbeat] {
-        fixture.respond(stale_heartbeat.id, 9, &[assigned(5, 1)]);
+        fixture.respond(stale_heartbeat.id, 9, &[assigned_partition(5, 1)]);
     }
-    assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
+    assert_eq!((fixture.take_notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
     // The group sent this response before it learnt that partition 1 was released.
-    fixture.respond(newer_heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
-    assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
+    fixture.respond(newer_heartbeat.id, 2, &[assigned_partition(0, 1), revoked_partition(1, 1)]);
+    assert_eq!((fixture.take_notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
 }
 
 #[test]
 fn retains_revoked_partition_until_finished_and_committed() {
-    let mut fixture = Fixture::joined(&[0, 1]);
+    let mut fixture = Fixture::joined_with_partitions(&[0, 1]);
     assert!(fixture.deliver(1, 11));
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
-    assert_eq!(fixture.notifications(), [Notification::Revoked(vec![Partition(1)])]);
+    fixture.respond(heartbeat.id, 2, &[assigned_partition(0, 1), revoked_partition(1, 1)]);
+    assert_eq!(fixture.take_notifications(), [Notification::Revoked(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 10)]);
     fixture.advance_clock(SECOND);
     assert_eq!(fixture.next_heartbeat().owned_epochs.len(), 2, "it is handled still");
@@ -281,16 +281,16 @@ fn retains_revoked_partition_until_finished_and_committed() {
 
 #[test]
 fn revoked_partition_can_be_lost_before_release() {
-    let mut fixture = Fixture::joined(&[0, 1]);
+    let mut fixture = Fixture::joined_with_partitions(&[0, 1]);
     assert!(fixture.deliver(1, 11));
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    fixture.respond(heartbeat.id, 2, &[assigned_partition(0, 1), revoked_partition(1, 1)]);
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
+    fixture.respond(heartbeat.id, 3, &[assigned_partition(0, 1)]);
     assert_eq!(
-        fixture.notifications(),
+        fixture.take_notifications(),
         [Notification::Revoked(vec![Partition(1)]), Notification::Lost(vec![Partition(1)])]
     );
     fixture.member.on_poll(fixture.now);
@@ -301,13 +301,13 @@ fn revoked_partition_can_be_lost_before_release() {
 
 #[test]
 fn new_assignment_epoch_restarts_partition_at_committed_offset() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 15));
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 4, &[assigned(0, 3)]);
+    fixture.respond(heartbeat.id, 4, &[assigned_partition(0, 3)]);
     assert_eq!(
-        fixture.notifications(),
+        fixture.take_notifications(),
         [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
     );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
@@ -318,13 +318,13 @@ fn new_assignment_epoch_restarts_partition_at_committed_offset() {
 
 #[test]
 fn recreated_stream_starts_at_group_position() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 15));
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond_for_stream(StreamId(10), heartbeat.id, 2, &[assigned(0, 1)]);
+    fixture.respond_for_stream(StreamId(10), heartbeat.id, 2, &[assigned_partition(0, 1)]);
     assert_eq!(
-        fixture.notifications(),
+        fixture.take_notifications(),
         [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
     );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
@@ -334,7 +334,7 @@ fn recreated_stream_starts_at_group_position() {
 
 #[test]
 fn commits_event_only_after_next_is_requested() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 11));
     fixture.advance_clock(5 * SECOND);
     let effects = fixture.step(Input::Tick);
@@ -344,20 +344,24 @@ fn commits_event_only_after_next_is_requested() {
     fixture.member.mark_busy(fixture.now);
     fixture.advance_clock(4 * SECOND);
     // Renew the session, which would otherwise expire.
-    fixture.respond(2, 1, &[assigned(0, 1)]);
+    fixture.respond(2, 1, &[assigned_partition(0, 1)]);
     fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).contains(&Effect::Commit));
     assert_eq!(fixture.pending_commit(), [(0, 11)]);
     fixture.commit(&[Partition(0)]);
-    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)])], "a commit says so, too");
+    assert_eq!(
+        fixture.take_notifications(),
+        [Notification::Lost(vec![Partition(0)])],
+        "a commit says so, too"
+    );
 }
 
 #[test]
 fn manual_mode_commits_only_marked_events() {
     let mut fixture = Fixture::new(None);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
-    fixture.notifications();
+    fixture.respond(heartbeat.id, 1, &[assigned_partition(0, 1)]);
+    fixture.take_notifications();
     assert!(fixture.deliver(0, 11) && fixture.deliver(0, 12));
     fixture.member.on_poll(fixture.now);
     assert!(fixture.pending_commit().is_empty());
@@ -371,7 +375,7 @@ fn manual_mode_commits_only_marked_events() {
 
 #[test]
 fn paused_partition_stays_assigned_and_resumes() {
-    let mut fixture = Fixture::joined(&[0, 1]);
+    let mut fixture = Fixture::joined_with_partitions(&[0, 1]);
     assert!(fixture.deliver(0, 13));
     fixture.member.set_paused(&[Partition(0), Partition(7)], true);
     assert_eq!((fixture.read_positions(), fixture.member.partitions().len()), (vec![(1, 10)], 2));
@@ -381,12 +385,12 @@ fn paused_partition_stays_assigned_and_resumes() {
 
 #[test]
 fn stuck_application_loses_partitions_and_can_rejoin() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 11));
     fixture.member.mark_busy(fixture.now);
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
+    fixture.respond(heartbeat.id, 1, &[assigned_partition(0, 1)]);
     fixture.advance_clock(5 * SECOND);
     let effects = fixture.step(Input::Tick);
     assert_eq!(
@@ -395,7 +399,10 @@ fn stuck_application_loses_partitions_and_can_rejoin() {
         "it goes without a word: what it does now may come again elsewhere"
     );
     let error = GroupError::HandledTooLong { allowed: 6 * SECOND };
-    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Ended(error)]);
+    assert_eq!(
+        fixture.take_notifications(),
+        [Notification::Lost(vec![Partition(0)]), Notification::Ended(error)]
+    );
     fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).is_empty(), "it is away");
     assert!(fixture.member.on_poll(fixture.now));
@@ -404,7 +411,7 @@ fn stuck_application_loses_partitions_and_can_rejoin() {
 
 #[test]
 fn fenced_member_never_rejoins() {
-    let mut fixture = Fixture::joined(&[0]);
+    let mut fixture = Fixture::joined_with_partitions(&[0]);
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     let fenced_error = ApiError::new(Reason::GroupMemberFenced, "another one came");
@@ -423,7 +430,7 @@ fn failed_join_reports_error_and_retries_on_poll() {
     let mut fixture = Fixture::new(None);
     let heartbeat = fixture.next_heartbeat();
     fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable_error() });
-    assert_eq!(fixture.notifications(), [Notification::Ended(GroupError::Client(unreachable_error()))]);
+    assert_eq!(fixture.take_notifications(), [Notification::Ended(GroupError::Client(unreachable_error()))]);
     assert!(fixture.member.on_poll(fixture.now));
     fixture.next_heartbeat();
 }

@@ -30,7 +30,7 @@ pub struct GroupEvent {
     /// Whether the event may be a redelivery. The partition's previous owner may have processed it before failing, or a
     /// member in another region may have processed it.
     pub may_be_repeated: bool,
-    /// The assignment epoch of the event's partition.
+    /// The epoch of the assignment under which this member received the event's partition.
     epoch: u64,
 }
 

@@ -11,7 +11,7 @@ use crate::StartFrom;
 use crate::options::{DEFAULT_HANDLER_TIMEOUT, setters};
 
 /// A callback for assigned, revoked or lost partitions.
-pub(super) type Hook = Arc<dyn Fn(&[Partition]) + Send + Sync>;
+pub(super) type RebalanceCallback = Arc<dyn Fn(&[Partition]) + Send + Sync>;
 
 /// Whether a group works separately in each region or across all regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +42,12 @@ pub struct GroupOptions {
     pub(super) scope: Option<GroupScope>,
     pub(super) session_timeout: Duration,
     pub(super) max_handling: Duration,
-    /// `None` if the application commits manually.
+    /// The interval between automatic commits. `None` if the application commits manually.
     pub(super) commit_every: Option<Duration>,
     pub(super) credit_bytes: u64,
-    pub(super) on_assigned: Option<Hook>,
-    pub(super) on_revoked: Option<Hook>,
-    pub(super) on_lost: Option<Hook>,
+    pub(super) on_assigned: Option<RebalanceCallback>,
+    pub(super) on_revoked: Option<RebalanceCallback>,
+    pub(super) on_lost: Option<RebalanceCallback>,
 }
 
 impl Default for GroupOptions {

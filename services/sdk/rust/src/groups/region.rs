@@ -1,7 +1,7 @@
-//! Keeps a member of a regional group in its region.
+//! Keeps a member of a regional group in the group's region.
 //!
-//! Anywhere else it would join or create a separate group, and reprocess the stream. Nodes enforce the same rule for queue
-//! workers. Heartbeats do not name a region, so for groups the client enforces it.
+//! In another region, the member would join or create a separate group and reprocess the stream. For queue workers, the
+//! nodes enforce this rule. For groups, the client must enforce it, because heartbeats do not name a region.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) struct RegionPin {
 }
 
 impl RegionPin {
-    /// Pins the region of the node that responded to a heartbeat.
+    /// Pins the member to the region of `node`, which has responded to a heartbeat.
     pub(super) fn record_response(&self, node: NodeIndex) {
         let region = self.topologies.lock().get(&node).map(|topology| topology.region.clone());
         *self.pinned_region.lock() = region;
@@ -32,14 +32,14 @@ impl RegionPin {
     ///
     /// # Errors
     /// NOT_LEADER if the group belongs to another region, so that the client tries its other endpoints.
-    pub(super) async fn check(
+    pub(super) async fn check_node_allowed(
         &self,
         client: &Client,
         node: NodeIndex,
         channel: Channel,
         member: &v1::HeartbeatRequest,
     ) -> Result<(), Status> {
-        // No check is needed with one endpoint, because the client then knows the nodes of only one region.
+        // With a single endpoint, the client knows the nodes of only one region, so the node's region needs no check.
         let Some((first_endpoint, _)) = client.endpoints().split_once(',') else { return Ok(()) };
         if member.scope() == v1::GroupScope::Global {
             return Ok(());
@@ -59,8 +59,8 @@ impl RegionPin {
         match (group_scope(channel.clone(), member, "").await?, pinned_region) {
             (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
             (_, Some(pinned_region)) => Err(wrong_region_error(&member.group, &pinned_region)),
-            // The member is starting while its first endpoint is down. Look for its group in the other regions first,
-            // to avoid creating a duplicate group here.
+            // The member is starting and its first endpoint is down, so this node may be in the wrong region. Look for
+            // the member's group in the other regions, to avoid creating a duplicate group in this region.
             (None, None) => {
                 for other_region in &topology.regions {
                     let scope = group_scope(channel.clone(), member, &other_region.name).await?;

@@ -21,10 +21,10 @@ use super::region::RegionPin;
 use super::{GroupError, GroupOptions, options};
 use crate::SdkError;
 use crate::client::{Channel, Client, NodeIndex, groups};
-use crate::shell::{await_optional, hostname, millis, now};
+use crate::shell::{await_optional, hostname, now, to_wire_millis};
 
 /// Caps configured durations, so that adding them to an `Instant` cannot overflow.
-const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// A handle that stops a [`GroupConsumer`](crate::GroupConsumer) or [`QueueWorker`](crate::QueueWorker) from another
 /// task or thread, such as a signal handler.
@@ -65,14 +65,14 @@ struct WakeSignal {
     notify: Notify,
 }
 
-/// Leaves the group if a join is cancelled. The group may have registered the member, and others would wait for its
-/// session to expire.
+/// A guard that leaves the group if a join is cancelled. The group may already have registered the member, and the
+/// other members would otherwise wait for that member's session to expire.
 struct JoinGuard(Option<Arc<Session>>);
 
 impl Drop for JoinGuard {
     fn drop(&mut self) {
-        // Do not leave as a static member (one with an instance ID), because it is expected to return and take over
-        // its assignment.
+        // A static member (one with an instance ID) does not leave the group, because it is expected to return and
+        // resume its assignment.
         let session = self.0.take().filter(|session| session.request_template.instance.is_empty());
         if let (Some(session), Ok(runtime)) = (session, Handle::try_current()) {
             // Ignore a failure, since the caller has already given up.
@@ -93,7 +93,7 @@ pub(super) struct Session {
     /// Serialises commits, so that an older one cannot overwrite a newer one.
     commit_lock: tokio::sync::Mutex<()>,
     /// Wakes the background task after the application has changed the member's state.
-    task_wake: Notify,
+    task_wakeup: Notify,
     signal: Arc<WakeSignal>,
 }
 
@@ -112,15 +112,15 @@ impl Session {
             instance: options.instance.clone(),
             host: hostname(),
             // Never send 0, which selects the default.
-            session_timeout_ms: millis(options.session_timeout).max(1),
+            session_timeout_ms: to_wire_millis(options.session_timeout).max(1),
             start: Some(options::start(&options.start)),
             scope: options::scope(options.scope).into(),
             ..v1::HeartbeatRequest::default()
         };
         let config = MemberConfig {
-            session_timeout: options.session_timeout.min(MAX_DURATION),
-            max_poll_interval: options.max_handling.min(MAX_DURATION),
-            commit_interval: options.commit_every.map(|interval| interval.min(MAX_DURATION)),
+            session_timeout: options.session_timeout.min(MAX_CONFIGURED_DURATION),
+            max_poll_interval: options.max_handling.min(MAX_CONFIGURED_DURATION),
+            commit_interval: options.commit_every.map(|interval| interval.min(MAX_CONFIGURED_DURATION)),
         };
         let session = Arc::new(Self {
             client: client.clone(),
@@ -128,15 +128,15 @@ impl Session {
             member: Mutex::new(Member::new(config, now())),
             region_pin: RegionPin::default(),
             commit_lock: tokio::sync::Mutex::new(()),
-            task_wake: Notify::new(),
+            task_wakeup: Notify::new(),
             signal: Arc::default(),
         });
         let mut guard = JoinGuard(Some(Arc::clone(&session)));
         let initial_effects = session.member.lock().step(Input::Tick, now());
         for effect in initial_effects {
             if let Effect::Heartbeat(heartbeat) = effect {
-                let input = Arc::clone(&session).heartbeat(heartbeat).await;
-                if let Input::HeartbeatFailed { error, .. } = input {
+                let heartbeat_outcome = Arc::clone(&session).heartbeat(heartbeat).await;
+                if let Input::HeartbeatFailed { error, .. } = heartbeat_outcome {
                     if matches!(error, SdkError::Refused(_)) {
                         // There is no need to leave the group, because the rejection means that no node has registered
                         // the member.
@@ -148,7 +148,7 @@ impl Session {
                 // those itself.
                 session.with_member(|member, now| {
                     member.mark_busy(now);
-                    member.step(input, now);
+                    member.step(heartbeat_outcome, now);
                 });
             }
         }
@@ -179,7 +179,7 @@ impl Session {
                 biased;
                 completed_input = await_optional(&mut pending_heartbeat) => completed_input,
                 completed_input = await_optional(&mut pending_commit) => completed_input,
-                () = self.task_wake.notified() => Input::Tick,
+                () = self.task_wakeup.notified() => Input::Tick,
                 () = tokio::time::sleep_until(deadline.into()) => Input::Tick,
             };
         }
@@ -192,15 +192,15 @@ impl Session {
 
     /// Makes the background task re-evaluate the member's state.
     pub(super) fn wake_task(&self) {
-        self.task_wake.notify_one();
+        self.task_wakeup.notify_one();
     }
 
     pub(super) fn is_stopped(&self) -> bool {
         self.signal.is_stopped.load(Ordering::Acquire)
     }
 
-    /// Waits for a possible notification or a stop request. Cancel-safe.
-    pub(super) async fn notified(&self) {
+    /// Waits until a notification may be pending or a stop is requested. Cancel-safe.
+    pub(super) async fn wait_for_notification(&self) {
         self.signal.notify.notified().await;
     }
 
@@ -210,8 +210,8 @@ impl Session {
 
     /// Sends a heartbeat, retrying until a node responds.
     async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Input {
-        // A joining member has no session that could expire, so its first heartbeat can use the client's full attempt
-        // timeout.
+        // A joining member's first heartbeat, which is not a long poll, can use the client's full attempt timeout,
+        // because the member has no session that could expire yet.
         let response_timeout = match heartbeat.long_poll_timeout {
             Duration::ZERO => self.client.options().attempt_timeout,
             _ => Duration::from_millis(self.request_template.session_timeout_ms) / 6,
@@ -224,14 +224,14 @@ impl Session {
             // A retry asks for an immediate response instead of long polling.
             let is_retry = sent_at.lock().replace(now()).is_some();
             let long_poll_wait = if is_retry { Duration::ZERO } else { max_wait };
-            let request = self.request_for(&heartbeat, long_poll_wait);
+            let request = self.build_heartbeat_request(&heartbeat, long_poll_wait);
             async move {
                 let send_future = session.send_heartbeat(node, channel, request).boxed();
                 let response = tokio::time::timeout(long_poll_wait + response_timeout, send_future).await;
                 response.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")))
             }
         };
-        let response = self.client.call_with_node(max_wait + response_timeout, attempt_heartbeat).await;
+        let response = self.client.call_with_node_index(max_wait + response_timeout, attempt_heartbeat).await;
         let id = heartbeat.id;
         let response = response.and_then(|response| parse_assignment(response.value));
         match response {
@@ -249,7 +249,9 @@ impl Session {
         channel: Channel,
         request: v1::HeartbeatRequest,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-        self.region_pin.check(&self.client, node, channel.clone(), &self.request_template).await?;
+        self.region_pin
+            .check_node_allowed(&self.client, node, channel.clone(), &self.request_template)
+            .await?;
         let response = groups(channel).heartbeat(request).await?;
         self.region_pin.record_response(node);
         Ok(response)
@@ -261,15 +263,17 @@ impl Session {
         channel: Channel,
         request: v1::CommitRequest,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        self.region_pin.check(&self.client, node, channel.clone(), &self.request_template).await?;
+        self.region_pin
+            .check_node_allowed(&self.client, node, channel.clone(), &self.request_template)
+            .await?;
         groups(channel).commit(request).await
     }
 
-    fn request_for(&self, heartbeat: &Heartbeat, wait: Duration) -> v1::HeartbeatRequest {
+    fn build_heartbeat_request(&self, heartbeat: &Heartbeat, wait: Duration) -> v1::HeartbeatRequest {
         v1::HeartbeatRequest {
-            holds: owned_to_wire(&heartbeat.owned_epochs),
+            holds: owned_partitions_to_wire(&heartbeat.owned_epochs),
             leaves: heartbeat.is_leaving,
-            wait_ms: millis(wait),
+            wait_ms: to_wire_millis(wait),
             generation: heartbeat.generation,
             ..self.request_template.clone()
         }
@@ -299,21 +303,22 @@ impl Session {
             stream: self.request_template.stream.clone(),
             group: self.request_template.group.clone(),
             member: self.request_template.member.clone(),
-            holds: owned_to_wire(&pending_commit.owned_epochs),
+            holds: owned_partitions_to_wire(&pending_commit.owned_epochs),
             cursor: pending_commit.cursor.to_bytes().into(),
             ..v1::CommitRequest::default()
         };
-        let attempt =
+        let try_commit =
             |(node, channel): (NodeIndex, Channel)| self.send_commit(node, channel, request.clone()).boxed();
         let response =
-            self.client.call_with_node(self.client.options().attempt_timeout, attempt).await?.value;
+            self.client.call_with_node_index(self.client.options().attempt_timeout, try_commit).await?.value;
         let lost_partitions: Vec<Partition> = response.lost.into_iter().map(Partition).collect();
         self.member.lock().on_committed(&pending_commit, &lost_partitions);
         self.wake_task();
         Ok(lost_partitions)
     }
 
-    /// Sends the final heartbeat. If it fails, the other members wait for the session to expire.
+    /// Sends the final heartbeat to leave the group. If the heartbeat fails, the other members must wait until this
+    /// member's session expires.
     pub(super) async fn leave(self: Arc<Self>) {
         if let Err(error) = Arc::clone(&self).send_final_heartbeat().await {
             tracing::warn!(
@@ -325,9 +330,10 @@ impl Session {
     }
 
     async fn send_final_heartbeat(self: Arc<Self>) -> Result<(), String> {
-        // A static member does not leave, so that it gets its partitions back on restart.
-        let is_leaving = self.request_template.instance.is_empty();
-        let heartbeat = self.member.lock().final_heartbeat(is_leaving);
+        // A static member (one with an instance id) does not leave the group, so that the member gets its partitions
+        // back after a restart.
+        let should_leave_group = self.request_template.instance.is_empty();
+        let heartbeat = self.member.lock().final_heartbeat(should_leave_group);
         let Some(heartbeat) = heartbeat else { return Ok(()) };
         let timeout = Duration::from_millis(self.request_template.session_timeout_ms);
         match tokio::time::timeout(timeout, self.heartbeat(heartbeat)).await {
@@ -338,7 +344,7 @@ impl Session {
     }
 }
 
-fn owned_to_wire(owned: &[(Partition, u64)]) -> Vec<v1::HeldPartition> {
+fn owned_partitions_to_wire(owned: &[(Partition, u64)]) -> Vec<v1::HeldPartition> {
     owned.iter().map(|&(partition, epoch)| v1::HeldPartition { partition: partition.0, epoch }).collect()
 }
 
@@ -361,7 +367,7 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         epoch: row.epoch,
         is_revoked: row.give_up,
         redelivered_before_hlc: Hlc(row.repeated_before_hlc),
-        redelivered_region: u16::try_from(row.repeated_region)
+        possibly_redelivered_region: u16::try_from(row.repeated_region)
             .ok()
             .filter(|region| *region > 0)
             .map(RegionId),

@@ -1,9 +1,10 @@
-//! Reuses the buffers of acknowledged batches. The kernel zeroes freshly allocated memory page by page, which costs
-//! more than filling it.
+//! Reuses the buffers of acknowledged batches. A new buffer is expensive: the kernel zeroes freshly allocated memory
+//! page by page, which takes longer than writing the batch into the buffer.
 
 use bytes::Bytes;
 
-/// The pool's size limit. It can be small, because batches are acknowledged about as often as they are started.
+/// The maximum total size of the pooled buffers. A small pool is enough, because acknowledged batches return their
+/// buffers about as fast as new batches take them.
 const MAX_POOL_BYTES: usize = 2 * 1024 * 1024;
 
 /// A pool of buffers that each have capacity for one batch.
@@ -18,8 +19,8 @@ impl BufferPool {
         Self { buffers: Vec::new(), buffer_bytes: bytes.min(meridian_types::limits::BATCH_BYTES) }
     }
 
-    /// Returns the size at which a growing batch moves into a pooled buffer. With this size, a batch is copied only
-    /// once and occupies at most eight times its length.
+    /// Returns the size at which a growing batch moves into a pooled buffer. With this threshold, a batch is copied
+    /// only once, and its buffer is at most eight times as large as the batch.
     pub(super) fn min_pooled_batch_bytes(&self) -> usize {
         self.buffer_bytes / 8
     }

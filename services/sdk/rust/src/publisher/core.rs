@@ -1,13 +1,13 @@
 //! The publisher's sans-IO core: turns events, responses, leader changes and time into requests and outcomes.
 //!
 //! Invariants:
-//! - Once numbered, a batch's bytes and sequence never change while its stream exists.
+//! - Once a batch has a sequence number, its bytes and that number never change while its stream exists.
 //! - A partition's batches are sent and resent in order.
-//! - An event fails only when no earlier event of its partition is pending, and all events queued for that partition
-//!   before the failure fail with it.
-//! - A session is used once per partition.
-//! - A partition uses one node at a time. It moves once all its requests are answered, or is resent from the oldest
-//!   batch.
+//! - An event fails only when no earlier event of its partition is pending. All events that were queued for that
+//!   partition before the failure fail too.
+//! - A producer session is used only once per partition.
+//! - A partition sends to one node at a time. The partition switches nodes either after all its requests are answered,
+//!   or by resending from its oldest batch.
 //!
 //! Failover to another region has its own rules, in `failover`.
 
@@ -29,7 +29,7 @@ use rand::rngs::StdRng;
 use super::buffer_pool::BufferPool;
 use super::durability::DurabilityRequirement;
 use super::error::{PublishError, Stored};
-use super::partition::{BatchState, DroppedBatch, Partition, Session, stored_after_attempts};
+use super::partition::{BatchState, DroppedBatch, Partition, Session, stored_status_after_attempts};
 use super::receipt::Waiters;
 use crate::backoff::{apply_jitter, exponential_delay};
 use crate::client::NodeIndex;
@@ -42,13 +42,13 @@ use recreated::RecreatedStream;
 pub(super) const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 /// How long to wait for a former leader before resending its unanswered batches to the new leader. There is no wait if
 /// the former leader was already slow to respond.
-const OLD_LEADER_GRACE: Duration = Duration::from_millis(500);
-/// The minimum time and number of attempts for which sequence errors are retried, because a deposed leader may reject
-/// correct sequences.
+const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// The minimum time and number of attempts for which a batch rejected for its sequence number is retried, because a
+/// deposed leader may reject correct sequence numbers.
 const SEQUENCE_ERROR_GRACE: (Duration, u32) = (Duration::from_secs(5), 4);
 
 /// How long to wait for a deleted stream to be recreated.
-const RECREATE_GRACE: Duration = Duration::from_secs(5);
+const STREAM_RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The configuration of a [`PublisherCore`].
 #[derive(Clone, Debug)]
@@ -77,8 +77,8 @@ pub(crate) struct BatchPosition {
     pub(crate) hlc: Hlc,
     pub(crate) regions: Arc<[String]>,
     /// How many required regions had not confirmed the batch in time.
-    pub(crate) missing_regions: u32,
-    pub(crate) duplicate: bool,
+    pub(crate) unconfirmed_region_count: u32,
+    pub(crate) is_duplicate: bool,
 }
 
 /// The result of queuing an event.
@@ -86,7 +86,7 @@ pub(crate) struct BatchPosition {
 pub(crate) struct PushResult<T> {
     pub(crate) ticket: T,
     /// The node whose sender must be woken, because it has new work.
-    pub(crate) wake_node: Option<NodeIndex>,
+    pub(crate) node_to_wake: Option<NodeIndex>,
     /// Whether the event cannot be sent yet, because it waits for a producer session or a timer.
     pub(crate) is_blocked: bool,
 }
@@ -113,13 +113,14 @@ struct Connection {
     pending_requests: usize,
     /// When the last response arrived, or a request was sent on an idle connection.
     last_response_at: Instant,
-    /// When the connection's slowness last triggered a leader refresh.
+    /// When a slow response on this connection last caused the publisher to look up the shard leaders again.
     last_probe_at: Instant,
 }
 
 impl Connection {
-    /// Returns when to refresh the leaders if no response arrives.
-    fn probe_at(&self) -> Option<Instant> {
+    /// Returns the time at which to look up the shard leaders again if this connection still has no response. `None` if
+    /// no request is pending.
+    fn next_probe_at(&self) -> Option<Instant> {
         (self.pending_requests > 0)
             .then(|| self.last_response_at.max(self.last_probe_at) + SLOW_RESPONSE_THRESHOLD)
     }
@@ -138,10 +139,11 @@ pub(crate) struct PublisherCore<W> {
     /// Whether partitions were added and the earlier requests are being drained.
     is_repartitioning: bool,
     buffer_pool: BufferPool,
-    /// The partition for events without a key, until its batch is closed.
+    /// The partition that receives events without a key. Another partition is chosen once this partition's open batch
+    /// is closed.
     sticky_partition: usize,
     /// The partition at which the search for the next batch starts, so that none starves.
-    scan_cursor: usize,
+    next_partition_to_scan: usize,
     session: Option<Session>,
     session_generation: u64,
     connections: BTreeMap<NodeIndex, Connection>,
@@ -150,16 +152,18 @@ pub(crate) struct PublisherCore<W> {
     /// Whether the region has more than one node.
     has_several_nodes: bool,
     /// Whether the partition leaders may have changed and should be looked up again.
-    leaders_stale: bool,
+    needs_leader_refresh: bool,
     /// Whether the publisher's background tasks have new work and must be woken.
     needs_wake: bool,
     /// The number of queued events that are neither acknowledged nor failed yet.
     pending_events: u64,
-    /// When the last acknowledgement arrived, or an event was queued while none was pending.
+    /// The later of two times: when the last acknowledgement arrived, and when the publisher last went from idle to
+    /// having a pending event.
     last_progress_at: Instant,
     region_health: RegionHealth,
     node_errors: NodeErrors,
-    /// The stream that replaced the deleted one. Set until all requests to the deleted stream have a response.
+    /// The new stream, if the publisher's stream was deleted and recreated. Stays set until every request to the
+    /// deleted stream has a response.
     recreated_stream: Option<RecreatedStream>,
     /// When a node first reported that the stream does not exist.
     stream_missing_since: Option<Instant>,
@@ -180,14 +184,14 @@ impl<W: Waiters> PublisherCore<W> {
             partitions,
             is_repartitioning: false,
             sticky_partition: 0,
-            scan_cursor: 0,
+            next_partition_to_scan: 0,
             session: None,
             session_generation: 0,
             connections: BTreeMap::new(),
             in_flight_requests: HashMap::new(),
             next_request_id: 1,
             has_several_nodes: false,
-            leaders_stale: false,
+            needs_leader_refresh: false,
             needs_wake: false,
             pending_events: 0,
             last_progress_at: now,
@@ -217,7 +221,7 @@ impl<W: Waiters> PublisherCore<W> {
         waiter: W::Entry,
     ) -> Result<PushResult<W::Ticket>, PublishError> {
         if let Some(error) = &self.fatal_error {
-            return Err(error.for_later_event());
+            return Err(error.for_event_after_stop());
         }
         let partitions = self.partitions();
         let is_partitioned_by_key = partition.is_none() && event.key.is_some();
@@ -235,25 +239,25 @@ impl<W: Waiters> PublisherCore<W> {
             }
         };
         let partition = &mut self.partitions[partition_index];
-        if !partition.has_work() {
+        if !partition.has_pending_batches() {
             partition.expire_session(now, self.settings.session_idle_timeout);
         }
         // Only the first queued event wakes the sender, which then takes all of them.
-        let is_first_queued = !partition.has_unsequenced();
+        let is_first_queued_event = !partition.has_unsequenced_batches();
         let ticket = partition
             .push(event, is_partitioned_by_key, waiter, &mut self.buffer_pool)
             .map_err(PublishError::Event)?;
-        let wake_node = is_first_queued.then(|| partition.target_node());
-        let is_blocked = is_first_queued && !partition.is_ready(now, self.session.as_ref());
+        let node_to_wake = is_first_queued_event.then(|| partition.target_node());
+        let is_blocked = is_first_queued_event && !partition.has_batch_to_send(now, self.session.as_ref());
         if self.pending_events == 0 {
             (self.last_progress_at, self.region_health) = (now, RegionHealth::healthy_at(now));
         }
         self.pending_events += 1;
-        Ok(PushResult { ticket, wake_node, is_blocked })
+        Ok(PushResult { ticket, node_to_wake, is_blocked })
     }
 
     fn close_batch(&mut self, index: usize) {
-        self.partitions[index].close();
+        self.partitions[index].close_open_batch();
         if self.sticky_partition == index {
             self.sticky_partition = (index + 1) % self.partitions.len();
         }
@@ -266,7 +270,7 @@ impl<W: Waiters> PublisherCore<W> {
         self.fatal_error.is_none() && self.partitions.iter().any(|p| p.needs_session(self.session.as_ref()))
     }
 
-    pub(crate) fn on_session(&mut self, id: ProducerId, epoch: ProducerEpoch) {
+    pub(crate) fn on_session_opened(&mut self, id: ProducerId, epoch: ProducerEpoch) {
         self.session_generation += 1;
         self.session = Some(Session { id, epoch, generation: self.session_generation });
     }
@@ -285,8 +289,8 @@ impl<W: Waiters> PublisherCore<W> {
     }
 
     /// Returns whether the partition leaders must be looked up again, and clears that flag.
-    pub(crate) fn take_leaders_stale(&mut self) -> bool {
-        std::mem::take(&mut self.leaders_stale)
+    pub(crate) fn take_stale_leaders_flag(&mut self) -> bool {
+        std::mem::take(&mut self.needs_leader_refresh)
     }
 
     /// Returns whether the background tasks must be woken, and clears that flag.
@@ -301,7 +305,8 @@ impl<W: Waiters> PublisherCore<W> {
         if self.fatal_error.is_some() {
             return Vec::new();
         }
-        let ready_partitions = self.partitions.iter().filter(|p| p.is_ready(now, self.session.as_ref()));
+        let ready_partitions =
+            self.partitions.iter().filter(|p| p.has_batch_to_send(now, self.session.as_ref()));
         let mut nodes: Vec<NodeIndex> = ready_partitions
             .map(Partition::target_node)
             .filter(|node| !self.connections.contains_key(node))
@@ -314,7 +319,7 @@ impl<W: Waiters> PublisherCore<W> {
     /// Whether [`PublisherCore::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
         let is_ready_for_node =
-            |p: &Partition<W>| p.target_node() == node && p.is_ready(now, self.session.as_ref());
+            |p: &Partition<W>| p.target_node() == node && p.has_batch_to_send(now, self.session.as_ref());
         self.fatal_error.is_none()
             && self.connections.contains_key(&node)
             && self.partitions.iter().any(is_ready_for_node)
@@ -328,16 +333,16 @@ impl<W: Waiters> PublisherCore<W> {
         let connection = self.connections.get_mut(&node)?;
         let partition_count = self.partitions.len();
         for step in 0..partition_count {
-            let index = (self.scan_cursor + step) % partition_count;
-            if self.partitions[index].target_node() != node {
+            let partition_index = (self.next_partition_to_scan + step) % partition_count;
+            if self.partitions[partition_index].target_node() != node {
                 continue;
             }
-            match self.partitions[index].next_to_send(now, self.session.as_ref()) {
+            match self.partitions[partition_index].next_to_send(now, self.session.as_ref()) {
                 Ok(None) => {}
                 Ok(Some(batch)) => {
-                    self.scan_cursor = (index + 1) % partition_count;
-                    if index == self.sticky_partition {
-                        self.sticky_partition = (index + 1) % partition_count;
+                    self.next_partition_to_scan = (partition_index + 1) % partition_count;
+                    if partition_index == self.sticky_partition {
+                        self.sticky_partition = (partition_index + 1) % partition_count;
                     }
                     if connection.pending_requests == 0 {
                         connection.last_response_at = now;
@@ -348,17 +353,17 @@ impl<W: Waiters> PublisherCore<W> {
                     let sequence = batch.sequence;
                     self.in_flight_requests.insert(
                         request_id,
-                        InFlightRequest { node, partition: index, sequence, is_abandoned: false },
+                        InFlightRequest { node, partition: partition_index, sequence, is_abandoned: false },
                     );
                     return Some(PublishBatchesRequest {
                         request_id,
                         stream: Some(self.settings.stream.clone()),
-                        partition: index as u32,
+                        partition: partition_index as u32,
                         batch: batch.bytes,
                         durability: Some(self.durability.to_wire()),
                         deadline_ms: self.durability.deadline_ms(),
                         stream_id: self.settings.stream_id.0,
-                        partitions: if batch.by_key { self.settings.partitions } else { 0 },
+                        partitions: if batch.has_keyed_events { self.settings.partitions } else { 0 },
                     });
                 }
                 Err((error, DroppedBatch { waiters, event_count, .. })) => {
@@ -380,8 +385,8 @@ impl<W: Waiters> PublisherCore<W> {
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
-        // After a quota error, treat the unanswered requests as never sent. A node answers every request that it
-        // accepted before it closes the connection.
+        // After a quota error, treat the unanswered requests as never sent. This is safe because a node answers every
+        // accepted request before closing the connection.
         if let Some(Fault::Retry { reason: Some(Reason::QuotaExceeded), .. }) = fault {
             self.mark_never_sent(node);
         }
@@ -397,14 +402,16 @@ impl<W: Waiters> PublisherCore<W> {
         }
     }
 
-    /// Decrements the send count of the batches in flight to `node`, because their requests never reached it.
+    /// Records that the requests in flight to `node` never reached the node, so that they do not count as attempts to
+    /// send their batches.
     pub(crate) fn mark_never_sent(&mut self, node: NodeIndex) {
         for attempt in self
             .in_flight_requests
             .values_mut()
             .filter(|attempt| attempt.node == node && !attempt.is_abandoned)
         {
-            // Mark the request so that its batch's send count is not decremented twice.
+            // Mark the request as abandoned, so that its batch's `attempts` count is decremented only once for this
+            // request.
             attempt.is_abandoned = true;
             let in_flight_batches = &mut self.partitions[attempt.partition].sequenced_batches;
             if let Some(batch) = in_flight_batches.iter_mut().find(|batch| batch.sequence == attempt.sequence)
@@ -442,7 +449,7 @@ impl<W: Waiters> PublisherCore<W> {
         // Ignore the partition count in the response to an abandoned request, because it may describe a deleted
         // stream.
         if self.in_flight_requests.get(&response.request_id).is_some_and(|attempt| !attempt.is_abandoned) {
-            self.on_partition_count(now, repartition::reported_partitions(&response));
+            self.on_partition_count(now, repartition::reported_partition_count(&response));
         }
         self.region_health.on_response(now, &response);
         self.apply_response(now, response);
@@ -488,7 +495,7 @@ impl<W: Waiters> PublisherCore<W> {
                     if let Some(waiters) = waiters {
                         self.record_outcome(waiters, events, Ok(position));
                     }
-                    return self.fail_rejected(now, index);
+                    return self.fail_batches_if_rejected(now, index);
                 }
                 Err(description) => return self.fail_all(now, PublishError::Protocol(description)),
             },
@@ -501,7 +508,7 @@ impl<W: Waiters> PublisherCore<W> {
         let error = match fault::classify_stream_error(&error) {
             Fault::Retry { retry_after, reason, description } => {
                 if matches!(reason, Some(Reason::NotLeader | Reason::NotReady)) {
-                    (self.leaders_stale, self.needs_wake) = (true, true);
+                    (self.needs_leader_refresh, self.needs_wake) = (true, true);
                 }
                 partition.clear_sequence_errors();
                 return self.schedule_retry(now, index, retry_after, description);
@@ -509,17 +516,17 @@ impl<W: Waiters> PublisherCore<W> {
             Fault::Rejected(error) if error.reason == Reason::StreamRecreated => {
                 // Do not count this attempt, because it cannot have stored the batch.
                 batch.attempts -= 1;
-                return self.on_recreated(now, index, error);
+                return self.on_stream_recreated(now, index, error);
             }
             Fault::Rejected(error) if error.reason == Reason::StreamNotFound => {
                 batch.attempts -= 1;
-                if now < *self.stream_missing_since.get_or_insert(now) + RECREATE_GRACE {
+                if now < *self.stream_missing_since.get_or_insert(now) + STREAM_RECREATION_TIMEOUT {
                     return self.schedule_retry(now, index, error.retry_after, error.to_string());
                 }
                 return self.fail_pending(now, &error);
             }
-            // An earlier batch was rejected, which caused this sequence error, so resend both in order. The error is
-            // `ProducerExpired` if the earlier batch was the session's first.
+            // This sequence error occurred because an earlier batch was rejected, so resend both batches in order. If
+            // the earlier batch was the first of the producer session, the error's reason is `ProducerExpired`.
             Fault::Rejected(error) if !was_oldest && is_sequence_error(error.reason) => {
                 return partition.schedule_resend(now);
             }
@@ -529,7 +536,7 @@ impl<W: Waiters> PublisherCore<W> {
                     elapsed < SEQUENCE_ERROR_GRACE.0 || count < SEQUENCE_ERROR_GRACE.1
                 } =>
             {
-                (self.leaders_stale, self.needs_wake) = (true, true);
+                (self.needs_leader_refresh, self.needs_wake) = (true, true);
                 return self.schedule_retry(now, index, error.retry_after, error.to_string());
             }
             Fault::Rejected(error)
@@ -547,25 +554,25 @@ impl<W: Waiters> PublisherCore<W> {
             return self.fail_all(now, PublishError::ProducerFenced { message: error.message });
         }
         partition.reject(sequence, rejection_error(index, attempt_count, error));
-        self.fail_rejected(now, index);
+        self.fail_batches_if_rejected(now, index);
     }
 
     /// Resends a partition's batches after a backoff.
     fn schedule_retry(&mut self, now: Instant, index: usize, retry_after: Option<Duration>, text: String) {
         let partition = &mut self.partitions[index];
-        let delay = exponential_delay(
+        let resend_delay = exponential_delay(
             self.settings.min_backoff,
             self.settings.max_backoff,
             partition.consecutive_rejections,
         );
         partition.consecutive_rejections = partition.consecutive_rejections.saturating_add(1);
-        let delay = apply_jitter(delay, &mut self.rng).max(retry_after.unwrap_or_default());
-        partition.schedule_resend(now + delay);
+        let resend_delay = apply_jitter(resend_delay, &mut self.rng).max(retry_after.unwrap_or_default());
+        partition.schedule_resend(now + resend_delay);
         self.node_errors.record_rejection(partition.target_node(), text);
     }
 
-    /// Fails the partition's oldest pending batch and all later ones, if the server rejected it.
-    fn fail_rejected(&mut self, now: Instant, index: usize) {
+    /// If the server rejected the partition's oldest pending batch, fails that batch and all later ones.
+    fn fail_batches_if_rejected(&mut self, now: Instant, index: usize) {
         let oldest_batch = self.partitions[index].sequenced_batches.front_mut();
         let Some(error) = oldest_batch.and_then(|batch| batch.rejection.take()) else { return };
         let earlier_error = Arc::new(error.clone());
@@ -578,7 +585,7 @@ impl<W: Waiters> PublisherCore<W> {
                 stored: if earlier_error.stored() == Stored::No {
                     Stored::No
                 } else {
-                    stored_after_attempts(attempts)
+                    stored_status_after_attempts(attempts)
                 },
             });
             self.record_outcome(waiters, event_count, Err(error));
@@ -594,14 +601,14 @@ impl<W: Waiters> PublisherCore<W> {
         }
         let progress_deadline =
             (self.pending_events > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
-        let probe_deadline = self.connections.values().filter_map(Connection::probe_at).min();
+        let probe_deadline = self.connections.values().filter_map(Connection::next_probe_at).min();
         let pause_deadline = self.partitions.iter().filter_map(Partition::backoff_ends_at).min();
         let old_leader_deadline = self
             .partitions
             .iter()
             .filter_map(Partition::target_changed_at)
             .min()
-            .map(|at| at + OLD_LEADER_GRACE);
+            .map(|at| at + OLD_LEADER_GRACE_PERIOD);
         [progress_deadline, probe_deadline, pause_deadline, old_leader_deadline].into_iter().flatten().min()
     }
 
@@ -610,9 +617,9 @@ impl<W: Waiters> PublisherCore<W> {
             partition.clear_elapsed_backoff(now);
         }
         for connection in self.connections.values_mut() {
-            if connection.probe_at().is_some_and(|at| now >= at) {
+            if connection.next_probe_at().is_some_and(|at| now >= at) {
                 connection.last_probe_at = now;
-                (self.leaders_stale, self.needs_wake) = (true, true);
+                (self.needs_leader_refresh, self.needs_wake) = (true, true);
             }
         }
         self.abandon_old_leaders(now);
@@ -651,7 +658,7 @@ impl<W: Waiters> PublisherCore<W> {
             let is_on_slow_node = slow_nodes.iter().any(|node| partition.has_in_flight_at(*node));
             if partition
                 .target_changed_at()
-                .is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE)
+                .is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE_PERIOD)
             {
                 partition.on_disconnected();
                 let requests = self.in_flight_requests.values_mut();
@@ -680,7 +687,7 @@ impl<W: Waiters> PublisherCore<W> {
                             events: event_count,
                             sent,
                             last,
-                            stored: stored_after_attempts(attempts),
+                            stored: stored_status_after_attempts(attempts),
                         }
                     }
                     error if error.stored() == Stored::No && attempts > 0 => {
@@ -720,7 +727,7 @@ impl<W: Waiters> PublisherCore<W> {
     }
 }
 
-/// Whether a batch can be rejected for this reason merely because the batch before it was rejected.
+/// Whether `reason` may be only a consequence of the previous batch's rejection.
 const fn is_sequence_error(reason: Reason) -> bool {
     matches!(reason, Reason::OutOfSequence | Reason::ProducerExpired)
 }
@@ -761,7 +768,7 @@ fn parse_ack(published: &PublishedBatch, partition: usize, events: u32) -> Resul
         first_offset: Offset(first_position.offset),
         hlc: Hlc(first_position.hlc),
         regions: first_position.regions.clone().into(),
-        missing_regions: first_position.missing_regions,
-        duplicate: published.duplicate,
+        unconfirmed_region_count: first_position.missing_regions,
+        is_duplicate: published.duplicate,
     })
 }

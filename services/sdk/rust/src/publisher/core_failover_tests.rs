@@ -25,7 +25,7 @@ fn decode_requests(requests: &[PublishBatchesRequest]) -> Vec<(i64, i32, Vec<u64
 
 #[test]
 fn failover_fails_in_doubt_events_and_resends_rest() {
-    let mut fixture = Harness::ready();
+    let mut fixture = Harness::new_connected();
     (0..7).for_each(|_| _ = fixture.push_event());
     let sent_requests = fixture.send();
     fixture.ack(&sent_requests[0], 0);
@@ -48,7 +48,7 @@ fn failover_fails_in_doubt_events_and_resends_rest() {
 
 #[test]
 fn failover_resends_in_doubt_events_if_duplicates_allowed() {
-    let mut fixture = Harness::ready();
+    let mut fixture = Harness::new_connected();
     (0..6).for_each(|_| _ = fixture.push_event());
     let sent_requests = fixture.send();
     // Even a permanently rejected batch is resent, because the other region may accept it.
@@ -65,11 +65,13 @@ fn failover_resends_in_doubt_events_if_duplicates_allowed() {
 }
 
 #[test]
-fn quota_rejection_is_in_doubt_only_after_earlier_attempt() {
+fn quota_rejection_leaves_outcome_unknown_only_after_earlier_attempt() {
     let quota_fault =
         Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), description: String::new() };
-    for (first_fault, expected_failures) in [(&quota_fault, 0), (&Fault::transport("connection reset"), 1)] {
-        let mut fixture = Harness::ready();
+    for (first_fault, expected_failures) in
+        [(&quota_fault, 0), (&Fault::from_transport_failure("connection reset"), 1)]
+    {
+        let mut fixture = Harness::new_connected();
         _ = fixture.push_event();
         for (fault, was_established) in [(first_fault, true), (&quota_fault, false)] {
             assert_eq!(fixture.send().len(), 1);
@@ -85,13 +87,13 @@ fn quota_rejection_is_in_doubt_only_after_earlier_attempt() {
 }
 
 #[test]
-fn batches_for_failed_connect_are_not_in_doubt() {
-    let mut fixture = Harness::ready();
+fn batches_queued_for_failed_connection_count_as_never_sent() {
+    let mut fixture = Harness::new_connected();
     (0..2).for_each(|_| _ = fixture.push_event());
     for _ in 0..3 {
         assert_eq!(fixture.send().len(), 2);
         fixture.core.mark_never_sent(NODE);
-        fixture.core.on_disconnected(NODE, Some(&Fault::transport("connection refused")));
+        fixture.core.on_disconnected(NODE, Some(&Fault::from_transport_failure("connection refused")));
         fixture.core.on_connected(fixture.now, NODE);
     }
     fixture.fail_over(false);
@@ -101,19 +103,22 @@ fn batches_for_failed_connect_are_not_in_doubt() {
 
 #[test]
 fn region_is_healthy_while_it_processes_batches() {
-    let mut fixture = Harness::ready();
+    let mut fixture = Harness::new_connected();
     fixture.advance(Duration::from_secs(50));
     assert_eq!(fixture.core.unserved_since(), None, "no request is pending");
     let start = fixture.now;
     (0..4).for_each(|_| _ = fixture.push_event());
     let sent_requests = fixture.send();
     fixture.advance(Duration::from_secs(5));
-    assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(start), false));
+    assert_eq!((fixture.core.unserved_since(), fixture.core.is_region_unavailable()), (Some(start), false));
     fixture.reject(&sent_requests[0], Reason::NotLeader);
-    assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(start), true));
+    assert_eq!((fixture.core.unserved_since(), fixture.core.is_region_unavailable()), (Some(start), true));
     // An overloaded region is still up.
     fixture.reject(&sent_requests[1], Reason::Overloaded);
-    assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(fixture.now), false));
+    assert_eq!(
+        (fixture.core.unserved_since(), fixture.core.is_region_unavailable()),
+        (Some(fixture.now), false)
+    );
     fixture.advance(Duration::from_secs(5));
     // Simulate a successful health check of the region.
     fixture.core.reset_region_timer(fixture.now);
@@ -123,7 +128,7 @@ fn region_is_healthy_while_it_processes_batches() {
 /// The offset of an appended batch, and whether it was a duplicate.
 type AppendResult = Result<(u64, bool), Reason>;
 
-/// Connections break, responses are lost or late, and at a random point another region takes over.
+/// Simulates broken connections, lost or late responses, and a failover to another region at a random point.
 #[test]
 fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
     let (mut duplicates, mut unknown_outcomes) = (0, 0);
@@ -134,7 +139,8 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
         let (mut regions, mut current_region) =
             ([FakeServer::new(partitions), FakeServer::new(partitions)], 0);
         let mut in_flight_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
-        // Requests still in flight to a region from which no response will return.
+        // Requests that are still in flight to the region that the publisher has left. Their responses will never
+        // arrive.
         let mut orphaned_requests: VecDeque<(usize, PublishBatchesRequest)> = VecDeque::new();
         let mut responses: Vec<(PublishBatchesRequest, AppendResult)> = Vec::new();
         let mut results: HashMap<u64, Option<PublishError>> = HashMap::new();

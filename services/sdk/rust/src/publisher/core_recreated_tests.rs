@@ -8,7 +8,11 @@ use super::server::FakeServer;
 use super::*;
 
 /// Builds the error response which says that the stream was recreated with ID `id`.
-fn recreated_response(request: &PublishBatchesRequest, id: u64, partitions: u32) -> PublishBatchesResponse {
+fn stream_recreated_response(
+    request: &PublishBatchesRequest,
+    id: u64,
+    partitions: u32,
+) -> PublishBatchesResponse {
     let error = ApiError::new(Reason::StreamRecreated, "it was deleted and created again")
         .with("stream_id", id)
         .with("partitions", partitions);
@@ -21,16 +25,16 @@ fn recreated_response(request: &PublishBatchesRequest, id: u64, partitions: u32)
 
 #[test]
 fn resends_unstored_events_to_new_stream() {
-    let mut fixture = Harness::ready();
+    let mut fixture = Harness::new_connected();
     (0..7).for_each(|_| _ = fixture.push_event());
     let requests = fixture.send();
     assert!(requests.iter().all(|request| request.stream_id == 1));
     fixture.ack(&requests[0], 0);
     for request in &requests[1..4] {
-        fixture.core.on_response(fixture.now, recreated_response(request, 9, 1));
+        fixture.core.on_response(fixture.now, stream_recreated_response(request, 9, 1));
         assert!(fixture.send().is_empty(), "what is outstanding is waited for");
     }
-    fixture.core.on_response(fixture.now, recreated_response(&requests[4], 9, 1));
+    fixture.core.on_response(fixture.now, stream_recreated_response(&requests[4], 9, 1));
     assert_eq!(fixture.core.stream_id(), StreamId(9));
     assert!(fixture.core.needs_session(), "the new stream knows nothing of the producer");
     assert!(fixture.send().is_empty());
@@ -47,13 +51,13 @@ fn resends_unstored_events_to_new_stream() {
 
 #[test]
 fn fails_events_possibly_stored_in_deleted_stream() {
-    let mut fixture = Harness::ready();
+    let mut fixture = Harness::new_connected();
     (0..3).for_each(|_| _ = fixture.push_event());
     fixture.send();
     fixture.core.on_disconnected(NODE, None);
     fixture.core.on_connected(fixture.now, NODE);
     for request in fixture.send() {
-        fixture.core.on_response(fixture.now, recreated_response(&request, 9, 1));
+        fixture.core.on_response(fixture.now, stream_recreated_response(&request, 9, 1));
     }
     let outcomes = fixture.take_outcomes();
     let Some(PublishError::Refused { error, stored: Stored::Unknown }) = &outcomes[0].1 else {
@@ -75,13 +79,13 @@ fn fails_events_possibly_stored_in_deleted_stream() {
 
 #[test]
 fn waits_briefly_for_missing_stream() {
-    let mut fixture = Harness::ready();
+    let mut fixture = Harness::new_connected();
     (0..2).for_each(|_| _ = fixture.push_event());
     fixture.send().iter().for_each(|request| fixture.reject(request, Reason::StreamNotFound));
     assert!(fixture.take_outcomes().is_empty());
     fixture.advance(Duration::from_secs(3));
     for request in fixture.send() {
-        fixture.core.on_response(fixture.now, recreated_response(&request, 9, 1));
+        fixture.core.on_response(fixture.now, stream_recreated_response(&request, 9, 1));
     }
     fixture.start_session();
     let resent_requests = fixture.send();
@@ -116,7 +120,7 @@ fn handles_new_stream_with_different_partition_count() {
             fixture.next_event += 1;
         }
         for request in fixture.send() {
-            fixture.core.on_response(fixture.now, recreated_response(&request, 9, partitions));
+            fixture.core.on_response(fixture.now, stream_recreated_response(&request, 9, partitions));
         }
         assert_eq!(fixture.core.partitions(), partitions);
         fixture.core.set_targets(fixture.now, &vec![NODE; partitions as usize], false);
@@ -152,7 +156,7 @@ fn ignores_late_response_for_removed_partition() {
     // Partition 1 gets another leader, and the old one does not respond to its request.
     fixture.core.set_targets(fixture.now, &[NODE, OTHER_NODE], true);
     fixture.advance(Duration::from_secs(1));
-    fixture.core.on_response(fixture.now, recreated_response(&sent_requests[0], 9, 1));
+    fixture.core.on_response(fixture.now, stream_recreated_response(&sent_requests[0], 9, 1));
     assert_eq!(fixture.core.partitions(), 1);
     fixture.ack(&sent_requests[1], 0);
     let outcomes = fixture.take_outcomes();
@@ -162,8 +166,8 @@ fn ignores_late_response_for_removed_partition() {
     );
 }
 
-/// Connections break, responses are lost or late, and the stream is recreated at a random point. Each event is stored
-/// at most once, acknowledged ones exactly once, and in order.
+/// Connections break, responses are lost or late, and the stream is recreated at a random point. Checks that no event
+/// is stored twice, that every acknowledged event is stored, and that events keep their order.
 #[test]
 fn random_recreation_never_duplicates_loses_or_reorders() {
     let mut runs_using_new_stream = 0;
@@ -184,7 +188,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
             is_recreated |= fixture.next_event > events_before_recreation && rng.random_bool(0.1);
             let mut handle_request = |request: PublishBatchesRequest| {
                 let response = match (request.stream_id, is_recreated) {
-                    (1, true) => return recreated_response(&request, 2, partitions),
+                    (1, true) => return stream_recreated_response(&request, 2, partitions),
                     (1, false) => old_stream.append(&request),
                     _ => new_stream.append(&request),
                 };
@@ -230,12 +234,12 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
                 }
             }
             for (event, error) in fixture.take_outcomes() {
-                let stored = error.map(|error| {
+                let stored_status = error.map(|error| {
                     let mentions_recreation = error.to_string().contains("deleted and created again");
                     assert!(mentions_recreation, "seed {seed}: {error}");
                     error.stored()
                 });
-                assert!(results.insert(event, stored).is_none(), "seed {seed}: two outcomes");
+                assert!(results.insert(event, stored_status).is_none(), "seed {seed}: two outcomes");
             }
         }
         // Count how often each event is stored across both streams.
@@ -257,7 +261,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
                 "seed {seed}: event {event} is stored {times_stored} times after {error:?}"
             );
         }
-        runs_using_new_stream += usize::from(!new_stream.log.is_empty());
+        runs_using_new_stream += usize::from(!new_stream.stored_events.is_empty());
     }
     assert!(runs_using_new_stream > 1000, "{runs_using_new_stream} publishers went on");
 }

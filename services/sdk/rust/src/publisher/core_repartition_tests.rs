@@ -1,4 +1,5 @@
-//! Tests partition increases under a running publisher, step by step and with seeded runs against a model server.
+//! Tests how a running publisher handles an increase in the partition count, both step by step and in seeded runs
+//! against a model server.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -8,7 +9,7 @@ use rand::RngExt as _;
 use super::server::FakeServer;
 use super::*;
 
-/// Builds the response of a node that knows of `partitions` partitions.
+/// Builds a publish response from a node that believes the stream has `partitions` partitions.
 fn response(
     request: &PublishBatchesRequest,
     result: Result<(u64, bool), Reason>,
@@ -85,7 +86,7 @@ fn remaps_rejected_and_queued_events_in_order() {
     }
     assert_eq!(fixture.take_acked_events(), [1, 2, 3, 4, 5, 6]);
     assert_eq!(
-        server.log.iter().map(|(_, event_number)| *event_number).collect::<Vec<_>>(),
+        server.stored_events.iter().map(|(_, event_number)| *event_number).collect::<Vec<_>>(),
         [0, 1, 2, 3, 4, 5, 6]
     );
 }
@@ -111,9 +112,9 @@ fn partition_increase_keeps_explicit_partitions_and_allows_new_ones() {
         (1, 0),
         "it stands, however many there are"
     );
-    let no_such_partition =
+    let no_such_partition_error =
         PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
-    assert_eq!(push_event(&mut fixture, 5), Err(no_such_partition));
+    assert_eq!(push_event(&mut fixture, 5), Err(no_such_partition_error));
     fixture.core.on_partition_count(fixture.now, 8);
     push_event(&mut fixture, 5).unwrap();
     push_event(&mut fixture, 1).unwrap();
@@ -168,10 +169,10 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
             (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         // The events that name an explicit partition.
-        let mut explicit_partition: HashMap<u64, u32> = HashMap::new();
+        let mut explicit_partition_by_event: HashMap<u64, u32> = HashMap::new();
         let mut partition_count_at_append: Vec<u32> = Vec::new();
         let total_events = 120;
-        let mut connected = false;
+        let mut is_connected = false;
         let mut steps = 0;
         while (positions.len() as u64) < total_events {
             steps += 1;
@@ -181,7 +182,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                     let event_number = fixture.next_event;
                     let requested_partition =
                         rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
-                    explicit_partition.extend(
+                    explicit_partition_by_event.extend(
                         requested_partition.map(|requested_partition| (event_number, requested_partition)),
                     );
                     let event = event(event_number, Some(event_number % KEY_COUNT));
@@ -197,7 +198,8 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                         } else {
                             server.append(&request)
                         };
-                        // The responding node may not know of all partitions, but rejections always report them.
+                        // A rejection for changed partitions always reports the current partition count. Any other
+                        // response may report an outdated count.
                         let reported_partitions =
                             if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
                                 server.partitions
@@ -212,14 +214,14 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                         responses.remove(rng.random_range(0..responses.len()));
                     fixture.core.on_response(fixture.now, response(&request, result, reported_partitions));
                 }
-                10 if connected && rng.random_bool(0.3) => {
+                10 if is_connected && rng.random_bool(0.3) => {
                     if rng.random_bool(0.5) {
                         orphaned_requests.append(&mut in_flight_requests);
                     }
                     in_flight_requests.clear();
                     responses.clear();
                     fixture.core.on_disconnected(NODE, None);
-                    connected = false;
+                    is_connected = false;
                 }
                 11 if rng.random_bool(0.05) && server.partitions < 12 => {
                     server.partitions += rng.random_range(1..6);
@@ -230,9 +232,9 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                     }
                 }
                 _ => {
-                    if !connected {
+                    if !is_connected {
                         fixture.core.on_connected(fixture.now, NODE);
-                        connected = true;
+                        is_connected = true;
                     }
                     if fixture.core.needs_session() {
                         fixture.start_session();
@@ -240,7 +242,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            partition_count_at_append.resize(server.log.len(), server.partitions);
+            partition_count_at_append.resize(server.stored_events.len(), server.partitions);
             for ResolvedBatch { waiters, result } in fixture.core.take_outcomes() {
                 let requested_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
@@ -256,7 +258,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
         let mut log_ends: HashMap<u32, u64> = HashMap::new();
         let mut last_event_by_key: HashMap<(u64, Option<u32>), u64> = HashMap::new();
         for (&(partition, event_number), &partition_count) in
-            server.log.iter().zip(&partition_count_at_append)
+            server.stored_events.iter().zip(&partition_count_at_append)
         {
             let log_end = log_ends.entry(partition).or_default();
             assert_eq!(
@@ -266,7 +268,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
             );
             *log_end += 1;
             let (key, requested_partition) =
-                (event_number % KEY_COUNT, explicit_partition.get(&event_number).copied());
+                (event_number % KEY_COUNT, explicit_partition_by_event.get(&event_number).copied());
             let expected_partition = partition_for_key(format!("key{key}").as_bytes(), partition_count).0;
             assert_eq!(
                 partition,

@@ -52,8 +52,8 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                     }
                 }
                 8..10 if !responses.is_empty() => {
-                    let position = rng.random_range(0..responses.len());
-                    match responses.remove(position) {
+                    let response_index = rng.random_range(0..responses.len());
+                    match responses.remove(response_index) {
                         (request, Ok((offset, duplicate))) => {
                             harness.core.on_response(harness.now, ack_response(&request, offset, duplicate));
                         }
@@ -66,7 +66,8 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                     }
                 }
                 10 if connected && rng.random_bool(0.3) => {
-                    // In-flight requests may still reach the server, even late, but their responses are always lost.
+                    // Simulate a disconnection. In-flight requests may still reach the server later, but their
+                    // responses are always lost.
                     if rng.random_bool(0.5) {
                         late_requests.append(&mut in_flight);
                     }
@@ -89,11 +90,11 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
             for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
                 let target_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (node_index, waiter) in waiters.into_iter().enumerate() {
-                    let position = (
+                    let response_index = (
                         target_partition.lane.partition.0,
                         target_partition.first_offset.0 + node_index as u64,
                     );
-                    assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
+                    assert!(positions.insert(waiter, response_index).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
@@ -121,7 +122,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
         let mut in_flight: Vec<VecDeque<PublishBatchesRequest>> = vec![VecDeque::new(); nodes];
         let mut responses: Vec<NodeResponse> = Vec::new();
         let mut late_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
-        let mut connected = vec![false; nodes];
+        let mut is_node_connected = vec![false; nodes];
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         let mut pushed_events: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
         let total_events = 120;
@@ -158,22 +159,22 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                     }
                 }
                 9..12 if !responses.is_empty() => {
-                    let position = rng.random_range(0..responses.len());
-                    match responses.remove(position) {
+                    let response_index = rng.random_range(0..responses.len());
+                    match responses.remove(response_index) {
                         (_, request, Ok((offset, duplicate))) => {
                             harness.core.on_response(harness.now, ack_response(&request, offset, duplicate));
                         }
                         (_, request, Err(reason)) => harness.reject(&request, reason),
                     }
                 }
-                12 if connected[node] && rng.random_bool(0.3) => {
+                12 if is_node_connected[node] && rng.random_bool(0.3) => {
                     if rng.random_bool(0.5) {
                         late_requests.append(&mut in_flight[node]);
                     }
                     in_flight[node].clear();
                     responses.retain(|(sender, ..)| *sender != node);
                     harness.core.on_disconnected(node_index, None);
-                    connected[node] = false;
+                    is_node_connected[node] = false;
                 }
                 13 => {
                     if rng.random_bool(0.2) {
@@ -194,9 +195,9 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                     }
                 }
                 _ => {
-                    if !connected[node] {
+                    if !is_node_connected[node] {
                         harness.core.on_connected(harness.now, node_index);
-                        connected[node] = true;
+                        is_node_connected[node] = true;
                     }
                     if harness.core.needs_session() {
                         harness.start_session();
@@ -207,11 +208,11 @@ fn stores_each_event_once_in_order_across_leader_changes() {
             for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
                 let target_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (node_index, waiter) in waiters.into_iter().enumerate() {
-                    let position = (
+                    let response_index = (
                         target_partition.lane.partition.0,
                         target_partition.first_offset.0 + node_index as u64,
                     );
-                    assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
+                    assert!(positions.insert(waiter, response_index).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }

@@ -14,7 +14,7 @@ type ProducerState = (i32, VecDeque<(i32, i32, u64)>);
 pub(super) struct FakeServer {
     pub(super) partitions: u32,
     /// The stored events as (partition, event), in append order.
-    pub(super) log: Vec<(u32, u64)>,
+    pub(super) stored_events: Vec<(u32, u64)>,
     end_offsets: HashMap<u32, u64>,
     /// Sequence state by (producer, partition), as in Kafka's `ProducerStateManager`.
     producers: HashMap<(i64, u32), ProducerState>,
@@ -22,12 +22,12 @@ pub(super) struct FakeServer {
 
 impl FakeServer {
     pub(super) fn new(partitions: u32) -> Self {
-        Self { partitions, log: vec![], end_offsets: HashMap::new(), producers: HashMap::new() }
+        Self { partitions, stored_events: vec![], end_offsets: HashMap::new(), producers: HashMap::new() }
     }
 
     /// Returns the events of a partition, in order.
     pub(super) fn events(&self, partition: u32) -> Vec<u64> {
-        self.log
+        self.stored_events
             .iter()
             .filter(|(event_partition, _)| *event_partition == partition)
             .map(|(_, event)| *event)
@@ -64,7 +64,7 @@ impl FakeServer {
         if recent_batches.len() > 5 {
             recent_batches.pop_front();
         }
-        self.log.extend(event_numbers.into_iter().map(|number| (partition, number)));
+        self.stored_events.extend(event_numbers.into_iter().map(|number| (partition, number)));
         Ok((offset, false))
     }
 }

@@ -56,7 +56,7 @@ impl Waiters for Vec<u64> {
         self.push(number);
     }
 
-    fn entries(&self, _: Instant) -> Vec<u64> {
+    fn to_entries(&self, _: Instant) -> Vec<u64> {
         self.clone()
     }
 
@@ -65,7 +65,8 @@ impl Waiters for Vec<u64> {
     }
 }
 
-/// A publisher core with a manual clock. Event numbers serve as waiters.
+/// A publisher core with a manual clock. Each event's waiter, which would receive the publish result, is just the
+/// event's number.
 struct Harness {
     core: PublisherCore<Vec<u64>>,
     now: Instant,
@@ -81,7 +82,7 @@ impl Harness {
     }
 
     /// Creates a connected harness with a session, in which every event is a batch of its own.
-    fn ready() -> Self {
+    fn new_connected() -> Self {
         let mut harness = Self::new(1, 1);
         harness.start_session();
         harness.core.on_connected(harness.now, NODE);
@@ -89,7 +90,7 @@ impl Harness {
     }
 
     fn start_session(&mut self) {
-        self.core.on_session(ProducerId(self.session_count), ProducerEpoch(0));
+        self.core.on_session_opened(ProducerId(self.session_count), ProducerEpoch(0));
         self.session_count += 1;
     }
 
@@ -166,10 +167,10 @@ fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -
         ..v1::Position::default()
     };
     let events = decode_request(request).2.len() as u32;
-    let published = v1::PublishedBatch { first: Some(first_position), events, duplicate };
+    let published_batch = v1::PublishedBatch { first: Some(first_position), events, duplicate };
     PublishBatchesResponse {
         request_id: request.request_id,
-        result: Some(BatchOutcome::Published(published)),
+        result: Some(BatchOutcome::Published(published_batch)),
         partitions: 0,
     }
 }
@@ -201,10 +202,10 @@ fn single_event_ack(request: &PublishBatchesRequest) -> PublishBatchesResponse {
     let lane =
         v1::Lane { stream_id: 1, partition: 0, origin: Some(v1::Origin { region: 1, incarnation: 1 }) };
     let first_position = v1::Position { lane: Some(lane), offset: 0, hlc: 1, ..v1::Position::default() };
-    let published = v1::PublishedBatch { first: Some(first_position), events: 1, duplicate: false };
+    let published_batch = v1::PublishedBatch { first: Some(first_position), events: 1, duplicate: false };
     PublishBatchesResponse {
         request_id: request.request_id,
-        result: Some(BatchOutcome::Published(published)),
+        result: Some(BatchOutcome::Published(published_batch)),
         partitions: 0,
     }
 }
@@ -230,7 +231,7 @@ fn closes_full_batches_and_spreads_keyless_events_round_robin() {
 
 #[test]
 fn resends_identical_batches_in_order_after_disconnect() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     (0..3).for_each(|_| _ = harness.push_event());
     let original_request = harness.send();
     harness.core.on_disconnected(NODE, None);
@@ -251,7 +252,7 @@ fn resends_identical_batches_in_order_after_disconnect() {
 
 #[test]
 fn in_flight_limit_counts_from_oldest_unacked_batch() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     (0..10).for_each(|_| _ = harness.push_event());
     let first_requests = harness.send();
     assert_eq!(first_requests.len(), 5);
@@ -267,7 +268,7 @@ fn in_flight_limit_counts_from_oldest_unacked_batch() {
 
 #[test]
 fn transient_error_resends_batch_and_its_successors() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     (0..3).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     harness.reject(&requests[0], Reason::Overloaded);
@@ -284,7 +285,7 @@ fn transient_error_resends_batch_and_its_successors() {
 
 #[test]
 fn transient_error_on_first_batch_does_not_expire_session() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     (0..2).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     harness.reject(&requests[0], Reason::Overloaded);
@@ -298,7 +299,7 @@ fn transient_error_on_first_batch_does_not_expire_session() {
 
 #[test]
 fn honours_retry_after() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.push_event();
     let request = harness.send().remove(0);
     let error = ApiError::new(Reason::Overloaded, "later").retry_after(Duration::from_secs(9));
@@ -316,7 +317,7 @@ fn honours_retry_after() {
 
 #[test]
 fn failed_batch_fails_later_batches_only() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     (0..7).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
     // The second batch is rejected before the first has a response, so there is no outcome yet.
@@ -349,7 +350,7 @@ fn failed_batch_fails_later_batches_only() {
 #[test]
 fn expired_session_reports_whether_batch_may_be_stored() {
     for (disconnects, stored) in [(false, Stored::No), (true, Stored::Unknown)] {
-        let mut harness = Harness::ready();
+        let mut harness = Harness::new_connected();
         harness.push_event();
         let mut request = harness.send().remove(0);
         if disconnects {
@@ -368,7 +369,7 @@ fn expired_session_reports_whether_batch_may_be_stored() {
 
 #[test]
 fn out_of_sequence_on_oldest_batch_is_not_retried() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.push_event();
     let request = harness.send().remove(0);
     harness.reject(&request, Reason::OutOfSequence);
@@ -377,7 +378,7 @@ fn out_of_sequence_on_oldest_batch_is_not_retried() {
 
 #[test]
 fn fenced_producer_stops() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.push_event();
     harness.push_event();
     let requests = harness.send();
@@ -392,7 +393,7 @@ fn fenced_producer_stops() {
 
 #[test]
 fn progress_timeout_stops_publisher_and_reports_unacked_events() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.advance(Duration::from_secs(500));
     (0..7).for_each(|_| _ = harness.push_event());
     let requests = harness.send();
@@ -400,7 +401,7 @@ fn progress_timeout_stops_publisher_and_reports_unacked_events() {
     harness.ack(&requests[0], 0);
     harness.advance(Duration::from_secs(119));
     assert!(harness.core.fatal_error().is_none(), "progress was made 119 s ago");
-    harness.core.on_transient_error(NODE, &Fault::transport("connection refused"));
+    harness.core.on_transient_error(NODE, &Fault::from_transport_failure("connection refused"));
     harness.advance(Duration::from_secs(1));
     let outcomes = harness.take_outcomes();
     let Some(PublishError::Stalled { events, sent: sent_records, last, stored, .. }) = &outcomes[1].1 else {
@@ -415,7 +416,7 @@ fn progress_timeout_stops_publisher_and_reports_unacked_events() {
 
 #[test]
 fn detects_unresponsive_connection() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.advance(Duration::from_secs(100));
     assert!(!harness.core.is_timed_out(harness.now, NODE), "no request was sent");
     harness.push_event();
@@ -428,7 +429,7 @@ fn detects_unresponsive_connection() {
 
 #[test]
 fn idle_partition_starts_new_session() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.push_event();
     let request = harness.send().remove(0);
     harness.ack(&request, 0);
@@ -447,7 +448,7 @@ fn idle_partition_starts_new_session() {
 
 #[test]
 fn rejects_only_the_event_that_exceeds_a_limit() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     let oversized_value = Bytes::from(vec![0; meridian_types::limits::EVENT_BYTES + 1]);
     let event = Event { value: Some(oversized_value), timestamp: Timestamp(1), ..Event::default() };
     let result = harness.core.push(harness.now, &event, None, 9);
@@ -458,13 +459,13 @@ fn rejects_only_the_event_that_exceeds_a_limit() {
     assert!(matches!(missing_partition_result, Err(PublishError::NoSuchPartition { partitions: 1, .. })));
     assert_eq!(harness.core.pending_events(), 0);
     assert!(!harness.core.can_send(harness.now, NODE), "nothing is to be sent");
-    let number = harness.push_event();
-    assert_eq!(decode_request(&harness.send()[0]).2, [number]);
+    let event_number = harness.push_event();
+    assert_eq!(decode_request(&harness.send()[0]).2, [event_number]);
 }
 
 #[test]
 fn accepts_events_up_to_stream_size_limit() {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     let settings = Settings { max_event_bytes: 5 << 20, ..settings(1, 1) };
     harness.core = PublisherCore::new(settings, harness.now, StdRng::seed_from_u64(1));
     harness.start_session();
@@ -473,13 +474,13 @@ fn accepts_events_up_to_stream_size_limit() {
     let result = harness.core.push(harness.now, &event_of_size((5 << 20) + 1), None, 0);
     assert!(matches!(result, Err(PublishError::Event(_))), "{result:?}");
     harness.core.push(harness.now, &event_of_size(5 << 20), None, 1).unwrap();
-    let sent_records = decode(harness.send()[0].batch.clone(), &Limits::STORED).unwrap();
-    assert_eq!(sent_records.map(|record| record.event.bytes()).collect::<Vec<_>>(), [5 << 20]);
+    let sent_records = decode(harness.send()[0].batch.clone(), &Limits::FOR_STORED_BATCHES).unwrap();
+    assert_eq!(sent_records.map(|record| record.event.payload_bytes()).collect::<Vec<_>>(), [5 << 20]);
 }
 
 /// Creates a ready harness that is also connected to a second node.
 fn two_node_harness() -> Harness {
-    let mut harness = Harness::ready();
+    let mut harness = Harness::new_connected();
     harness.core.on_connected(harness.now, OTHER_NODE);
     harness.core.set_targets(harness.now, &[NODE], true);
     harness
@@ -510,7 +511,7 @@ fn switches_leader_after_in_flight_requests_complete() {
     assert!(harness.send_to(NODE).is_empty(), "nothing new goes to it");
     harness.ack(&old_leader_requests[0], 0);
     harness.reject(&old_leader_requests[1], Reason::NotLeader);
-    assert!(harness.core.take_leaders_stale());
+    assert!(harness.core.take_stale_leaders_flag());
     harness.advance(Duration::from_millis(100));
     assert!(harness.send_to(OTHER_NODE).is_empty(), "one is still there");
     harness.reject(&old_leader_requests[2], Reason::OutOfSequence);
@@ -531,11 +532,11 @@ fn abandons_hung_leader_and_ignores_its_late_responses() {
     let mut harness = two_node_harness();
     (0..2).for_each(|_| _ = harness.push_event());
     let old_leader_requests = harness.send_to(NODE);
-    assert!(!harness.core.take_leaders_stale());
+    assert!(!harness.core.take_stale_leaders_flag());
     harness.advance(Duration::from_millis(300));
-    assert!(harness.core.take_leaders_stale(), "the leaders need a refresh");
+    assert!(harness.core.take_stale_leaders_flag(), "the leaders need a refresh");
     harness.advance(Duration::from_millis(200));
-    assert!(!harness.core.take_leaders_stale(), "the leaders were just refreshed");
+    assert!(!harness.core.take_stale_leaders_flag(), "the leaders were just refreshed");
     harness.set_leader(OTHER_NODE);
     harness.advance(Duration::ZERO);
     let new_leader_requests = harness.send_to(OTHER_NODE);
@@ -630,7 +631,7 @@ fn retries_sequence_errors_from_possibly_deposed_leader() {
                 assert!(event == 1 && attempt > 2);
                 break;
             }
-            assert!(harness.core.take_leaders_stale(), "is it the leader at all?");
+            assert!(harness.core.take_stale_leaders_flag(), "is it the leader at all?");
             harness.advance(Duration::from_secs(2));
         }
     }

@@ -64,12 +64,13 @@ impl Client {
         };
         let started_at = Instant::now();
         loop {
-            // Limit each wait, because the client also times out calls that are only waiting.
+            // Wait in several bounded long polls, because the client's timeout also applies to a call in which the
+            // server is only waiting.
             let long_poll_wait =
                 timeout.saturating_sub(started_at.elapsed()).min(self.options().retry_for / 2);
             let is_retry = AtomicBool::new(false);
             let send_request = |channel| {
-                // After a failure, request an immediate response instead of waiting again.
+                // On a retry, ask the server to respond immediately instead of repeating the long poll.
                 let long_poll_wait =
                     if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { long_poll_wait };
                 let request =

@@ -93,7 +93,7 @@ pub enum PublishError {
         "no acknowledgement for {:.1} s (last error: {last}); {}. Unacknowledged: {} ({sent} sent, the \
          rest still queued)",
         waited.as_secs_f64(),
-        describe_stored(*stored),
+        describe_storage_status(*stored),
         counted(*events, "event")
     )]
     Stalled {
@@ -103,7 +103,7 @@ pub enum PublishError {
         events: u64,
         /// The number of unacknowledged events that were sent at least once.
         sent: u64,
-        /// The last error.
+        /// A description of the most recent error.
         last: String,
         /// Whether this event may have been stored.
         stored: Stored,
@@ -116,7 +116,7 @@ pub enum PublishError {
     Closed,
 }
 
-fn describe_stored(stored: Stored) -> &'static str {
+fn describe_storage_status(stored: Stored) -> &'static str {
     match stored {
         Stored::No => "this event was not sent",
         Stored::Unknown => "it is unknown whether this event is stored",
@@ -138,7 +138,7 @@ impl PublishError {
     }
 
     /// Returns the error to report for an event that is submitted after the publisher has stopped.
-    pub(super) fn for_later_event(&self) -> Self {
+    pub(super) fn for_event_after_stop(&self) -> Self {
         match self.clone() {
             Self::Stalled { waited, events, sent, last, .. } => {
                 Self::Stalled { waited, events, sent, last, stored: Stored::No }

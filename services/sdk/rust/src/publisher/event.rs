@@ -48,7 +48,7 @@ impl Event {
     /// Adds trace context headers, unless the event already has a `traceparent` header.
     #[must_use]
     pub fn with_trace(mut self, trace: &Trace) -> Self {
-        trace.add_to(&mut self.headers);
+        trace.add_to_headers(&mut self.headers);
         self
     }
 
@@ -69,7 +69,7 @@ impl Event {
     }
 
     /// Returns the event's size in bytes, as counted for limits and memory accounting.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         let len_or_zero = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
         let headers: usize = self.headers.iter().map(|h| h.key.len() + len_or_zero(&h.value)).sum();
         len_or_zero(&self.key) + len_or_zero(&self.value) + headers

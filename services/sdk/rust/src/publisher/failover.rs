@@ -79,10 +79,10 @@ impl Client {
         failover: Failover,
     ) -> Result<Publisher, PublishError> {
         let Failover { regions, timeout, republish } = failover;
-        let clients = std::iter::once(self.clone()).chain(regions).collect();
+        let region_clients = std::iter::once(self.clone()).chain(regions).collect();
         let mut regions = FailoverRegions {
             stream: stream.to_owned(),
-            clients,
+            clients: region_clients,
             current_index: 0,
             failover_timeout: timeout,
             republish,
@@ -134,7 +134,7 @@ pub(super) enum ProbeResult {
 
 impl FailoverRegions {
     /// Creates a set of one region, without failover.
-    pub(super) fn single(client: Client, stream: &str) -> Self {
+    pub(super) fn single_region(client: Client, stream: &str) -> Self {
         Self {
             stream: stream.to_owned(),
             clients: vec![client],
@@ -153,7 +153,7 @@ impl FailoverRegions {
         &self.stream
     }
 
-    /// Returns whether events that the previous region may have stored are republished after a failover.
+    /// Returns whether a failover republishes the events that the previous region may already have stored.
     pub(super) fn should_republish(&self) -> bool {
         self.republish
     }
@@ -169,8 +169,8 @@ impl FailoverRegions {
         self.current_index = target.region_index;
     }
 
-    /// Probes for another reachable region. If `include_current` is set, the region in use is probed too and takes
-    /// precedence.
+    /// Looks for a reachable region other than the current one. If `include_current` is set, also probes the current
+    /// region, and prefers it if it is reachable.
     pub(super) fn probe(&self, include_current: bool) -> BoxFuture<'static, ProbeResult> {
         let (current_client, stream) = (self.client().clone(), self.stream.clone());
         let other_regions: Vec<(usize, Client)> = self
@@ -180,7 +180,7 @@ impl FailoverRegions {
             .enumerate()
             .filter(|(region, _)| *region != self.current_index)
             .collect();
-        let probe = async move {
+        let probe_future = async move {
             let (is_current_reachable, reachable_region) = futures::join!(
                 async {
                     include_current && with_probe_timeout(current_client.admin().topology()).await.is_some()
@@ -196,7 +196,7 @@ impl FailoverRegions {
                 }
             }
         };
-        probe.boxed()
+        probe_future.boxed()
     }
 
     /// Returns the nearest reachable region.

@@ -43,7 +43,7 @@ use crate::{PublisherOptions, SdkError};
 /// future, the waiter and a share of the batch header.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 /// The smallest publisher buffer. It fits an event of 1 MiB and the batch that carries it.
-const MIN_MEMORY_BYTES: usize = 4 * 1024 * 1024;
+const MIN_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// An idempotent producer for one stream. Create one with [`Client::publisher`].
 ///
@@ -61,7 +61,7 @@ const MIN_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 /// in the old stream fail with an error; all other events go to the new stream.
 #[doc(alias = "Producer")]
 pub struct Publisher {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPublisherState>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -79,7 +79,7 @@ pub enum TrySendError {
     Failed(#[from] PublishError),
 }
 
-pub(super) struct Shared {
+pub(super) struct SharedPublisherState {
     core: Mutex<PublisherCore<BatchPromise>>,
     /// The client of the region currently published to.
     region_client: watch::Sender<Client>,
@@ -93,7 +93,7 @@ pub(super) struct Shared {
     /// The first failure since the last flush.
     first_failure: Mutex<Option<PublishError>>,
     /// Signals that an event names an unknown partition, so the partition count must be refreshed.
-    refresh_needed: Notify,
+    partition_refresh_needed: Notify,
     /// Counts the completed refreshes of the partition count.
     refresh_count: watch::Sender<u64>,
 }
@@ -105,8 +105,12 @@ impl Publisher {
         options: PublisherOptions,
     ) -> Result<Self, PublishError> {
         let stream_metadata = client.admin().get_stream_to("publish", stream).await?;
-        Self::start(FailoverRegions::single(client, stream), RegionTarget::new(0, &stream_metadata), options)
-            .await
+        Self::start(
+            FailoverRegions::single_region(client, stream),
+            RegionTarget::new(0, &stream_metadata),
+            options,
+        )
+        .await
     }
 
     /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
@@ -135,9 +139,9 @@ impl Publisher {
             max_backoff: client.options().max_backoff,
         };
         client.wait_for_discovery(stream_info.stream_id, partitions).await;
-        let memory_limit_bytes = options.memory_bytes.clamp(MIN_MEMORY_BYTES, u32::MAX as usize);
+        let memory_limit_bytes = options.memory_bytes.clamp(MIN_BUFFER_BYTES, u32::MAX as usize);
         let rng = StdRng::from_rng(&mut rand::rng());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedPublisherState {
             core: Mutex::new(PublisherCore::new(settings, shell::now(), rng)),
             region_client: watch::Sender::new(client),
             memory_permits: Semaphore::new(memory_limit_bytes),
@@ -145,14 +149,15 @@ impl Publisher {
             session_needed: Notify::new(),
             outcomes_delivered: Notify::new(),
             first_failure: Mutex::new(None),
-            refresh_needed: Notify::new(),
+            partition_refresh_needed: Notify::new(),
             refresh_count: watch::Sender::new(0),
         });
-        let refresh = move |shared, client| task::refresh_partition_count(shared, client, stream.clone());
+        let refresh_partition_count =
+            move |shared, client| task::refresh_partition_count(shared, client, stream.clone());
         let tasks = vec![
             tokio::spawn(task::send_batches(Arc::clone(&shared), regions)),
             tokio::spawn(task::run_in_current_region(Arc::clone(&shared), task::fetch_sessions)),
-            tokio::spawn(task::run_in_current_region(Arc::clone(&shared), refresh)),
+            tokio::spawn(task::run_in_current_region(Arc::clone(&shared), refresh_partition_count)),
         ];
         Ok(Self { shared, tasks })
     }
@@ -195,7 +200,7 @@ impl Publisher {
         consume_budget().await;
         let partition = event.partition;
         let event = with_timestamp(event);
-        let memory_cost_bytes = memory_cost(event.bytes());
+        let memory_cost_bytes = memory_cost_bytes(event.payload_bytes());
         let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
             Err(TryAcquireError::NoPermits) => {
                 self.shared.memory_permits.acquire_many(memory_cost_bytes).await.ok()
@@ -205,10 +210,11 @@ impl Publisher {
         let permit = permit.ok_or_else(|| self.shared.closed_error())?;
         let mut result = self.enqueue(&event, partition, memory_cost_bytes);
         if let Err(PublishError::NoSuchPartition { .. }) = result {
-            // Partitions may have been added while the publisher was idle.
-            let mut refreshes = self.shared.refresh_count.subscribe();
-            self.shared.refresh_needed.notify_one();
-            let _ = refreshes.changed().await;
+            // Partitions may have been added while the publisher was idle, so wait for a metadata refresh and try once
+            // more.
+            let mut refresh_count_rx = self.shared.refresh_count.subscribe();
+            self.shared.partition_refresh_needed.notify_one();
+            let _ = refresh_count_rx.changed().await;
             result = self.enqueue(&event, partition, memory_cost_bytes);
         }
         if result.is_ok() {
@@ -224,7 +230,7 @@ impl Publisher {
     /// limit or the publisher has stopped.
     pub fn try_send(&self, event: Event) -> Result<Delivery, TrySendError> {
         let event = event.with_current_trace();
-        let memory_cost_bytes = memory_cost(event.bytes());
+        let memory_cost_bytes = memory_cost_bytes(event.size_bytes());
         let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
             Ok(permit) => permit,
             Err(TryAcquireError::NoPermits) => return Err(TrySendError::Full(Box::new(event))),
@@ -235,7 +241,7 @@ impl Publisher {
         match &result {
             Ok(_) => permit.forget(),
             // Refresh the partition count, so that a later call may succeed.
-            Err(PublishError::NoSuchPartition { .. }) => self.shared.refresh_needed.notify_one(),
+            Err(PublishError::NoSuchPartition { .. }) => self.shared.partition_refresh_needed.notify_one(),
             Err(_) => {}
         }
         Ok(result?)
@@ -249,9 +255,10 @@ impl Publisher {
         memory_cost_bytes: u32,
     ) -> Result<Delivery, PublishError> {
         let now = shell::now();
-        let waiter = AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_bytes as usize };
-        let push_result = self.shared.core.lock().push(now, event, partition, waiter)?;
-        if let Some(node) = push_result.wake_node {
+        let accepted_event =
+            AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_bytes as usize };
+        let push_result = self.shared.core.lock().push(now, event, partition, accepted_event)?;
+        if let Some(node) = push_result.node_to_wake {
             self.shared.wakers.wake_node(node, push_result.is_blocked);
         }
         Ok(push_result.ticket)
@@ -298,7 +305,7 @@ impl Drop for Publisher {
     }
 }
 
-impl Shared {
+impl SharedPublisherState {
     /// Delivers the core's acknowledgements and errors to the waiting callers, and releases the memory of those events.
     fn deliver_outcomes(&self, now: Instant) {
         // Hold the lock throughout, so that a flush that sees no pending events also sees all their failures.
@@ -323,13 +330,13 @@ impl Shared {
     }
 
     fn closed_error(&self) -> PublishError {
-        self.core.lock().fatal_error().map_or(PublishError::Closed, PublishError::for_later_event)
+        self.core.lock().fatal_error().map_or(PublishError::Closed, PublishError::for_event_after_stop)
     }
 }
 
 /// Returns the memory charged for an event. It is capped, so that a large event never waits for more space than exists.
-fn memory_cost(bytes: usize) -> u32 {
-    (bytes + EVENT_OVERHEAD_BYTES).min(MIN_MEMORY_BYTES) as u32
+fn memory_cost_bytes(bytes: usize) -> u32 {
+    (bytes + EVENT_OVERHEAD_BYTES).min(MIN_BUFFER_BYTES) as u32
 }
 
 fn with_timestamp(event: Event) -> meridian_batch::Event {

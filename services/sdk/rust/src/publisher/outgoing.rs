@@ -14,7 +14,7 @@ use meridian_wire::v1::PublishBatchesRequest;
 use tonic::body::Body as AnyBody;
 use tonic::codegen::{Service, StdError, http};
 
-use super::Shared;
+use super::SharedPublisherState;
 use super::wake::ConnectionWaker;
 use crate::client::NodeIndex;
 use crate::shell;
@@ -24,18 +24,20 @@ const BATCH_FIELD_NUMBER: u32 = 4;
 
 /// The request body of a `PublishBatches` call.
 pub(super) struct RequestBody {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPublisherState>,
     connection: Arc<ConnectionWaker>,
     node: NodeIndex,
     first_request: Option<PublishBatchesRequest>,
-    /// The batch bytes to send as the next HTTP/2 frame, after the rest of their request was sent.
+    /// The batch of the request that is being sent. The request's other fields have been sent, and the batch follows as
+    /// the next HTTP/2 frame.
     pending_batch: Option<Bytes>,
 }
 
 impl RequestBody {
-    /// `first_request` is a request that was already taken from the core for this connection.
+    /// Creates the request body of a connection to `node`. `first_request`, which was already taken from the core, is
+    /// sent first.
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedPublisherState>,
         connection: Arc<ConnectionWaker>,
         node: NodeIndex,
         first_request: Option<PublishBatchesRequest>,
@@ -88,12 +90,12 @@ impl Body for RequestBody {
 }
 
 /// A gRPC channel that sends `body` in place of the generated client's request body, to avoid copying each batch.
-pub(super) struct ChannelWithBody {
+pub(super) struct BodyReplacingChannel {
     pub(super) channel: Channel,
     pub(super) body: Option<RequestBody>,
 }
 
-impl Service<http::Request<AnyBody>> for ChannelWithBody {
+impl Service<http::Request<AnyBody>> for BodyReplacingChannel {
     type Response = http::Response<AnyBody>;
     type Error = StdError;
     type Future = <Channel as Service<http::Request<AnyBody>>>::Future;

@@ -45,13 +45,13 @@ struct PendingBatch<W> {
 pub(super) struct KeyedEventRanges(Vec<u32>);
 
 impl KeyedEventRanges {
-    fn add(&mut self, index: u32, by_key: bool) {
+    fn record_event(&mut self, index: u32, by_key: bool) {
         if by_key != (self.0.len() % 2 == 1) {
             self.0.push(index);
         }
     }
 
-    fn has_any(&self) -> bool {
+    fn has_keyed_events(&self) -> bool {
         !self.0.is_empty()
     }
 
@@ -93,10 +93,11 @@ pub(super) struct OutgoingBatch {
     pub(super) sequence: Sequence,
     pub(super) bytes: Bytes,
     /// True if some of the batch's events were partitioned by key.
-    pub(super) by_key: bool,
+    pub(super) has_keyed_events: bool,
 }
 
-/// A batch that is not stored, and whose events may need to be repartitioned.
+/// A batch that the server has not stored and that is taken back from its partition, because its events may need to
+/// move to other partitions.
 pub(super) struct ReclaimedBatch<W> {
     pub(super) batch: Bytes,
     pub(super) keyed_event_ranges: KeyedEventRanges,
@@ -115,25 +116,26 @@ pub(super) struct Partition<W> {
     max_batch_bytes: usize,
     max_event_bytes: usize,
     session: Option<Session>,
-    /// The generation of the last session that this partition used.
+    /// The generation of the last producer session in which this partition sent batches.
     last_session_generation: u64,
     next_sequence: Sequence,
     pub(super) sequenced_batches: VecDeque<SequencedBatch<W>>,
     closed_batches: VecDeque<PendingBatch<W>>,
     open_batch: Option<PendingBatch<W>>,
-    /// Set while the stream's partitions change. No new batch is sent.
+    /// Whether sending of new batches is suspended because the stream's partition count is changing.
     is_draining: bool,
-    /// The number of requests awaiting a response. Until it is 0, nothing is resent or sent to another node.
+    /// The number of requests awaiting a response. While any request is outstanding, no batch is resent or sent to a
+    /// different node.
     pub(super) outstanding_requests: usize,
     /// The node that receives this partition's next batches.
     target_node: NodeIndex,
-    /// The node that has the outstanding requests.
+    /// The node to which this partition's in-flight requests were sent.
     in_flight_node: Option<NodeIndex>,
     /// When `target_node` began to differ from `in_flight_node`.
     target_changed_at: Option<Instant>,
-    /// When the current series of sequence errors began, and its length. Errors caused by the rejection of an earlier
-    /// batch do not count.
-    sequence_errors: Option<(Instant, u32)>,
+    /// The time of the first error in the current series of sequence errors, and the number of errors in the series.
+    /// Errors caused by the rejection of an earlier batch do not count.
+    sequence_error_streak: Option<(Instant, u32)>,
     /// Sending resumes after this time, once all outstanding requests have a response.
     paused_until: Option<Instant>,
     /// Set when the stream was deleted. Nothing is sent until all outstanding requests have a response.
@@ -160,7 +162,7 @@ impl<W: Waiters> Partition<W> {
             target_node: NodeIndex(0),
             in_flight_node: None,
             target_changed_at: None,
-            sequence_errors: None,
+            sequence_error_streak: None,
             paused_until: None,
             is_stream_gone: false,
             consecutive_rejections: 0,
@@ -173,7 +175,8 @@ impl<W: Waiters> Partition<W> {
         let overhead_bytes = RECORD_OVERHEAD_BYTES + 10 * event.headers.len();
         self.open_batch.as_ref().is_some_and(|open_batch| {
             !open_batch.builder.is_empty()
-                && open_batch.builder.bytes() + event.bytes() + overhead_bytes > self.max_batch_bytes
+                && open_batch.builder.uncompressed_bytes() + event.payload_bytes() + overhead_bytes
+                    > self.max_batch_bytes
         })
     }
 
@@ -186,7 +189,7 @@ impl<W: Waiters> Partition<W> {
         pool: &mut BufferPool,
     ) -> Result<W::Ticket, BatchError> {
         if self.would_overflow(event) {
-            self.close();
+            self.close_open_batch();
         }
         let limits = Limits { event_bytes: self.max_event_bytes, ..Limits::DEFAULT };
         loop {
@@ -196,36 +199,36 @@ impl<W: Waiters> Partition<W> {
                 waiters: W::default(),
             });
             let pool_threshold_bytes = pool.min_pooled_batch_bytes();
-            if open_batch.builder.bytes() < pool_threshold_bytes
-                && open_batch.builder.bytes() + event.bytes() >= pool_threshold_bytes
+            if open_batch.builder.uncompressed_bytes() < pool_threshold_bytes
+                && open_batch.builder.uncompressed_bytes() + event.payload_bytes() >= pool_threshold_bytes
             {
-                open_batch.builder.move_into(pool.take());
+                open_batch.builder.move_into_buffer(pool.take());
             }
             match open_batch.builder.push(event) {
                 Ok(()) => {
-                    open_batch.keyed_event_ranges.add(open_batch.builder.event_count() - 1, by_key);
+                    open_batch.keyed_event_ranges.record_event(open_batch.builder.event_count() - 1, by_key);
                     return Ok(open_batch.waiters.add(waiter));
                 }
-                Err(error) if error.is_full() && !open_batch.builder.is_empty() => self.close(),
+                Err(error) if error.is_full() && !open_batch.builder.is_empty() => self.close_open_batch(),
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Closes the open batch, unless it is empty.
-    pub(super) fn close(&mut self) {
+    pub(super) fn close_open_batch(&mut self) {
         self.closed_batches.extend(self.open_batch.take_if(|open_batch| !open_batch.builder.is_empty()));
     }
 
     /// Returns whether any batch still needs a sequence number.
-    pub(super) fn has_unsequenced(&self) -> bool {
+    pub(super) fn has_unsequenced_batches(&self) -> bool {
         !self.closed_batches.is_empty()
             || self.open_batch.as_ref().is_some_and(|open_batch| !open_batch.builder.is_empty())
     }
 
     /// Returns whether any batch is queued or unacknowledged.
-    pub(super) fn has_work(&self) -> bool {
-        !self.sequenced_batches.is_empty() || self.has_unsequenced()
+    pub(super) fn has_pending_batches(&self) -> bool {
+        !self.sequenced_batches.is_empty() || self.has_unsequenced_batches()
     }
 
     /// Drops the session if the partition was idle for so long that the server may have forgotten it.
@@ -242,12 +245,12 @@ impl<W: Waiters> Partition<W> {
         self.session.is_none()
             && !self.is_draining
             && self.sequenced_batches.is_empty()
-            && self.has_unsequenced()
+            && self.has_unsequenced_batches()
             && current_session.is_none_or(|session| session.generation <= self.last_session_generation)
     }
 
-    /// Returns the index of the next batch to send. All earlier batches were sent or acknowledged, because batches are
-    /// sequenced, rewound and sent in order.
+    /// Returns the index of the next batch to send. All earlier batches are in flight or acknowledged, because batches
+    /// are always sent, and resent, in sequence order.
     fn first_unsent(&self) -> Option<usize> {
         self.sequenced_batches
             .iter()
@@ -256,7 +259,7 @@ impl<W: Waiters> Partition<W> {
     }
 
     fn can_sequence_next(&self, current_session: Option<&Session>) -> bool {
-        self.has_unsequenced()
+        self.has_unsequenced_batches()
             && !self.is_draining
             && self.sequenced_batches.len() < MAX_IN_FLIGHT_BATCHES
             && self.sequenced_batches.iter().all(|batch| batch.rejection.is_none())
@@ -276,7 +279,7 @@ impl<W: Waiters> Partition<W> {
         self.target_changed_at = if is_changing_node { self.target_changed_at.or(Some(now)) } else { None };
     }
 
-    /// Returns when the partition began to wait for responses from its previous target.
+    /// Returns when the partition's target node changed, if responses from the previous node are still outstanding.
     pub(super) fn target_changed_at(&self) -> Option<Instant> {
         self.target_changed_at
     }
@@ -286,17 +289,17 @@ impl<W: Waiters> Partition<W> {
         self.in_flight_node == Some(node)
     }
 
-    /// Records a sequence error that no earlier batch explains. Returns the duration and count of such consecutive
-    /// errors.
+    /// Records a sequence error that the failure of an earlier batch does not explain. Returns the time since the first
+    /// of the consecutive sequence errors, and their count.
     pub(super) fn record_sequence_error(&mut self, now: Instant) -> (Duration, u32) {
-        let (since, count) = self.sequence_errors.unwrap_or((now, 0));
-        self.sequence_errors = Some((since, count + 1));
+        let (since, count) = self.sequence_error_streak.unwrap_or((now, 0));
+        self.sequence_error_streak = Some((since, count + 1));
         (now.saturating_duration_since(since), count + 1)
     }
 
     /// Resets the count of consecutive sequence errors.
     pub(super) fn clear_sequence_errors(&mut self) {
-        self.sequence_errors = None;
+        self.sequence_error_streak = None;
     }
 
     /// Records the response to one outstanding request.
@@ -308,7 +311,7 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether [`Partition::next_to_send`] would return a batch.
-    pub(super) fn is_ready(&self, now: Instant, current_session: Option<&Session>) -> bool {
+    pub(super) fn has_batch_to_send(&self, now: Instant, current_session: Option<&Session>) -> bool {
         if self.is_stream_gone || self.in_flight_node.is_some_and(|at| at != self.target_node) {
             return false;
         }
@@ -328,7 +331,7 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns when the retry backoff ends, if nothing else prevents sending.
     pub(super) fn backoff_ends_at(&self) -> Option<Instant> {
-        self.paused_until.filter(|_| self.outstanding_requests == 0 && self.has_work())
+        self.paused_until.filter(|_| self.outstanding_requests == 0 && self.has_pending_batches())
     }
 
     /// Returns the next batch to send, retries first, or `None` if nothing can be sent now.
@@ -340,27 +343,27 @@ impl<W: Waiters> Partition<W> {
         now: Instant,
         current_session: Option<&Session>,
     ) -> Result<Option<OutgoingBatch>, (BatchError, DroppedBatch<W>)> {
-        if !self.is_ready(now, current_session) {
+        if !self.has_batch_to_send(now, current_session) {
             return Ok(None);
         }
         self.paused_until = None;
         if self.first_unsent().is_none() {
-            self.sequence_next(current_session)?;
+            self.sequence_next_batch(current_session)?;
         }
         let Some(index) = self.first_unsent() else { return Ok(None) };
         let was_oldest =
             self.sequenced_batches.iter().take(index).all(|batch| batch.state == BatchState::Acked);
         let batch = &mut self.sequenced_batches[index];
-        let by_key = batch.keyed_event_ranges.has_any();
+        let has_keyed_events = batch.keyed_event_ranges.has_keyed_events();
         batch.state = BatchState::Sent { was_oldest };
         batch.attempts += 1;
         self.outstanding_requests += 1;
         self.in_flight_node = Some(self.target_node);
         self.last_used_at = now;
-        Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), by_key }))
+        Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), has_keyed_events }))
     }
 
-    fn sequence_next(
+    fn sequence_next_batch(
         &mut self,
         current_session: Option<&Session>,
     ) -> Result<(), (BatchError, DroppedBatch<W>)> {
@@ -373,7 +376,7 @@ impl<W: Waiters> Partition<W> {
             (None, None) => return Ok(()),
         };
         if self.closed_batches.is_empty() {
-            self.close();
+            self.close_open_batch();
         }
         let Some(PendingBatch { builder, keyed_event_ranges, waiters }) = self.closed_batches.pop_front()
         else {
@@ -417,13 +420,13 @@ impl<W: Waiters> Partition<W> {
         self.is_stream_gone
     }
 
-    /// Returns whether the stream was deleted and no request to it is outstanding.
+    /// Returns whether the stream was deleted and this partition has no outstanding requests.
     pub(super) fn is_old_stream_drained(&self) -> bool {
         self.is_stream_gone && self.outstanding_requests == 0
     }
 
-    /// Ends the session and marks unacknowledged batches as not stored. Returns `false` if one of them may be stored in
-    /// the deleted stream.
+    /// Ends the producer session and marks unacknowledged batches as not stored, after the stream was deleted. Returns
+    /// `false` if any of those batches may have been stored in the deleted stream.
     pub(super) fn mark_all_not_stored(&mut self) -> bool {
         self.session = None;
         let mut unresolved_batches = self
@@ -438,10 +441,11 @@ impl<W: Waiters> Partition<W> {
 
     /// Prepares for failover to another region. No request may be outstanding.
     ///
-    /// Batches that are certainly not stored are marked `NotStored`, to be resent. Batches that may be stored are
-    /// marked too if `republish` is set, and are otherwise returned for the caller to fail.
+    /// Batches that are certainly not stored are marked `NotStored`, so that they are resent. A batch that may have
+    /// been stored is also resent if `republish` is set. Otherwise it is returned, and the caller must report it as
+    /// failed.
     pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
-        (self.session, self.paused_until, self.sequence_errors, self.consecutive_rejections) =
+        (self.session, self.paused_until, self.sequence_error_streak, self.consecutive_rejections) =
             (None, None, None, 0);
         let mut possibly_stored_batches = Vec::new();
         let is_unresolved = |batch: &&mut SequencedBatch<W>| {
@@ -496,17 +500,18 @@ impl<W: Waiters> Partition<W> {
                 .all(|batch| matches!(batch.state, BatchState::Acked | BatchState::NotStored))
     }
 
-    /// Marks a batch as not stored after a partition increase. Later batches cannot be stored either, because their
-    /// sequences no longer follow.
+    /// Marks the batch with `sequence` and all later batches as not stored, after a partition increase. The later
+    /// batches cannot be stored, because there is now a gap before their sequence numbers.
     pub(super) fn mark_not_stored_from(&mut self, sequence: Sequence) {
         let later_batches = self.sequenced_batches.iter_mut().skip_while(|batch| batch.sequence != sequence);
         later_batches.for_each(|batch| batch.state = BatchState::NotStored);
     }
 
-    /// Removes and returns all unstored batches in order, and resumes sending. If one of them has a sequence number,
-    /// the producer session ends, so that requests still in flight cannot be appended.
+    /// Removes and returns, in order, all batches that are not stored, and lets the partition send again. If any of
+    /// these batches has a sequence number, the producer session is ended, so that requests still in flight cannot be
+    /// appended.
     pub(super) fn reclaim(&mut self) -> Vec<ReclaimedBatch<W>> {
-        self.close();
+        self.close_open_batch();
         (self.is_stream_gone, self.is_draining) = (false, false);
         let mut reclaimed_batches = Vec::new();
         for batch in self.sequenced_batches.drain(..).filter(|batch| batch.state == BatchState::NotStored) {
@@ -545,16 +550,16 @@ impl<W: Waiters> Partition<W> {
             self.sequenced_batches.pop_front();
         }
         self.consecutive_rejections = 0;
-        self.sequence_errors = None;
+        self.sequence_error_streak = None;
         waiters
     }
 
-    /// Removes and returns all batches in order, and ends the session. The next batch starts a new session and waits
-    /// for outstanding requests, so that no old batch can be stored after it.
+    /// Removes and returns all batches in order, and ends the session. The next batch starts a new session and is sent
+    /// only after the outstanding requests finish, so that no removed batch can be stored after that batch.
     pub(super) fn drop_all(&mut self, now: Instant) -> Vec<DroppedBatch<W>> {
-        self.close();
+        self.close_open_batch();
         self.session = None;
-        self.sequence_errors = None;
+        self.sequence_error_streak = None;
         self.schedule_resend(now);
         let dropped_sequenced = self.sequenced_batches.drain(..).filter_map(|batch| {
             Some(DroppedBatch {
@@ -572,7 +577,8 @@ impl<W: Waiters> Partition<W> {
     }
 }
 
-/// Returns whether an unacknowledged batch may be stored, given how often it was sent.
-pub(super) const fn stored_after_attempts(attempts: u32) -> Stored {
+/// Returns whether an unacknowledged batch might have been stored: `No` if the batch was never sent, otherwise
+/// `Unknown`.
+pub(super) const fn stored_status_after_attempts(attempts: u32) -> Stored {
     if attempts == 0 { Stored::No } else { Stored::Unknown }
 }

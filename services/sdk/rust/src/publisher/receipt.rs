@@ -21,14 +21,14 @@ pub(super) trait Waiters: Default {
     /// The handle that the caller receives for each event.
     type Ticket;
 
-    /// Registers one more event and returns its ticket.
+    /// Registers an event whose caller waits for the batch's result, and returns the caller's handle to that result.
     fn add(&mut self, entry: Self::Entry) -> Self::Ticket;
 
-    /// Returns an entry for each event, to register the events with other batches.
-    fn entries(&self, now: Instant) -> Vec<Self::Entry>;
+    /// Returns an entry for each event, with which the event can be registered in another batch.
+    fn to_entries(&self, now: Instant) -> Vec<Self::Entry>;
 
-    /// Points each waiting caller at the batch to which its event was moved. `tickets` has the new handle of each
-    /// event.
+    /// Points each waiting caller at the batch to which the caller's event was moved. `tickets` holds one new ticket
+    /// per event.
     fn redirect(self, tickets: Vec<Self::Ticket>);
 }
 
@@ -47,7 +47,7 @@ struct SettledBatch {
 }
 
 #[derive(Debug)]
-enum Resolution {
+enum ReceiptResolution {
     Final(SettledBatch),
     /// The events moved to other batches, whose receipts hold their outcomes.
     Redirected(Vec<Delivery>),
@@ -55,15 +55,16 @@ enum Resolution {
 
 #[derive(Debug, Default)]
 struct BatchReceipt {
-    resolution: OnceLock<Resolution>,
+    resolution: OnceLock<ReceiptResolution>,
     /// The wakers of the tasks that wait for this batch, one for each `Delivery` that was polled.
     wakers: Mutex<Vec<Waker>>,
 }
 
 impl BatchReceipt {
-    fn settle(&self, resolution: Resolution) {
+    fn settle(&self, resolution: ReceiptResolution) {
         if self.resolution.set(resolution).is_ok() {
-            // A delivery that locks `wakers` after this point sees the outcome instead of registering.
+            // No wake-up is lost: a delivery that locks `wakers` after this point sees the outcome, and so does not
+            // register a waker.
             let wakers = std::mem::take(&mut *self.wakers.lock());
             wakers.into_iter().for_each(Waker::wake);
         }
@@ -82,7 +83,7 @@ pub(super) struct BatchPromise {
 impl BatchPromise {
     /// Sets the outcome of the events, and returns the bytes of memory to release.
     pub(super) fn settle(self, settled_at: Instant, result: Result<BatchPosition, PublishError>) -> usize {
-        self.receipt.settle(Resolution::Final(SettledBatch { settled_at, result }));
+        self.receipt.settle(ReceiptResolution::Final(SettledBatch { settled_at, result }));
         self.memory_cost_bytes
     }
 }
@@ -103,9 +104,10 @@ impl Waiters for BatchPromise {
         }
     }
 
-    fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
+    fn to_entries(&self, now: Instant) -> Vec<AcceptedEvent> {
         let events = self.event_count.max(1) as usize;
-        // Split the batch's memory cost evenly among its events, and charge the remainder to the first.
+        // Divide the batch's memory cost evenly among its events, and add the remainder of the division to the first
+        // event.
         let memory_cost_of = |index| {
             self.memory_cost_bytes / events + if index == 0 { self.memory_cost_bytes % events } else { 0 }
         };
@@ -115,7 +117,7 @@ impl Waiters for BatchPromise {
     }
 
     fn redirect(self, tickets: Vec<Delivery>) {
-        self.receipt.settle(Resolution::Redirected(tickets));
+        self.receipt.settle(ReceiptResolution::Redirected(tickets));
     }
 }
 
@@ -123,7 +125,7 @@ impl Drop for BatchPromise {
     fn drop(&mut self) {
         if self.receipt.resolution.get().is_none() {
             let outcome = SettledBatch { settled_at: shell::now(), result: Err(PublishError::Closed) };
-            self.receipt.settle(Resolution::Final(outcome));
+            self.receipt.settle(ReceiptResolution::Final(outcome));
         }
     }
 }
@@ -149,7 +151,8 @@ impl Future for Delivery {
                 return Poll::Ready(ack);
             }
             let mut wakers = this.receipt.wakers.lock();
-            // Check again under the lock, because a waker registered after settling is never woken.
+            // Check again under the lock, because a waker that is registered after the receipt is resolved is never
+            // woken.
             if this.receipt.resolution.get().is_some() {
                 continue;
             }
@@ -181,20 +184,21 @@ impl Delivery {
     /// ```
     pub fn missing_regions(&self) -> u32 {
         match self.receipt.resolution.get() {
-            Some(Resolution::Final(outcome)) => {
-                outcome.result.as_ref().map_or(0, |position| position.missing_regions)
+            Some(ReceiptResolution::Final(outcome)) => {
+                outcome.result.as_ref().map_or(0, |position| position.unconfirmed_region_count)
             }
-            Some(Resolution::Redirected(tickets)) => tickets[self.index as usize].missing_regions(),
+            Some(ReceiptResolution::Redirected(tickets)) => tickets[self.index as usize].missing_regions(),
             None => 0,
         }
     }
 
-    /// Returns the event's outcome if it is known, following redirects to other batches.
+    /// Returns the event's outcome if it is known. If the event has moved to another batch, returns the outcome from
+    /// that batch.
     fn outcome(&mut self) -> Option<Result<Ack, PublishError>> {
         loop {
             let (receipt, index) = match self.receipt.resolution.get()? {
-                Resolution::Final(outcome) => return Some(self.ack(outcome)),
-                Resolution::Redirected(tickets) => {
+                ReceiptResolution::Final(outcome) => return Some(self.ack(outcome)),
+                ReceiptResolution::Redirected(tickets) => {
                     let redirected_delivery = &tickets[self.index as usize];
                     (Arc::clone(&redirected_delivery.receipt), redirected_delivery.index)
                 }
@@ -209,7 +213,7 @@ impl Delivery {
             offset: position.first_offset.plus(u64::from(self.index)),
             hlc: position.hlc,
             regions: Arc::clone(&position.regions),
-            duplicate: position.duplicate,
+            duplicate: position.is_duplicate,
             latency: outcome.settled_at.saturating_duration_since(self.accepted_at),
         })
     }
@@ -242,8 +246,8 @@ mod tests {
             first_offset: Offset(10),
             hlc: Hlc(1),
             regions,
-            missing_regions: 1,
-            duplicate: false,
+            unconfirmed_region_count: 1,
+            is_duplicate: false,
         }
     }
 
@@ -252,7 +256,7 @@ mod tests {
         Pin::new(delivery).poll(&mut Context::from_waker(&waker))
     }
 
-    fn promise(events: usize) -> (BatchPromise, Vec<Delivery>, Instant) {
+    fn promise_with_deliveries(events: usize) -> (BatchPromise, Vec<Delivery>, Instant) {
         let (mut promise, accepted_at) = (BatchPromise::default(), Instant::now());
         let deliveries =
             (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 100 })).collect();
@@ -261,10 +265,10 @@ mod tests {
 
     #[test]
     fn acks_each_event_with_its_offset_and_wakes_each_waiter_once() {
-        let (promise, mut deliveries, accepted_at) = promise(4);
+        let (promise, mut deliveries, accepted_at) = promise_with_deliveries(4);
         let wake_counters: Vec<Arc<WakeCounter>> = (0..4).map(|_| Arc::default()).collect();
-        // The first delivery is polled by two tasks in turn, the second twice, and the third only after settling. The
-        // last is dropped.
+        // Delivery 0 is polled by one task and then by another. Delivery 1 is polled twice by the same task. Delivery
+        // 2 is polled only after the batch is settled. Delivery 3 is polled and then dropped.
         let replaced_waker = Arc::new(WakeCounter::default());
         assert!(poll(&mut deliveries[0], &replaced_waker).is_pending());
         assert!(poll(&mut deliveries[0], &wake_counters[0]).is_pending());
@@ -289,15 +293,15 @@ mod tests {
 
     #[test]
     fn error_or_dropped_promise_fails_every_delivery() {
-        let (failing_promise, mut deliveries, accepted_at) = promise(2);
+        let (failing_promise, mut deliveries, accepted_at) = promise_with_deliveries(2);
         failing_promise.settle(accepted_at, Err(PublishError::Protocol("nonsense".into())));
-        let (dropped_promise, more_deliveries, _) = promise(1);
+        let (dropped_promise, more_deliveries, _) = promise_with_deliveries(1);
         deliveries.extend(more_deliveries);
         drop(dropped_promise);
-        let counter = Arc::default();
+        let wake_counter = Arc::default();
         let mut errors = Vec::new();
         for delivery in &mut deliveries {
-            let Poll::Ready(Err(error)) = poll(delivery, &counter) else { panic!("it failed") };
+            let Poll::Ready(Err(error)) = poll(delivery, &wake_counter) else { panic!("it failed") };
             errors.push(error);
         }
         let protocol_error = PublishError::Protocol("nonsense".into());
@@ -306,13 +310,13 @@ mod tests {
 
     #[test]
     fn deliveries_follow_events_to_their_new_batches() {
-        let (original_promise, mut deliveries, accepted_at) = promise(3);
+        let (original_promise, mut deliveries, accepted_at) = promise_with_deliveries(3);
         let wake_counters: Vec<Arc<WakeCounter>> = (0..3).map(|_| Arc::default()).collect();
         assert!(poll(&mut deliveries[0], &wake_counters[0]).is_pending());
         assert!(poll(&mut deliveries[1], &wake_counters[1]).is_pending());
         let (mut acked_promise, mut failed_promise) = (BatchPromise::default(), BatchPromise::default());
         acked_promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 7 });
-        let entries = original_promise.entries(accepted_at + Duration::from_secs(1));
+        let entries = original_promise.to_entries(accepted_at + Duration::from_secs(1));
         let mut tickets = Vec::new();
         for (index, entry) in entries.into_iter().enumerate() {
             tickets.push(if index == 1 { failed_promise.add(entry) } else { acked_promise.add(entry) });
@@ -332,19 +336,19 @@ mod tests {
         assert_eq!(released_bytes, (207, 100), "the publisher gets back what they took");
         assert_eq!(wake_count(), [2, 2, 1]);
         assert_eq!((deliveries[0].missing_regions(), deliveries[1].missing_regions()), (1, 0));
-        let mut outcome = |index: usize| match poll(&mut deliveries[index], &wake_counters[index]) {
+        let mut poll_outcome = |index: usize| match poll(&mut deliveries[index], &wake_counters[index]) {
             Poll::Ready(result) => result.map(|ack| (ack.offset, ack.latency)),
             Poll::Pending => panic!("the delivery should be ready"),
         };
-        assert_eq!(outcome(0), Ok((Offset(11), Duration::from_secs(2))), "it is as old as it was");
-        assert_eq!(outcome(1), Err(PublishError::Closed));
-        assert_eq!(outcome(2), Ok((Offset(12), Duration::from_secs(2))));
+        assert_eq!(poll_outcome(0), Ok((Offset(11), Duration::from_secs(2))), "it is as old as it was");
+        assert_eq!(poll_outcome(1), Err(PublishError::Closed));
+        assert_eq!(poll_outcome(2), Ok((Offset(12), Duration::from_secs(2))));
     }
 
     #[test]
     fn concurrent_settle_never_loses_a_wakeup() {
         for _ in 0..300 {
-            let (promise, mut deliveries, accepted_at) = promise(64);
+            let (promise, mut deliveries, accepted_at) = promise_with_deliveries(64);
             let settle_thread = std::thread::spawn(move || promise.settle(accepted_at, Ok(batch_position())));
             let acks = futures::executor::block_on(futures::future::join_all(&mut deliveries));
             assert!(acks.iter().all(Result::is_ok));

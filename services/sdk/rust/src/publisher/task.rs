@@ -11,11 +11,11 @@ use meridian_wire::v1::PublishBatchesResponse;
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
-use super::Shared;
+use super::SharedPublisherState;
 use super::core::SLOW_RESPONSE_THRESHOLD;
 use super::error::{PublishError, Stored};
 use super::failover::{FailoverRegions, ProbeResult, RegionTarget};
-use super::outgoing::{ChannelWithBody, RequestBody};
+use super::outgoing::{BodyReplacingChannel, RequestBody};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndOnDrop};
 use crate::backoff::Backoff;
@@ -28,21 +28,21 @@ const PARTITION_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `work` with the current region's client, and restarts it after each failover.
 pub(super) async fn run_in_current_region<F: Future<Output = ()>>(
-    shared: Arc<Shared>,
-    work: impl Fn(Arc<Shared>, Client) -> F,
+    shared: Arc<SharedPublisherState>,
+    run_in_region: impl Fn(Arc<SharedPublisherState>, Client) -> F,
 ) {
     let mut region = shared.region_client.subscribe();
     loop {
         let client = region.borrow_and_update().clone();
         tokio::select! {
-            () = work(Arc::clone(&shared), client) => return,
+            () = run_in_region(Arc::clone(&shared), client) => return,
             _ = region.changed() => {}
         }
     }
 }
 
 /// Fetches a producer session whenever the core needs one.
-pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
+pub(super) async fn fetch_sessions(shared: Arc<SharedPublisherState>, client: Client) {
     let mut backoff = client.backoff();
     loop {
         if !shared.core.lock().needs_session() {
@@ -53,7 +53,7 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
             Ok(session) => match i16::try_from(session.epoch) {
                 Ok(epoch) if epoch >= 0 && session.id >= 0 => {
                     backoff.reset();
-                    shared.core.lock().on_session(ProducerId(session.id), ProducerEpoch(epoch));
+                    shared.core.lock().on_session_opened(ProducerId(session.id), ProducerEpoch(epoch));
                     shared.wakers.wake_all();
                     continue;
                 }
@@ -84,18 +84,26 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
 }
 
 /// Refreshes the stream's partition count whenever an event names an unknown partition.
-pub(super) async fn refresh_partition_count(shared: Arc<Shared>, client: Client, stream: String) {
+pub(super) async fn refresh_partition_count(
+    shared: Arc<SharedPublisherState>,
+    client: Client,
+    stream: String,
+) {
     loop {
-        shared.refresh_needed.notified().await;
+        shared.partition_refresh_needed.notified().await;
         match client.admin().get_stream(&stream).await {
             Ok(stream_metadata) => {
-                let count = stream_metadata.settings.map_or(0, |settings| settings.partitions);
-                shared.core.lock().on_stream_metadata(shell::now(), StreamId(stream_metadata.id), count);
+                let partition_count = stream_metadata.settings.map_or(0, |settings| settings.partitions);
+                shared.core.lock().on_stream_metadata(
+                    shell::now(),
+                    StreamId(stream_metadata.id),
+                    partition_count,
+                );
                 shared.wakers.wake_all();
             }
             Err(error) => tracing::debug!(%error, stream, "failed to refresh the partition count"),
         }
-        shared.refresh_count.send_modify(|count| *count += 1);
+        shared.refresh_count.send_modify(|partition_count| *partition_count += 1);
         tokio::time::sleep(PARTITION_REFRESH_INTERVAL).await;
     }
 }
@@ -124,7 +132,7 @@ struct ReconnectBackoff {
 }
 
 /// Sends batches until the publisher stops, failing over between regions as needed.
-pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: FailoverRegions) {
+pub(super) async fn send_batches(shared: Arc<SharedPublisherState>, mut regions: FailoverRegions) {
     loop {
         let mut connections = JoinSet::new();
         let Some(target) = send_in_region(&shared, &regions, &mut connections).await else { return };
@@ -138,7 +146,7 @@ pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: FailoverRegio
 /// Sends each partition's batches to its leader, keeping connections open while there is work. Returns the region to
 /// fail over to, or `None` if the publisher has stopped.
 async fn send_in_region(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPublisherState>,
     regions: &FailoverRegions,
     connections: &mut JoinSet<ClosedConnection>,
 ) -> Option<RegionTarget> {
@@ -156,7 +164,7 @@ async fn send_in_region(
         let (leaders_stale, nodes_to_connect) = {
             let mut core = shared.core.lock();
             core.set_targets(now, &targets.nodes, client.has_several_nodes());
-            (core.take_leaders_stale(), core.nodes_to_connect(now))
+            (core.take_stale_leaders_flag(), core.nodes_to_connect(now))
         };
         if shared.tick() {
             return None;
@@ -167,11 +175,11 @@ async fn send_in_region(
         let mut next_check_at = targets.retry_at.map(tokio::time::Instant::into_std);
         if probe.is_none() {
             if shared.is_region_lost(regions, now) {
-                let is_out_of_service = shared.core.lock().is_out_of_service();
+                let is_out_of_service = shared.core.lock().is_region_unavailable();
                 probe = Some(regions.probe(!is_out_of_service));
             } else {
-                // Set the failover timer even if no event is pending. Sending the next event then need not wake this
-                // task.
+                // Set the failover timer even if no event is pending, so that sending the next event does not have to
+                // wake this task to set the timer.
                 let unserved_since = shared.core.lock().unserved_since().unwrap_or(now);
                 next_check_at =
                     next_check_at.into_iter().chain(regions.failover_deadline(unserved_since)).min();
@@ -216,7 +224,7 @@ async fn send_in_region(
 
 /// Sends requests and applies responses until the connection closes.
 async fn run_connection(
-    shared: Arc<Shared>,
+    shared: Arc<SharedPublisherState>,
     client: Client,
     node: NodeIndex,
     connection: Arc<ConnectionWaker>,
@@ -228,7 +236,7 @@ async fn run_connection(
     let body = Some(RequestBody::new(Arc::clone(&shared), Arc::clone(&connection), node, first_request));
     let channel = client.dedicated_channel(node);
     let auth_header = channel.authorization();
-    let mut service = events_with_service(ChannelWithBody { channel, body });
+    let mut service = events_with_service(BodyReplacingChannel { channel, body });
     let responses = futures::stream::once(async move {
         service.publish_batches(futures::stream::empty()).await.map(Response::into_inner)
     })
@@ -255,7 +263,9 @@ async fn run_connection(
             )
         };
         if is_unresponsive {
-            break CloseReason::Broken(Some(Fault::transport("the node is connected but not responding")));
+            break CloseReason::Broken(Some(Fault::from_transport_failure(
+                "the node is connected but not responding",
+            )));
         }
         if is_unneeded {
             break CloseReason::Unneeded;
@@ -293,7 +303,7 @@ async fn sleep_until_deadline(deadline: Option<Instant>) {
 
 /// Applies `first_response` and all other responses that have already arrived.
 fn apply_responses(
-    shared: &Shared,
+    shared: &SharedPublisherState,
     first_response: Option<Result<PublishBatchesResponse, Status>>,
     mut response_stream: impl Stream<Item = Result<PublishBatchesResponse, Status>> + Unpin,
 ) -> Result<(), Option<Fault>> {
@@ -316,7 +326,7 @@ fn to_publish_error(fault: Fault, client: &Client) -> PublishError {
     }
 }
 
-impl Shared {
+impl SharedPublisherState {
     /// Handles a closed connection. Returns an error if the publisher must stop.
     fn on_connection_closed(
         &self,
@@ -336,11 +346,11 @@ impl Shared {
             }
         };
         let now = shell::now();
-        let reconnect = backoffs
+        let reconnect_backoff = backoffs
             .entry(node)
             .or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), retry_at: now });
         if has_responded {
-            reconnect.backoff.reset();
+            reconnect_backoff.backoff.reset();
         }
         client.on_call_failed(node, fault.as_ref());
         let retry_after = match fault {
@@ -352,35 +362,40 @@ impl Shared {
             return Some(auth_error.into());
         }
         tracing::debug!(endpoint = client.endpoint_of(node), ?fault, "publishing interrupted");
-        reconnect.retry_at = now + reconnect.backoff.next_delay().max(retry_after.unwrap_or_default());
+        reconnect_backoff.retry_at =
+            now + reconnect_backoff.backoff.next_delay().max(retry_after.unwrap_or_default());
         self.core.lock().on_disconnected(node, fault.as_ref());
         None
     }
 
-    /// Returns whether the failover timeout has expired. Always `false` if there is no other region.
+    /// Returns whether the current region has failed to serve this publisher for longer than the failover timeout.
+    /// Always `false` if there is no other region.
     fn is_region_lost(&self, regions: &FailoverRegions, now: Instant) -> bool {
-        let since = self.core.lock().unserved_since();
-        since.and_then(|since| regions.failover_deadline(since)).is_some_and(|until| until <= now)
+        let unserved_since = self.core.lock().unserved_since();
+        unserved_since
+            .and_then(|unserved_since| regions.failover_deadline(unserved_since))
+            .is_some_and(|until| until <= now)
     }
 
-    /// Continues in another region. All connections to the previous region must be closed.
+    /// Switches the publisher to the `target` region. The caller must first close all connections to the previous
+    /// region.
     fn fail_over(&self, regions: &FailoverRegions, target: RegionTarget) {
         let (now, client) = (shell::now(), regions.client());
         tracing::warn!(
             endpoints = client.endpoints(),
             "failing over to another region because the current region is unavailable"
         );
-        let never_connected = self.wakers.remove_all();
+        let never_connected_nodes = self.wakers.remove_all();
         {
             let mut core = self.core.lock();
-            never_connected.into_iter().for_each(|node| core.mark_never_sent(node));
+            never_connected_nodes.into_iter().for_each(|node| core.mark_never_sent(node));
             core.switch_region(now, regions.should_republish());
             core.on_stream_metadata(now, target.stream_id, target.partitions);
         }
         self.deliver_outcomes(now);
         self.region_client.send_replace(client.clone());
         // Refresh the partition count from the new region, because callers may be waiting for it.
-        self.refresh_needed.notify_one();
+        self.partition_refresh_needed.notify_one();
     }
 
     /// Advances the core's clock, delivers outcomes and wakes the affected tasks. Returns `true` if the publisher has

@@ -1,5 +1,5 @@
-//! Wakes the publisher's tasks when there is work: the affected connection if it exists, otherwise the task that opens
-//! connections. A wake-up is remembered until a task waits for it.
+//! Wakes the publisher's tasks when there is work. If the work's node has a connection, that connection is woken;
+//! otherwise the task that opens connections is woken. A wake-up is not lost if the task is not waiting yet.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use crate::client::NodeIndex;
 pub(super) struct ConnectionWaker {
     task_notify: Notify,
     request_body_waker: AtomicWaker,
-    /// Set once the request body has started to pull requests. Until then, the connection's task takes the first
-    /// request.
+    /// Set once the streaming gRPC request body has started to pull publish requests. Until then, the connection's task
+    /// takes the first publish request itself.
     is_streaming: AtomicBool,
-    /// Set if the connection task's timer fires soon enough to detect a slow response to a request that is sent now.
+    /// Whether the connection task's timer is already set to fire early enough to detect a slow response to a request
+    /// sent now.
     timer_armed: AtomicBool,
     is_ended: AtomicBool,
 }
@@ -51,7 +52,8 @@ impl ConnectionWaker {
         self.is_streaming.load(Ordering::SeqCst)
     }
 
-    /// Records whether the connection task's timer fires soon enough to detect a slow response to a new request.
+    /// Records whether the connection task's timer is already set to fire early enough to detect a slow response to a
+    /// request sent now.
     pub(super) fn set_timer_armed(&self, armed: bool) {
         self.timer_armed.store(armed, Ordering::SeqCst);
     }
@@ -61,17 +63,18 @@ impl ConnectionWaker {
     }
 
     /// Stops the connection's request body from taking more requests. Call this before reporting the disconnect to the
-    /// publisher's state machine, or a request taken afterwards would count towards the next connection.
-    pub(super) fn end(&self) {
+    /// publisher's state machine. Otherwise the state machine would treat a request that this connection takes
+    /// afterwards as sent on the next connection.
+    pub(super) fn end_connection(&self) {
         self.is_ended.store(true, Ordering::SeqCst);
         self.request_body_waker.wake();
     }
 
-    /// Ends the connection, and returns whether anything may have been sent on it.
+    /// Ends the connection, and returns whether any request may have been sent over it.
     fn close(&self) -> bool {
-        // End the connection before reading `is_streaming`, so that a request body that starts in between sends
-        // nothing.
-        self.end();
+        // End the connection before reading `is_streaming`. A request body that starts streaming between the two steps
+        // then sees that the connection has ended, and sends nothing.
+        self.end_connection();
         self.is_streaming()
     }
 
@@ -93,7 +96,7 @@ pub(super) struct EndOnDrop(pub(super) Arc<ConnectionWaker>);
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.end_connection();
     }
 }
 
@@ -101,7 +104,7 @@ impl Drop for EndOnDrop {
 #[derive(Default)]
 pub(super) struct Wakers {
     connector_notify: Notify,
-    connections: RwLock<HashMap<NodeIndex, Arc<ConnectionWaker>>>,
+    connection_wakers: RwLock<HashMap<NodeIndex, Arc<ConnectionWaker>>>,
 }
 
 impl Wakers {
@@ -113,27 +116,27 @@ impl Wakers {
     /// Registers a new connection to `node`.
     pub(super) fn register(&self, node: NodeIndex) -> Arc<ConnectionWaker> {
         let connection = Arc::new(ConnectionWaker::default());
-        self.connections.write().insert(node, Arc::clone(&connection));
+        self.connection_wakers.write().insert(node, Arc::clone(&connection));
         connection
     }
 
     /// Ends and removes the connection to `node`. Returns `false` if it was never established, so nothing was sent on
     /// it.
     pub(super) fn remove(&self, node: NodeIndex) -> bool {
-        let connection = self.connections.write().remove(&node);
+        let connection = self.connection_wakers.write().remove(&node);
         connection.is_none_or(|connection| connection.close())
     }
 
     /// Ends and removes all connections. Returns the nodes whose connections were never established.
     pub(super) fn remove_all(&self) -> Vec<NodeIndex> {
-        let connections = std::mem::take(&mut *self.connections.write());
+        let connections = std::mem::take(&mut *self.connection_wakers.write());
         connections.into_iter().filter(|(_, connection)| !connection.close()).map(|(node, _)| node).collect()
     }
 
     /// Signals that there is a batch for `node`. If `is_delayed`, the batch cannot be sent yet, so the connection's
     /// task is woken to schedule it.
     pub(super) fn wake_node(&self, node: NodeIndex, is_delayed: bool) {
-        match self.connections.read().get(&node) {
+        match self.connection_wakers.read().get(&node) {
             Some(connection) => connection.wake(is_delayed),
             None => self.connector_notify.notify_one(),
         }
@@ -142,7 +145,7 @@ impl Wakers {
     /// Wakes every task.
     pub(super) fn wake_all(&self) {
         self.connector_notify.notify_one();
-        for connection in self.connections.read().values() {
+        for connection in self.connection_wakers.read().values() {
             connection.wake_request_body();
             connection.wake_task();
         }

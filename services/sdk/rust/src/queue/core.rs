@@ -1,7 +1,9 @@
-//! A pure state machine that decides what a queue worker receives, extends and settles next.
+//! A pure state machine that decides when a queue worker receives events, extends leases and settles events (reports
+//! their outcome).
 //!
 //! The number of running handlers never exceeds the concurrency limit. A lease is extended until its handler finishes
-//! or times out. The event is then settled without waiting to fill a batch. No handler starts after a stop.
+//! or times out. The event is then settled without waiting to fill a batch. No handler starts after the worker is told
+//! to stop.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -12,8 +14,8 @@ use meridian_wire::v1::{GiveBack, Settlement};
 
 /// The maximum number of events to receive, or of leases to settle (ack, nack or extend), in one call.
 const MAX_EVENTS_PER_CALL: usize = 1000;
-/// The shortest lease extension that a queue accepts. Extensions are rounded up to this, because a one-second lease
-/// reaches the worker with slightly less than a second left.
+/// The shortest lease extension that a queue accepts. Shorter extensions are rounded up to this value. They can arise
+/// because a one-second lease has slightly less than a second left when it reaches the worker.
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 const MAX_LEASE_DURATION: Duration = Duration::from_secs(12 * 3600);
 /// The delay before retrying a call that failed on every node.
@@ -21,9 +23,9 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long to wait after a stop for an in-flight receive, so that its events can be returned to the queue.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Caps configured durations, so that adding them to an `Instant` cannot overflow.
-const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The sleep time when no deadline is pending.
-const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
+const IDLE_SLEEP_DURATION: Duration = Duration::from_secs(3600);
 
 /// A worker's limits on concurrency, prefetching and handler time.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +33,7 @@ pub(super) struct WorkerLimits {
     /// The maximum number of concurrent handlers.
     pub(super) concurrency: usize,
     /// The number of events that can be leased in addition to those being handled.
-    pub(super) prefetch: usize,
+    pub(super) prefetch_events: usize,
     /// The time limit for one handler.
     pub(super) handler_timeout: Duration,
 }
@@ -41,7 +43,7 @@ pub(super) struct WorkerLimits {
 pub(super) struct LeasedEvent<E> {
     pub(super) lease_token: Bytes,
     /// The duration of the lease.
-    pub(super) duration: Duration,
+    pub(super) lease_duration: Duration,
     pub(super) event: E,
 }
 
@@ -97,7 +99,7 @@ struct ActiveLease<E> {
     /// The event that waits for a handler, or `None` once its handler is running.
     event: Option<E>,
     lease_token: Bytes,
-    duration: Duration,
+    lease_duration: Duration,
     expires_at: Instant,
     is_extending: bool,
     /// The time at which the running handler times out.
@@ -161,14 +163,14 @@ impl<E> WorkerCore<E> {
             Input::HandlerFinished { job_id, outcome } => self.settle(job_id, outcome),
             Input::ExtendDeadline { job_id, duration } => {
                 if let Some(active_lease) = self.leases.get_mut(&job_id) {
-                    active_lease.handler_deadline = Some(now + duration.min(MAX_DURATION));
+                    active_lease.handler_deadline = Some(now + duration.min(MAX_CONFIGURED_DURATION));
                 }
             }
             Input::Settled { lost } => self.on_settled(&lost, &mut effects),
             Input::SettleFailed => self.on_settle_failed(now),
             Input::Stop => self.stopped_at = self.stopped_at.or(Some(now)),
         }
-        self.cancel_timed_out(now, &mut effects);
+        self.cancel_timed_out_handlers(now, &mut effects);
         if self.stopped_at.is_some() {
             self.return_unstarted_events();
         } else {
@@ -201,7 +203,7 @@ impl<E> WorkerCore<E> {
             [extend_at, lease_deadlines.handler_deadline]
         });
         let deadlines = lease_deadlines.chain([receive_at, settle_at, stop_grace_deadline]).flatten();
-        deadlines.min().unwrap_or(now + IDLE_INTERVAL)
+        deadlines.min().unwrap_or(now + IDLE_SLEEP_DURATION)
     }
 
     /// Returns whether the worker was stopped and has no work left.
@@ -215,7 +217,7 @@ impl<E> WorkerCore<E> {
 
     /// Returns how many more events the worker can lease now.
     fn free_capacity(&self) -> usize {
-        let max_leases = self.limits.concurrency.saturating_add(self.limits.prefetch);
+        let max_leases = self.limits.concurrency.saturating_add(self.limits.prefetch_events);
         if self.stopped_at.is_some() {
             0
         } else {
@@ -228,20 +230,20 @@ impl<E> WorkerCore<E> {
     }
 
     fn add_lease(&mut self, leased_event: LeasedEvent<E>, now: Instant) {
-        let duration = leased_event.duration.clamp(MIN_LEASE_DURATION, MAX_LEASE_DURATION);
+        let lease_duration = leased_event.lease_duration.clamp(MIN_LEASE_DURATION, MAX_LEASE_DURATION);
         self.last_job_id += 1;
         let active_lease = ActiveLease {
             event: Some(leased_event.event),
             lease_token: leased_event.lease_token,
-            duration,
-            expires_at: now + duration,
+            lease_duration,
+            expires_at: now + lease_duration,
             is_extending: false,
             handler_deadline: None,
         };
         self.leases.insert(self.last_job_id, active_lease);
     }
 
-    /// Releases an event and queues its outcome for reporting.
+    /// Stops tracking a job's lease, and queues the job's outcome to be reported to the server.
     fn settle(&mut self, job_id: u64, outcome: Outcome) {
         // The entry is missing if the lease was lost or the handler timed out.
         if let Some(ActiveLease { lease_token, expires_at: lease_until, .. }) = self.leases.remove(&job_id) {
@@ -250,7 +252,7 @@ impl<E> WorkerCore<E> {
         }
     }
 
-    fn cancel_timed_out(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
+    fn cancel_timed_out_handlers(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
         let is_timed_out =
             |active_lease: &ActiveLease<E>| active_lease.handler_deadline.is_some_and(|at| now >= at);
         let timed_out_jobs: Vec<u64> = self
@@ -268,10 +270,10 @@ impl<E> WorkerCore<E> {
     }
 
     fn start_handlers(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let running_handlers =
+        let running_handler_count =
             self.leases.values().filter(|active_lease| active_lease.event.is_none()).count();
-        let free_slots = self.limits.concurrency.saturating_sub(running_handlers);
-        let handler_deadline = now + self.limits.handler_timeout.min(MAX_DURATION);
+        let free_slots = self.limits.concurrency.saturating_sub(running_handler_count);
+        let handler_deadline = now + self.limits.handler_timeout.min(MAX_CONFIGURED_DURATION);
         let unstarted_jobs = self.leases.iter_mut().filter(|(_, active_lease)| active_lease.event.is_some());
         for (&job_id, active_lease) in unstarted_jobs.take(free_slots) {
             if let Some(event) = active_lease.event.take() {
@@ -297,7 +299,7 @@ impl<E> WorkerCore<E> {
                 continue;
             }
             active_lease.is_extending = true;
-            let extension_ms = u64::try_from(active_lease.duration.as_millis()).unwrap_or(u64::MAX);
+            let extension_ms = u64::try_from(active_lease.lease_duration.as_millis()).unwrap_or(u64::MAX);
             let settlement = Settlement {
                 lease: active_lease.lease_token.clone(),
                 outcome: Some(Outcome::ExtendMs(extension_ms)),
@@ -312,12 +314,12 @@ impl<E> WorkerCore<E> {
 
     fn on_settled(&mut self, lost: &[bool], effects: &mut Vec<Effect<E>>) {
         for (pending, is_lost) in std::mem::take(&mut self.in_flight_settlements).into_iter().zip(lost) {
-            // The job is still in `leases` only if this settlement was a lease extension. An ack or nack removes the
-            // job as soon as it is queued.
+            // Only a job whose lease was being extended is still in `leases`. A job is removed from `leases` as soon
+            // as its ack or nack is queued.
             let Some(active_lease) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
                 (active_lease.expires_at, active_lease.is_extending) =
-                    (self.settle_sent_at + active_lease.duration, false);
+                    (self.settle_sent_at + active_lease.lease_duration, false);
                 continue;
             }
             if active_lease.event.is_none() {
@@ -331,7 +333,8 @@ impl<E> WorkerCore<E> {
         self.next_settle_at = now + RETRY_BACKOFF;
         for pending in std::mem::take(&mut self.in_flight_settlements).into_iter().rev() {
             if let Some(active_lease) = self.leases.get_mut(&pending.job_id) {
-                // The failed settlement was a lease extension, so let `extend_leases` request it again.
+                // The request that failed was a lease extension. Clear the flag so that `extend_leases` requests the
+                // extension again.
                 active_lease.is_extending = false;
             } else if now < pending.lease_until && !is_extension(&pending) {
                 self.queued_settlements.push_front(pending);
@@ -347,6 +350,6 @@ fn is_extension(pending: &PendingSettlement) -> bool {
 impl<E> ActiveLease<E> {
     /// Returns when to extend the lease: halfway through, which leaves time for retries.
     fn extend_at(&self) -> Instant {
-        self.expires_at - self.duration / 2
+        self.expires_at - self.lease_duration / 2
     }
 }

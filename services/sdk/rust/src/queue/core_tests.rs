@@ -19,9 +19,9 @@ struct TestWorker {
 }
 
 impl TestWorker {
-    fn new(concurrency: usize, prefetch: usize) -> Self {
+    fn new(concurrency: usize, prefetch_events: usize) -> Self {
         let (limits, now) =
-            (WorkerLimits { concurrency, prefetch, handler_timeout: HANDLER_TIMEOUT }, Instant::now());
+            (WorkerLimits { concurrency, prefetch_events, handler_timeout: HANDLER_TIMEOUT }, Instant::now());
         Self { core: WorkerCore::new(limits, now), now }
     }
 
@@ -40,7 +40,7 @@ impl TestWorker {
     fn receive(&mut self, events: &[&'static str]) -> Vec<Effect<&'static str>> {
         let to_leased_event = |event: &&'static str| LeasedEvent {
             lease_token: lease_token(event),
-            duration: LEASE_DURATION,
+            lease_duration: LEASE_DURATION,
             event: *event,
         };
         self.step(Input::Received(events.iter().map(to_leased_event).collect()))
@@ -71,7 +71,7 @@ fn settle_effect(settlements: &[(&'static str, Outcome)]) -> Effect<&'static str
     Effect::Settle(settlements.iter().map(to_settlement).collect())
 }
 
-fn untried_outcome() -> Outcome {
+fn give_back_untried() -> Outcome {
     Outcome::GiveBack(GiveBack { delay_ms: Some(0), reason: String::new(), untried: true })
 }
 
@@ -135,7 +135,7 @@ fn extends_short_lease_by_at_least_the_minimum() {
     let remaining_lease = Duration::from_millis(997);
     worker.step(Input::Received(vec![LeasedEvent {
         lease_token: lease_token("a"),
-        duration: remaining_lease,
+        lease_duration: remaining_lease,
         event: "a",
     }]));
     assert_eq!(
@@ -168,7 +168,7 @@ fn cancels_handler_at_its_deadline() {
 #[test]
 fn stop_returns_unstarted_events_and_waits_for_handlers() {
     let mut worker = TestWorker::with_events(1, &["a", "b"]);
-    assert_eq!(worker.step(Input::Stop), [settle_effect(&[("b", untried_outcome())])]);
+    assert_eq!(worker.step(Input::Stop), [settle_effect(&[("b", give_back_untried())])]);
     assert_eq!(worker.step(Input::Settled { lost: vec![false] }), []);
     assert!(!worker.core.is_finished(worker.now));
     assert_eq!(worker.complete(1), [settle_effect(&[("a", Outcome::Done(true))])]);
@@ -183,7 +183,7 @@ fn returns_events_received_after_stop() {
     worker.step(Input::Tick);
     assert_eq!(worker.step(Input::Stop), []);
     assert!(!worker.core.is_finished(worker.now));
-    assert_eq!(worker.receive(&["a"]), [settle_effect(&[("a", untried_outcome())])]);
+    assert_eq!(worker.receive(&["a"]), [settle_effect(&[("a", give_back_untried())])]);
     worker.step(Input::Settled { lost: vec![false] });
     assert!(worker.core.is_finished(worker.now));
 
@@ -197,12 +197,12 @@ fn returns_events_received_after_stop() {
 #[test]
 fn retries_failed_settlement_until_lease_expires() {
     let mut worker = TestWorker::with_events(1, &["a"]);
-    let settle_done = settle_effect(&[("a", Outcome::Done(true))]);
-    assert_eq!(worker.complete(1), [Effect::Receive { max_events: 1 }, settle_done.clone()]);
+    let settle_done_effect = settle_effect(&[("a", Outcome::Done(true))]);
+    assert_eq!(worker.complete(1), [Effect::Receive { max_events: 1 }, settle_done_effect.clone()]);
     let start_effects = worker.now;
     while worker.now < start_effects + LEASE_DURATION {
         assert_eq!(worker.step(Input::SettleFailed), []);
-        assert_eq!(worker.advance_to_deadline(), (SECOND, vec![settle_done.clone()]));
+        assert_eq!(worker.advance_to_deadline(), (SECOND, vec![settle_done_effect.clone()]));
     }
     worker.step(Input::SettleFailed);
     worker.step(Input::Stop);

@@ -9,7 +9,7 @@ use meridian_wire::v1::settlement::Outcome;
 use tokio::sync::mpsc;
 
 use crate::ConsumedEvent;
-use crate::shell::millis;
+use crate::shell::to_wire_millis;
 
 /// Failure reasons are for human readers, and are truncated to this length.
 const MAX_REASON_CHARS: usize = 1000;
@@ -101,9 +101,11 @@ impl JobError {
         let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
         match self.disposition {
             Disposition::Reject => Outcome::Reject(reason),
-            Disposition::Retry(retry_delay) => {
-                Outcome::GiveBack(v1::GiveBack { delay_ms: retry_delay.map(millis), reason, untried: false })
-            }
+            Disposition::Retry(retry_delay) => Outcome::GiveBack(v1::GiveBack {
+                delay_ms: retry_delay.map(to_wire_millis),
+                reason,
+                untried: false,
+            }),
         }
     }
 }

@@ -20,8 +20,8 @@ use uuid::Uuid;
 
 use super::core::{Effect, Input, LeasedEvent, WorkerCore, WorkerLimits};
 use super::{Job, JobError, WorkerOptions};
-use crate::client::{Channel, Client, NodeIndex, queues};
-use crate::shell::{await_optional, hostname, millis, now};
+use crate::client::{Channel, Client, NodeIndex, queue_client};
+use crate::shell::{await_optional, hostname, now, to_wire_millis};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumedEvent, Header, SdkError, Stopper};
 
@@ -92,7 +92,7 @@ impl QueueWorker {
     /// Returns a watch channel with the stalled transactions that block the queue because their region is unreachable.
     /// New entries are also logged as warnings.
     pub fn stalled_transactions(&self) -> StalledTransactions {
-        self.stall_reporter.watch()
+        self.stall_reporter.subscribe()
     }
 
     /// Returns a handle that stops this worker from another task or thread.
@@ -123,11 +123,11 @@ impl QueueWorker {
             worker_id: Uuid::new_v4().to_string(),
             serving_region: Mutex::default(),
             stall_reporter: self.stall_reporter.clone(),
-            lease_ms: millis(self.options.lease),
+            lease_ms: to_wire_millis(self.options.lease),
         });
         let limits = WorkerLimits {
             concurrency: self.options.concurrency,
-            prefetch: self.options.prefetch,
+            prefetch_events: self.options.prefetch,
             handler_timeout: self.options.max_handling,
         };
         let mut core = WorkerCore::new(limits, now());
@@ -145,7 +145,7 @@ impl QueueWorker {
                     Effect::Settle(settlements) => {
                         settle_call = Some(Arc::clone(&rpc).settle(settlements).boxed())
                     }
-                    Effect::StartHandler { job_id, event } => handlers.start(job_id, event),
+                    Effect::StartHandler { job_id, event } => handlers.spawn_handler(job_id, event),
                     Effect::CancelHandler { job_id } => handlers.cancel(job_id),
                 }
             }
@@ -161,8 +161,8 @@ impl QueueWorker {
                     Err(error) => {
                         let is_queue_missing = matches!(&error, SdkError::Refused(error) if QUEUE_MISSING_REASONS.contains(&error.reason));
                         queue_missing_since = queue_missing_since.filter(|_| is_queue_missing).or_else(|| is_queue_missing.then(now));
-                        // Keep trying for a while, because a deleted stream may be recreated soon and the next receive
-                        // call then recreates the queue.
+                        // If the queue is missing, keep trying for up to `QUEUE_MISSING_TIMEOUT`. Its stream may have
+                        // been deleted and may soon be recreated, and the next receive call then recreates the queue.
                         let may_be_recreated = queue_missing_since.is_some_and(|since| now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
                         let is_transient =
                             has_received && (may_be_recreated || matches!(error, SdkError::Unreachable { .. }));
@@ -193,7 +193,7 @@ impl QueueWorker {
     }
 }
 
-/// A job id, and the time from now that its handler needs.
+/// A handler's request for more time: the job id, and how long the handler needs from now.
 type DeadlineExtension = (u64, Duration);
 
 /// The running handlers. Dropping this cancels them.
@@ -220,7 +220,7 @@ where
         }
     }
 
-    fn start(&mut self, job_id: u64, event: EventAttempt) {
+    fn spawn_handler(&mut self, job_id: u64, event: EventAttempt) {
         let job = Job::new(event, job_id, self.deadline_extensions.0.clone());
         let handler = Arc::clone(&self.handler);
         let handler_future = async move { handler(job).await };
@@ -263,8 +263,8 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
     format!("the handler panicked: {}", panic_text.unwrap_or("no panic message"))
 }
 
-/// Turns a quota error into an empty response, after waiting for its retry delay or at most `max_wait`. Being over
-/// quota never fails a worker, however long it lasts.
+/// Turns a quota error into an empty response, so that a worker never fails for being over quota. First waits for the
+/// error's retry delay, capped at `max_wait`.
 async fn wait_out_quota(status: Status, max_wait: Duration) -> Result<Response<v1::ReceiveResponse>, Status> {
     let error = ApiError::from_status(&status).filter(|error| error.reason == Reason::QuotaExceeded);
     let Some(error) = error else { return Err(status) };
@@ -289,11 +289,12 @@ struct QueueRpc {
 impl QueueRpc {
     async fn receive(self: Arc<Self>, max_events: usize) -> Result<Vec<LeasedEvent<EventAttempt>>, SdkError> {
         let options = self.client.options();
-        // Limit the wait for events, because the client's retry timeout also applies to a call that is only waiting.
+        // Keep the long poll shorter than the client's retry timeout, because that timeout also covers the time that a
+        // call spends waiting for events.
         let max_wait = MAX_RECEIVE_WAIT.min(options.retry_for / 2);
         let is_retry = AtomicBool::new(false);
         let send_request = |(node, channel): (NodeIndex, Channel)| {
-            // After a failure, request an immediate response instead of waiting for events.
+            // On a retry, ask the node to respond immediately instead of waiting for events.
             let long_poll_wait =
                 if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { max_wait };
             let request = v1::ReceiveRequest {
@@ -301,7 +302,7 @@ impl QueueRpc {
                 group: self.queue.clone(),
                 worker: self.worker_hostname.clone(),
                 max_events: u32::try_from(max_events).unwrap_or(u32::MAX),
-                wait_ms: millis(long_poll_wait),
+                wait_ms: to_wire_millis(long_poll_wait),
                 lease_ms: self.lease_ms,
                 lanes: Vec::new(),
                 worker_id: self.worker_id.clone(),
@@ -309,14 +310,14 @@ impl QueueRpc {
                 failed_over: node != NodeIndex(0),
             };
             async move {
-                match queues(channel).receive(request).await {
+                match queue_client(channel).receive(request).await {
                     Err(status) => wait_out_quota(status, max_wait).await,
                     receive_result => receive_result,
                 }
             }
         };
         let response =
-            self.client.call_with_node(max_wait + options.attempt_timeout, send_request).await?.value;
+            self.client.call_with_node_index(max_wait + options.attempt_timeout, send_request).await?.value;
         if !response.region.is_empty() {
             *self.serving_region.lock() = response.region;
         }
@@ -334,14 +335,15 @@ impl QueueRpc {
         };
         let send = |channel| {
             let request = request.clone();
-            async move { queues(channel).settle(request).await }
+            async move { queue_client(channel).settle(request).await }
         };
         let response = self.client.call(self.client.options().attempt_timeout, send).await?;
-        let lost: Vec<bool> = response.value.leases.iter().map(|lease| lease.error.is_some()).collect();
-        if lost.len() != request.settlements.len() {
+        let is_lease_lost: Vec<bool> =
+            response.value.leases.iter().map(|lease| lease.error.is_some()).collect();
+        if is_lease_lost.len() != request.settlements.len() {
             return Err(SdkError::Protocol(format!(
                 "received {} results for {} leases",
-                lost.len(),
+                is_lease_lost.len(),
                 request.settlements.len()
             )));
         }
@@ -349,8 +351,8 @@ impl QueueRpc {
         let late_ack_count = request
             .settlements
             .iter()
-            .zip(&lost)
-            .filter(|(settlement, lost)| **lost && is_done(settlement))
+            .zip(&is_lease_lost)
+            .filter(|(settlement, is_lease_lost)| **is_lease_lost && is_done(settlement))
             .count();
         // Do not warn if the call was retried, because the interrupted attempt may already have settled these leases.
         if late_ack_count > 0 && !response.retried {
@@ -360,7 +362,7 @@ impl QueueRpc {
                 "some events may be redelivered, because their leases expired before the worker completed them"
             );
         }
-        Ok(lost)
+        Ok(is_lease_lost)
     }
 }
 
@@ -383,7 +385,7 @@ fn decode_leased_event(wire_event: v1::LeasedEvent) -> Result<LeasedEvent<EventA
     };
     Ok(LeasedEvent {
         lease_token: wire_event.lease,
-        duration: Duration::from_millis(wire_event.lease_ms),
+        lease_duration: Duration::from_millis(wire_event.lease_ms),
         event: (event, wire_event.tries),
     })
 }

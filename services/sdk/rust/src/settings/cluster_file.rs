@@ -12,7 +12,8 @@ use super::error::SettingsError;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ClusterFile {
     pub regions: Vec<RegionEntry>,
-    /// Credential files. In the file, paths are relative to its directory, so that the directory can be moved.
+    /// The paths of the credential files. `cluster.json` stores the paths relative to its own directory, so that the
+    /// directory can be moved.
     #[serde(flatten)]
     pub credentials: CredentialFiles,
 }
@@ -66,18 +67,18 @@ impl ClusterFile {
     pub fn region(&self, name: &str) -> Result<&RegionEntry, SettingsError> {
         self.regions.iter().find(|region| region.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.regions.iter().map(|region| region.name.as_str()).collect();
-            unknown_region(name, &names)
+            unknown_region_error(name, &names)
         })
     }
 
     /// Returns the comma-separated region names, for error messages.
-    pub fn region_names(&self) -> String {
+    pub fn joined_region_names(&self) -> String {
         self.regions.iter().map(|region| region.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
 
 /// The error for a region that is not one of `regions`.
-pub fn unknown_region(name: &str, regions: &[&str]) -> SettingsError {
+pub fn unknown_region_error(name: &str, regions: &[&str]) -> SettingsError {
     SettingsError::Invalid(format!(
         "region {name:?} does not exist in this cluster{}; available regions: {}",
         did_you_mean(name, regions.iter().copied()),
@@ -101,7 +102,7 @@ mod tests {
         let text = r#"{"regions":[{"name":"us","nodes":[
             {"id":1,"endpoint":"http://127.0.0.1:7401","pid":4711,"dir":"data/us-1"}]}]}"#;
         let file = ClusterFile::parse(text).unwrap();
-        assert_eq!(file.region_names(), "us");
+        assert_eq!(file.joined_region_names(), "us");
         assert_eq!(file.regions[0].endpoints(), ["http://127.0.0.1:7401"]);
 
         let text = r#"{"regions":[
@@ -111,7 +112,7 @@ mod tests {
             {"name":"eu","nodes":[
                 {"id":3,"name":"eu-1","endpoint":"http://127.0.0.1:7403","pid":4713,"dir":"data/eu-1"}]}]}"#;
         let file = ClusterFile::parse(text).unwrap();
-        assert_eq!(file.region_names(), "us, eu");
+        assert_eq!(file.joined_region_names(), "us, eu");
         assert_eq!(file.regions[0].endpoints(), ["http://127.0.0.1:7401", "http://127.0.0.1:7402"]);
         assert_eq!(file.regions[1].endpoints(), ["http://127.0.0.1:7403"]);
         let node = &file.regions[1].nodes[0];

@@ -113,10 +113,10 @@ impl Contexts {
 
     /// Looks up a context. The error suggests similar names.
     pub fn get(&self, name: &ContextName) -> Result<&Context, SettingsError> {
-        self.contexts.get(name).ok_or_else(|| self.not_found(name))
+        self.contexts.get(name).ok_or_else(|| self.not_found_error(name))
     }
 
-    fn not_found(&self, name: &ContextName) -> SettingsError {
+    fn not_found_error(&self, name: &ContextName) -> SettingsError {
         let names: Vec<&str> = self.contexts.keys().map(|name| name.0.as_str()).collect();
         let suggestion = did_you_mean(&name.0, names.iter().copied());
         let available_names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
@@ -166,34 +166,36 @@ impl Contexts {
 
     /// Deletes a context, but not the files it refers to. Returns whether it was the current context.
     pub fn delete(&mut self, name: &ContextName) -> Result<bool, SettingsError> {
-        self.contexts.remove(name).ok_or_else(|| self.not_found(name))?;
+        self.contexts.remove(name).ok_or_else(|| self.not_found_error(name))?;
         Ok(self.current.take_if(|current| current == name).is_some())
     }
 }
 
-/// Returns the path of the file in `$XDG_CONFIG_HOME/meridian` or `~/.config/meridian`, or `None` if the user has no
-/// home directory.
+/// Returns the path of `contexts.toml`, which is in `$XDG_CONFIG_HOME/meridian` or `~/.config/meridian`. Returns `None`
+/// if the user has no home directory.
 pub fn path(env_var: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     // The XDG specification says to ignore relative paths.
-    let dir = |name| env_var(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let dir = dir("XDG_CONFIG_HOME").or_else(|| dir("HOME").map(|home| home.join(".config")))?;
+    let dir_from_env = |name| env_var(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let dir =
+        dir_from_env("XDG_CONFIG_HOME").or_else(|| dir_from_env("HOME").map(|home| home.join(".config")))?;
     Some(dir.join("meridian/contexts.toml"))
 }
 
 /// Returns the parsed contexts and the file's text.
 pub fn load_from(path: &Path) -> Result<(Contexts, String), SettingsError> {
-    let invalid_file_error = |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
-    let toml_text = read_private(path).map_err(|error| invalid_file_error(error.to_string()))?;
-    Ok((parse(&toml_text).map_err(invalid_file_error)?, toml_text))
+    let to_invalid_file_error =
+        |error: String| SettingsError::Invalid(format!("{}: {error}", path.display()));
+    let toml_text = read_private_file(path).map_err(|error| to_invalid_file_error(error.to_string()))?;
+    Ok((parse(&toml_text).map_err(to_invalid_file_error)?, toml_text))
 }
 
 /// Reads a file that only its owner may read. A missing file counts as empty.
-fn read_private(path: &Path) -> io::Result<String> {
+fn read_private_file(path: &Path) -> io::Result<String> {
     let mut file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
         file => file?,
     };
-    if let Some(mode) = meridian_files::exposed_mode(&file, path)? {
+    if let Some(mode) = meridian_files::mode_if_not_private(&file, path)? {
         return Err(io::Error::other(format!(
             "other users can read this file (mode {mode:03o}); restrict it with chmod 600 {}",
             path.display()
@@ -204,7 +206,7 @@ fn read_private(path: &Path) -> io::Result<String> {
     meridian_files::decode_text(&bytes)
 }
 
-/// Parses the text of the file, and rejects unknown keys.
+/// Parses the text of the contexts file, and rejects unknown keys.
 pub fn parse(text: &str) -> Result<Contexts, String> {
     let file: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
     check_keys("this file", &file, &TOP_LEVEL_KEYS)?;
@@ -279,7 +281,7 @@ mod tests {
 
     #[test]
     fn reports_unknown_key_and_missing_context() {
-        let full_context = Context {
+        let context_with_all_keys = Context {
             cluster: Some("c".into()),
             endpoints: vec!["a:1".to_owned()],
             region: Some("us".to_owned()),
@@ -291,7 +293,8 @@ mod tests {
                 api_key_file: Some("api".into()),
             },
         };
-        let keys: Vec<String> = toml::Table::try_from(&full_context).unwrap().keys().cloned().collect();
+        let keys: Vec<String> =
+            toml::Table::try_from(&context_with_all_keys).unwrap().keys().cloned().collect();
         assert_eq!(keys.len(), CONTEXT_KEYS.len());
         assert!(keys.iter().all(|key| CONTEXT_KEYS.contains(&key.as_str())), "{keys:?}");
 

@@ -115,8 +115,8 @@ impl Credentials {
             false => client,
         };
         if self.has_env_api_key {
-            let key = api_key_of_environment().map_err(|error| input_error(&error))?;
-            return Ok(key.map_or(client.clone(), |key| client.with_api_key(&key)));
+            let api_key = api_key_of_environment().map_err(|error| input_error(&error))?;
+            return Ok(api_key.map_or(client.clone(), |api_key| client.with_api_key(&api_key)));
         }
         match api_key_file {
             Some(file) => client.with_api_key_file(file).map_err(|error| input_error(&error)),
@@ -148,16 +148,19 @@ mod tests {
 
     #[test]
     fn reads_credentials_from_environment() {
-        let from_vars = |vars: &[(&str, &str)]| {
-            let env_var =
+        let credentials_from_vars = |vars: &[(&str, &str)]| {
+            let lookup_env_var =
                 |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-            Credentials::from_env(&env_var)
+            Credentials::from_env(&lookup_env_var)
         };
-        assert!(!from_vars(&[]).unwrap().has_identity());
-        assert_eq!(from_vars(&[(TLS_CA_VAR, "ca.crt")]).unwrap(), ca_files("ca.crt").into());
-        assert_eq!(from_vars(&[(API_KEY_FILE_VAR, "k")]).unwrap().files.api_key_file, Some("k".into()));
-        assert!(from_vars(&[(API_KEY_VAR, "mk_…")]).unwrap().has_identity());
-        assert!(from_vars(&[(TLS_KEY_VAR, "k")]).unwrap_err().to_string().contains(TLS_CERT_VAR));
+        assert!(!credentials_from_vars(&[]).unwrap().has_identity());
+        assert_eq!(credentials_from_vars(&[(TLS_CA_VAR, "ca.crt")]).unwrap(), ca_files("ca.crt").into());
+        assert_eq!(
+            credentials_from_vars(&[(API_KEY_FILE_VAR, "k")]).unwrap().files.api_key_file,
+            Some("k".into())
+        );
+        assert!(credentials_from_vars(&[(API_KEY_VAR, "mk_…")]).unwrap().has_identity());
+        assert!(credentials_from_vars(&[(TLS_KEY_VAR, "k")]).unwrap_err().to_string().contains(TLS_CERT_VAR));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Resolves a client's endpoints and credentials from [`Settings`], the environment, contexts and cluster files.
 //!
-//! Credentials from a context or a `cluster.json` are sent only to that cluster. The items that the crate root does not re-export exist
-//! for the `meridian` command, and are not a stable API.
+//! Credentials from a context or a `cluster.json` are sent only to the cluster that the context or file describes.
+//!
+//! Only the items that the crate root re-exports are a stable API. The other items exist for the `meridian` command.
 
 pub mod cluster_file;
 pub mod contexts;
@@ -19,7 +20,8 @@ use self::error::SettingsError;
 use crate::client::Client;
 use crate::options::ClientOptions;
 
-/// Environment variables that provide defaults for the options of the same name.
+/// The environment variable that provides the default for the `cluster` option. The next two variables do the same for
+/// `endpoint` and `context`.
 const CLUSTER_VAR: &str = "MERIDIAN_CLUSTER";
 const ENDPOINT_VAR: &str = "MERIDIAN_ENDPOINT";
 const CONTEXT_VAR: &str = "MERIDIAN_CONTEXT";
@@ -56,10 +58,11 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Creates a client, like [`Client::connect`]. If `tenant` is unset, an `options.tenant` other than `default` takes its place.
+    /// Creates a client, like [`Client::connect`]. If these settings have no `tenant` and `options.tenant` is not
+    /// `default`, the client uses `options.tenant`.
     ///
     /// # Errors
-    /// No cluster or region is specified, the settings contradict each other, or a file cannot be read.
+    /// Fails if no cluster or region is specified, the settings contradict each other, or a file cannot be read.
     pub fn connect(&self, options: ClientOptions) -> Result<Client, SettingsError> {
         if self.cluster.is_some() && !self.endpoints.is_empty() {
             let message = "`cluster` and `endpoints` are both set; set only one of them";
@@ -72,7 +75,7 @@ impl Settings {
         resolved.connect(resolved.endpoints()?, options)
     }
 
-    /// Reads the environment, the contexts and the cluster file.
+    /// Merges these settings with the environment variables, the saved contexts and the cluster file.
     #[doc(hidden)]
     pub fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
         ResolvedSettings::new(self, &env_var, &|| contexts::load(&env_var))
@@ -100,8 +103,8 @@ pub struct ResolvedSettings {
     pub tenant: Option<TenantName>,
     /// The credential options.
     pub credentials: Credentials,
-    /// The current context, if its credentials were ignored because the cluster was specified separately and no other
-    /// identity was given.
+    /// The name of the current context, if its credentials were ignored and the client has no others. They are ignored
+    /// when the cluster is specified outside the context.
     pub ignored_context: Option<ContextName>,
 }
 
@@ -121,7 +124,7 @@ impl ResolvedSettings {
             (Destination::Cluster(file), Some(name)) => Ok(file.region(name)?.endpoints()),
             (Destination::Cluster(file), None) => match &file.regions[..] {
                 [only_region] => Ok(only_region.endpoints()),
-                _ => Err(SettingsError::NoRegion(file.region_names())),
+                _ => Err(SettingsError::NoRegion(file.joined_region_names())),
             },
         }
     }
@@ -150,7 +153,7 @@ impl ResolvedSettings {
         let is_from_options = source_from_options.is_some();
         let (source, context) = match source_from_options {
             Some(source) => (source, context),
-            None => default_source(env, contexts)?,
+            None => default_cluster_source(env, contexts)?,
         };
         let has_context = context.is_some();
         let context = context.unwrap_or_default();
@@ -209,7 +212,7 @@ pub fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns the variables that are set and override the current context.
+/// Returns the names of the environment variables that are set and override the current context.
 pub fn overriding_env_vars() -> Vec<&'static str> {
     [CLUSTER_VAR, ENDPOINT_VAR, CONTEXT_VAR].into_iter().filter(|name| env_var(name).is_some()).collect()
 }
@@ -238,9 +241,9 @@ pub fn current_context(
     match cluster_env_var(env)? {
         None => Ok(contexts.current()?.cloned()),
         Some((CONTEXT_VAR, name)) => {
-            let var_error = |reason| SettingsError::Invalid(format!("{CONTEXT_VAR}: {reason}"));
-            let name: ContextName = name.parse().map_err(var_error)?;
-            contexts.get(&name).map_err(|failure| var_error(failure.to_string()))?;
+            let context_var_error = |reason| SettingsError::Invalid(format!("{CONTEXT_VAR}: {reason}"));
+            let name: ContextName = name.parse().map_err(context_var_error)?;
+            contexts.get(&name).map_err(|failure| context_var_error(failure.to_string()))?;
             Ok(Some(name))
         }
         Some(_) => Ok(None),
@@ -248,18 +251,18 @@ pub fn current_context(
 }
 
 /// Returns the cluster selected by the environment, or else by the current context.
-fn default_source(
-    env: &dyn Fn(&str) -> Option<String>,
+fn default_cluster_source(
+    read_env_var: &dyn Fn(&str) -> Option<String>,
     contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Result<(ClusterSource, Option<Context>), SettingsError> {
-    match cluster_env_var(env)? {
+    match cluster_env_var(read_env_var)? {
         Some((CLUSTER_VAR, file)) => Ok((ClusterSource::Cluster(file.into()), None)),
         Some((ENDPOINT_VAR, urls)) => {
             Ok((ClusterSource::Nodes(urls.split(',').map(|url| url.trim().to_owned()).collect()), None))
         }
         _ => {
             let contexts = contexts()?;
-            let Some(name) = current_context(env, &contexts)? else {
+            let Some(name) = current_context(read_env_var, &contexts)? else {
                 return Ok((ClusterSource::Unspecified, None));
             };
             let context = contexts.get(&name)?.clone();
@@ -268,17 +271,18 @@ fn default_source(
     }
 }
 
-/// Returns the context that would apply by default, if it has credentials. Errors in the contexts file are ignored.
+/// Returns the name of the context that would have applied by default but is being ignored, if that context has
+/// credentials. Returns `None` if the contexts file cannot be read.
 fn find_ignored_context(
     env: &dyn Fn(&str) -> Option<String>,
-    contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
+    load_contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Option<ContextName> {
-    let contexts = contexts().ok()?;
+    let load_contexts = load_contexts().ok()?;
     let name = match env(CONTEXT_VAR) {
         Some(name) => name.parse().ok()?,
-        None => contexts.current().ok()??.clone(),
+        None => load_contexts.current().ok()??.clone(),
     };
-    let has_credentials = contexts.get(&name).ok()?.credentials != CredentialFiles::default();
+    let has_credentials = load_contexts.get(&name).ok()?.credentials != CredentialFiles::default();
     has_credentials.then_some(name)
 }
 
@@ -300,7 +304,7 @@ mod tests {
     }
 
     /// Returns two contexts named `one` and `other`. The first is the current context.
-    fn contexts() -> Contexts {
+    fn two_test_contexts() -> Contexts {
         let mut contexts = Contexts::default();
         for name in ["one", "other"] {
             let tenant = TenantName::new(name).ok();
@@ -313,21 +317,24 @@ mod tests {
     }
 
     fn resolve_settings(options: &Settings, vars: &[(&str, &str)]) -> Result<ResolvedSettings, String> {
-        let env = |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-        ResolvedSettings::new(options, &env, &|| Ok(contexts())).map_err(|failure| failure.to_string())
+        let get_env_var =
+            |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+        ResolvedSettings::new(options, &get_env_var, &|| Ok(two_test_contexts()))
+            .map_err(|failure| failure.to_string())
     }
 
     fn nodes(urls: &[&str]) -> Destination {
         Destination::Nodes(urls.iter().map(|url| (*url).to_owned()).collect())
     }
 
-    fn endpoint_options(endpoint: &str) -> Settings {
+    fn settings_with_endpoint(endpoint: &str) -> Settings {
         Settings { endpoints: vec![endpoint.to_owned()], ..Settings::default() }
     }
 
     #[test]
     fn options_override_environment_and_context() {
-        let with_context = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
+        let settings_with_context =
+            Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
         let from_current_context = resolve_settings(&Settings::default(), &NO_VARS).unwrap();
         assert_eq!(
             (from_current_context.destination, from_current_context.tenant),
@@ -338,16 +345,22 @@ mod tests {
             resolve_settings(&Settings::default(), &vars).unwrap().destination,
             nodes(&["a:1", "b:1"])
         );
-        assert_eq!(resolve_settings(&with_context, &vars).unwrap().destination, nodes(&["https://other:1"]));
-        assert_eq!(resolve_settings(&endpoint_options("c:1"), &vars).unwrap().destination, nodes(&["c:1"]));
-        let from_env_context = resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
-        assert_eq!(from_env_context.destination, nodes(&["https://other:1"]));
+        assert_eq!(
+            resolve_settings(&settings_with_context, &vars).unwrap().destination,
+            nodes(&["https://other:1"])
+        );
+        assert_eq!(
+            resolve_settings(&settings_with_endpoint("c:1"), &vars).unwrap().destination,
+            nodes(&["c:1"])
+        );
+        let env_context_settings = resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
+        assert_eq!(env_context_settings.destination, nodes(&["https://other:1"]));
         let conflict_error =
             resolve_settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")])
                 .unwrap_err();
         assert!(conflict_error.contains("both set"), "{conflict_error}");
         assert_eq!(
-            resolve_settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")])
+            resolve_settings(&settings_with_endpoint("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")])
                 .unwrap()
                 .destination,
             nodes(&["c:1"])
@@ -361,33 +374,42 @@ mod tests {
 
     #[test]
     fn sends_context_api_key_only_to_that_contexts_cluster() {
-        let credentials =
+        let resolve_credentials =
             |options: &Settings, vars: &[(&str, &str)]| resolve_settings(options, vars).unwrap().credentials;
-        let key_credentials = |file: &str| Credentials::from(api_key_files(file));
-        assert_eq!(credentials(&Settings::default(), &NO_VARS), key_credentials("one"));
+        let credentials_from_key_file = |file: &str| Credentials::from(api_key_files(file));
+        assert_eq!(resolve_credentials(&Settings::default(), &NO_VARS), credentials_from_key_file("one"));
         assert_eq!(
-            credentials(&endpoint_options("c:1"), &NO_VARS),
+            resolve_credentials(&settings_with_endpoint("c:1"), &NO_VARS),
             Credentials::default(),
             "not to a node that was named elsewhere"
         );
-        assert_eq!(credentials(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), Credentials::default());
-        let mut with_context = endpoint_options("c:1");
-        with_context.context = Some("other".parse().unwrap());
         assert_eq!(
-            credentials(&with_context, &NO_VARS),
-            key_credentials("other"),
+            resolve_credentials(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]),
+            Credentials::default()
+        );
+        let mut settings_with_context = settings_with_endpoint("c:1");
+        settings_with_context.context = Some("other".parse().unwrap());
+        assert_eq!(
+            resolve_credentials(&settings_with_context, &NO_VARS),
+            credentials_from_key_file("other"),
             "unless the context is selected explicitly"
         );
 
-        let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
-        assert_eq!(credentials(&Settings::default(), &env_key), key_credentials("own"));
+        let key_file_env_vars = [("MERIDIAN_API_KEY_FILE", "own")];
         assert_eq!(
-            credentials(&with_context, &env_key),
-            key_credentials("other"),
+            resolve_credentials(&Settings::default(), &key_file_env_vars),
+            credentials_from_key_file("own")
+        );
+        assert_eq!(
+            resolve_credentials(&settings_with_context, &key_file_env_vars),
+            credentials_from_key_file("other"),
             "an option, and the context that it names, override the environment"
         );
-        with_context.credentials = api_key_files("explicit");
-        assert_eq!(credentials(&with_context, &env_key), key_credentials("explicit"));
+        settings_with_context.credentials = api_key_files("explicit");
+        assert_eq!(
+            resolve_credentials(&settings_with_context, &key_file_env_vars),
+            credentials_from_key_file("explicit")
+        );
     }
 
     #[test]
@@ -396,25 +418,29 @@ mod tests {
             resolve_settings(options, vars).unwrap().ignored_context.map(|name| name.to_string())
         };
         let current_context_name = Some("one".to_owned());
-        assert_eq!(ignored_context(&endpoint_options("c:1"), &NO_VARS), current_context_name);
+        assert_eq!(ignored_context(&settings_with_endpoint("c:1"), &NO_VARS), current_context_name);
         assert_eq!(ignored_context(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), current_context_name);
         assert_eq!(
-            ignored_context(&endpoint_options("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(),
+            ignored_context(&settings_with_endpoint("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(),
             Some("other")
         );
         assert_eq!(ignored_context(&Settings::default(), &NO_VARS), None);
-        assert_eq!(ignored_context(&endpoint_options("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
-        let with_context = Settings { context: Some("other".parse().unwrap()), ..endpoint_options("c:1") };
-        assert_eq!(ignored_context(&with_context, &NO_VARS), None);
+        assert_eq!(
+            ignored_context(&settings_with_endpoint("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]),
+            None
+        );
+        let settings_with_context =
+            Settings { context: Some("other".parse().unwrap()), ..settings_with_endpoint("c:1") };
+        assert_eq!(ignored_context(&settings_with_context, &NO_VARS), None);
     }
 
     #[test]
     fn current_context_respects_environment() {
-        let contexts = contexts();
+        let contexts = two_test_contexts();
         let current_context_with = |vars: &[(&str, &str)]| {
-            let env =
+            let get_env_var =
                 |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-            let name = current_context(&env, &contexts).map_err(|failure| failure.to_string())?;
+            let name = current_context(&get_env_var, &contexts).map_err(|failure| failure.to_string())?;
             Ok::<_, String>(name.map(|name| name.to_string()))
         };
         assert_eq!(current_context_with(&[]), Ok(Some("one".to_owned())));
@@ -434,15 +460,15 @@ mod tests {
         let file = dir.path().join("cluster.json");
         let cluster_json = r#"{"regions":[{"name":"us","nodes":[{"endpoint":"https://127.0.0.1:1"}]}],"api_key_file":"owner.key"}"#;
         std::fs::write(&file, cluster_json).unwrap();
-        let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
+        let key_file_env_vars = [("MERIDIAN_API_KEY_FILE", "own")];
         let file_credentials = Credentials::from(api_key_files("owner.key").relative_to(dir.path()));
         let cluster_settings = Settings { cluster: Some(file.clone()), ..Settings::default() };
         assert_eq!(
-            resolve_settings(&cluster_settings, &env_key).unwrap().credentials,
+            resolve_settings(&cluster_settings, &key_file_env_vars).unwrap().credentials,
             file_credentials,
             "the option alone is enough"
         );
-        let vars = [(CLUSTER_VAR, file.to_str().unwrap()), env_key[0]];
+        let vars = [(CLUSTER_VAR, file.to_str().unwrap()), key_file_env_vars[0]];
         assert_eq!(
             resolve_settings(&Settings::default(), &vars).unwrap().credentials,
             api_key_files("own").into()
@@ -478,7 +504,7 @@ mod tests {
 
     #[test]
     fn rejects_ca_without_tls_and_region_without_cluster_file() {
-        let mut plaintext_settings = endpoint_options("http://a:1");
+        let mut plaintext_settings = settings_with_endpoint("http://a:1");
         plaintext_settings.credentials.tls_ca = Some("ca.pem".into());
         assert!(
             resolve_settings(&plaintext_settings, &NO_VARS)

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report};
 use super::{Copies, ReadError};
-use crate::digests::MAX_CONCURRENT_LANES;
+use crate::digests::MAX_CONCURRENT_LANE_DIGESTS;
 use crate::{Digested, LaneExtent, LaneRange, RangeDigest};
 
 /// The progress of a verification.
@@ -24,10 +24,11 @@ pub struct Progress {
     pub bytes: u64,
 }
 
-/// How many times a lane that retention trimmed during the read is reread before it counts as damaged.
+/// Maximum number of times to reread a lane if retention deletes its events during the read. After that, the lane is
+/// reported as damaged.
 const MAX_RETENTION_RETRIES: usize = 3;
 
-/// A lane and its offset range in each region. An entry is `None` if the region could not be queried.
+/// A lane and its offset range in each region. The range is `None` for a region that could not be queried.
 #[derive(Clone)]
 struct LaneRanges {
     lane: Lane,
@@ -54,8 +55,8 @@ impl LaneRanges {
         LaneRange { lane: self.lane, start, end }
     }
 
-    /// Returns the older part of the lane, which some regions have already deleted. Returns `None` if fewer than two
-    /// regions still store any of it.
+    /// Returns the part of the lane before the range that all regions have in common. Some regions have already deleted
+    /// that part. Returns `None` if fewer than two regions still store any of it.
     fn range_before_common(&self) -> Option<Self> {
         let common_start = self.common_range().start;
         let clip_to_common_start = |extent: &Option<OffsetRange>| {
@@ -94,13 +95,13 @@ pub async fn verify<C: Copies>(stream: &str, mirrors: &[C]) -> Report {
 #[doc(alias = "verify_with_progress")]
 pub async fn verify_telling<C: Copies>(
     stream: &str,
-    mirrors: &[C],
+    region_copies: &[C],
     on_progress: &(dyn Fn(Progress) + Sync),
 ) -> Report {
-    let responses = join_all(mirrors.iter().map(Copies::lanes)).await;
-    let regions: Vec<RegionReport> = mirrors
+    let lane_responses = join_all(region_copies.iter().map(Copies::lanes)).await;
+    let regions: Vec<RegionReport> = region_copies
         .iter()
-        .zip(&responses)
+        .zip(&lane_responses)
         .map(|(mirror, response)| RegionReport {
             region: mirror.region().to_owned(),
             status: match response {
@@ -110,16 +111,16 @@ pub async fn verify_telling<C: Copies>(
             },
         })
         .collect();
-    let mut extents = collect_lanes(&responses);
-    refresh_lagging_regions(mirrors, &mut extents).await;
-    let earlier_parts = extents
+    let mut extents = collect_lanes(&lane_responses);
+    refresh_lagging_regions(region_copies, &mut extents).await;
+    let ranges_before_common = extents
         .iter()
         .flat_map(|lane| std::iter::successors(lane.range_before_common(), LaneRanges::range_before_common));
-    let earlier_parts: Vec<LaneRanges> = earlier_parts.collect();
-    extents.extend(earlier_parts);
-    let mut reads = read_common_ranges(mirrors, &extents, on_progress).await;
+    let ranges_before_common: Vec<LaneRanges> = ranges_before_common.collect();
+    extents.extend(ranges_before_common);
+    let mut reads = read_common_ranges(region_copies, &extents, on_progress).await;
     for _ in 0..MAX_RETENTION_RETRIES {
-        if !reread_trimmed_lanes(mirrors, &mut extents, &mut reads).await {
+        if !reread_trimmed_lanes(region_copies, &mut extents, &mut reads).await {
             break;
         }
     }
@@ -130,8 +131,8 @@ pub async fn verify_telling<C: Copies>(
         .collect();
     let lane_ids: Vec<Lane> = extents.iter().map(|extents| extents.lane).collect();
     let lane_results: Vec<(LaneReport, u64)> = stream::iter(extents.into_iter().zip(reads))
-        .map(|(extents, results)| check_lane(stream, mirrors, &regions, extents, results))
-        .buffered(MAX_CONCURRENT_LANES)
+        .map(|(extents, results)| check_lane(stream, region_copies, &regions, extents, results))
+        .buffered(MAX_CONCURRENT_LANE_DIGESTS)
         .collect()
         .await;
     let events = lane_results.iter().map(|(_, events)| events).sum();
@@ -178,8 +179,8 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRa
     lanes.into_values().collect()
 }
 
-/// Queries the regions that appear to lag a second time. Regions respond at different moments while events arrive, so
-/// even the origin may seem behind. The new end offsets are capped at the highest one from the first query.
+/// Repeats the query for each region that appears to lag. Regions respond at different moments while events arrive, so
+/// even the origin may seem behind. The new end offsets are capped at the highest end offset from the first query.
 async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRanges]) {
     let is_behind = |region: usize| {
         extents
@@ -214,7 +215,7 @@ async fn reread_trimmed_lanes<C: Copies>(
     if !reads.iter().any(has_damage) {
         return false;
     }
-    let old_starts: Vec<Offset> = extents.iter().map(|lane| lane.common_range().start).collect();
+    let previous_start_offsets: Vec<Offset> = extents.iter().map(|lane| lane.common_range().start).collect();
     for (region, response) in join_all(mirrors.iter().map(Copies::lanes)).await.into_iter().enumerate() {
         for reported_extent in response.unwrap_or_default() {
             let lane_parts = extents.iter_mut().filter(|extents| extents.lane == reported_extent.lane);
@@ -224,7 +225,9 @@ async fn reread_trimmed_lanes<C: Copies>(
         }
     }
     let trimmed_lanes: Vec<usize> = (0..extents.len())
-        .filter(|lane| has_damage(&reads[*lane]) && extents[*lane].common_range().start > old_starts[*lane])
+        .filter(|lane| {
+            has_damage(&reads[*lane]) && extents[*lane].common_range().start > previous_start_offsets[*lane]
+        })
         .collect();
     let lanes: Vec<LaneRanges> = trimmed_lanes.iter().map(|lane| extents[*lane].clone()).collect();
     for (lane, results) in trimmed_lanes.iter().zip(read_common_ranges(mirrors, &lanes, &|_| {}).await) {
@@ -246,21 +249,25 @@ async fn read_common_ranges<C: Copies>(
         .map(|region| lanes_in_region(region).map(LaneRanges::common_range).collect())
         .collect();
     let total_events: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
-    let reads = Mutex::new(vec![Digested::default(); mirrors.len()]);
+    let progress_by_region = Mutex::new(vec![Digested::default(); mirrors.len()]);
     let report_progress = |region: usize, digested: Digested| {
-        let mut reads = reads.lock();
-        reads[region] = digested;
-        let (events, bytes) =
-            reads.iter().fold((0, 0), |sum, reads| (sum.0 + reads.events, sum.1 + reads.bytes));
-        drop(reads);
+        let mut progress_by_region = progress_by_region.lock();
+        progress_by_region[region] = digested;
+        let (events, bytes) = progress_by_region.iter().fold((0, 0), |sum, progress_by_region| {
+            (sum.0 + progress_by_region.events, sum.1 + progress_by_region.bytes)
+        });
+        drop(progress_by_region);
         on_progress(Progress { events, of: total_events, bytes });
     };
     let digests = join_all(mirrors.iter().zip(&ranges).enumerate().map(|(region, (mirror, ranges))| {
-        let report_progress = &report_progress;
+        let reporter = &report_progress;
         async move {
-            let on_progress = move |digested| report_progress(region, digested);
-            let digests =
-                if ranges.is_empty() { Vec::new() } else { mirror.digests(ranges, &on_progress).await };
+            let on_region_progress = move |digested| reporter(region, digested);
+            let digests = if ranges.is_empty() {
+                Vec::new()
+            } else {
+                mirror.digests(ranges, &on_region_progress).await
+            };
             ranges
                 .iter()
                 .zip(digests)
@@ -287,12 +294,12 @@ async fn check_lane<C: Copies>(
     results: Vec<ReadResult>,
 ) -> (LaneReport, u64) {
     let LaneRange { start, end, .. } = extents.common_range();
-    let max_end = extents.max_end();
-    let reference = select_reference(mirrors, &results, &extents.origin);
+    let max_end_offset = extents.max_end();
+    let reference = select_reference_digest(mirrors, &results, &extents.origin);
     let mut reports = Vec::with_capacity(mirrors.len());
     for (index, result) in results.iter().enumerate() {
         let extent = extents.region_ranges[index];
-        let missing_events = extent.map_or(0, |extent| max_end.0 - extent.end.0);
+        let missing_events = extent.map_or(0, |extent| max_end_offset.0 - extent.end.0);
         let (digest, status) = match result {
             ReadResult::Digest(digest) => {
                 let status = match reference {
@@ -319,13 +326,13 @@ async fn check_lane<C: Copies>(
             }
             ReadResult::Failed(ReadError::Unreachable(_)) => (None, CopyStatus::Unreachable),
             ReadResult::Failed(error) => (None, CopyStatus::Refused { error: error.to_string() }),
-            ReadResult::NotQueried => (None, unqueried_status(&regions[index].status)),
+            ReadResult::NotQueried => (None, status_without_reply(&regions[index].status)),
         };
         reports.push(CopyReport {
             region: mirrors[index].region().to_owned(),
             start: extent.map(|extent| extent.start.0),
             end: extent.map(|extent| extent.end.0),
-            digest: digest.map(hex),
+            digest: digest.map(digest_to_hex),
             status,
         });
     }
@@ -354,7 +361,7 @@ fn mark_unreachable(region: RegionReport, region_index: usize, reads: &[Vec<Read
     RegionReport { region: region.region, status }
 }
 
-fn unqueried_status(region: &RegionStatus) -> CopyStatus {
+fn status_without_reply(region: &RegionStatus) -> CopyStatus {
     match region {
         RegionStatus::Refused { error } => CopyStatus::Refused { error: error.clone() },
         RegionStatus::Unreachable { .. } | RegionStatus::Answered => CopyStatus::Unreachable,
@@ -366,8 +373,8 @@ fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) ->
     match digest {
         Ok(digest) => match digest.damaged {
             Some((at, damage)) => ReadResult::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
-            // Reading fewer events than the range spans means damage. Reading more only means that the region's last
-            // frame extends past the range, which is reported as a difference.
+            // Reading fewer events than the range has offsets indicates damage. Reading more events only means that
+            // the region's last frame extends past the range, which is reported as a difference between regions.
             None if digest.events < end.0 - start.0 => ReadResult::Damaged {
                 at: None,
                 damage: format!(
@@ -385,28 +392,29 @@ fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) ->
 }
 
 /// Selects the reference digest: the origin's if it is intact, otherwise the most common one.
-fn select_reference<C: Copies>(
+fn select_reference_digest<C: Copies>(
     mirrors: &[C],
     results: &[ReadResult],
     origin: &str,
 ) -> Option<(usize, [u8; 32])> {
-    let digests = || {
+    let indexed_digests = || {
         results.iter().enumerate().filter_map(|(index, result)| match result {
             ReadResult::Digest(digest) => Some((index, *digest)),
             _ => None,
         })
     };
-    if let Some(origin_digest) = digests().find(|(index, _)| mirrors[*index].region() == origin) {
+    if let Some(origin_digest) = indexed_digests().find(|(index, _)| mirrors[*index].region() == origin) {
         return Some(origin_digest);
     }
     let mut regions_per_digest: HashMap<[u8; 32], usize> = HashMap::new();
-    digests().for_each(|(_, digest)| *regions_per_digest.entry(digest).or_default() += 1);
-    let max_count = regions_per_digest.values().copied().max()?;
-    digests().find(|(_, digest)| regions_per_digest[digest] == max_count)
+    indexed_digests().for_each(|(_, digest)| *regions_per_digest.entry(digest).or_default() += 1);
+    let max_agreeing_regions = regions_per_digest.values().copied().max()?;
+    indexed_digests().find(|(_, digest)| regions_per_digest[digest] == max_agreeing_regions)
 }
 
-/// Bisects `[start, end)` for the first offset of the first frame in which two regions differ. Each region reads the
-/// range about twice. If a region stops responding, returns the start of the remaining range.
+/// Finds the first frame in `[start, end)` that differs between two regions, by bisection, and returns the frame's
+/// first offset. In total, each region reads about twice the size of the range. If a region stops responding, returns
+/// the start of the range still to be searched.
 async fn find_first_difference<C: Copies>(a: &C, b: &C, lane: Lane, start: Offset, end: Offset) -> Offset {
     let (mut low, mut high) = (start.0, end.0);
     while high - low > 1 {
@@ -424,7 +432,7 @@ async fn find_first_difference<C: Copies>(a: &C, b: &C, lane: Lane, start: Offse
     Offset(low)
 }
 
-fn hex(digest: [u8; 32]) -> String {
+fn digest_to_hex(digest: [u8; 32]) -> String {
     use std::fmt::Write as _;
     digest.iter().fold(String::with_capacity(64), |mut text, byte| {
         // Writing to a string does not fail.

@@ -9,28 +9,28 @@ use super::{Copies, CopyStatus, ReadError, RegionStatus, Report, verify};
 use crate::{LaneExtent, RangeDigest};
 
 /// A frame as (first offset, event count, content).
-type Frame = (u64, u64, u8);
+type FakeFrame = (u64, u64, u8);
 
-/// A region that stores each lane as a list of frames, with the name of its origin.
+/// A fake region. Each entry of `lanes` has a lane, the name of the lane's origin, and the lane's frames.
 #[derive(Clone)]
 struct FakeRegion {
     region: &'static str,
-    lanes: Vec<(Lane, &'static str, Vec<Frame>)>,
+    lanes: Vec<(Lane, &'static str, Vec<FakeFrame>)>,
     /// The offset of a corrupt frame.
     damaged_offset: Option<u64>,
     list_error: Option<ReadError>,
     /// The error returned by `digest`, even though listing the lanes succeeds.
     read_error: Option<ReadError>,
-    /// The number of trailing frames that the first listing omits.
+    /// The number of frames at the end of each lane that the first listing of lanes omits, as if they arrived later.
     late_frames: Rc<Cell<usize>>,
-    /// The number of leading frames that each lane drops after the first listing.
+    /// The number of frames that are trimmed from the start of each lane once the region's lanes have been listed.
     trimmed_frames: usize,
-    was_listed: Rc<Cell<bool>>,
+    were_lanes_listed: Rc<Cell<bool>>,
 }
 
 impl FakeRegion {
-    fn dropped_frames(&self) -> usize {
-        if self.was_listed.get() { self.trimmed_frames } else { 0 }
+    fn dropped_frame_count(&self) -> usize {
+        if self.were_lanes_listed.get() { self.trimmed_frames } else { 0 }
     }
 }
 
@@ -38,14 +38,14 @@ fn lane(region: u16, partition: u32) -> Lane {
     Lane { stream: StreamId(1), partition: Partition(partition), origin: Origin::first(RegionId(region)) }
 }
 
-/// Returns `frames` frames of three events each.
-fn frames(frames: u64) -> Vec<Frame> {
+/// Builds the given number of consecutive frames, with three events in each.
+fn frames(frames: u64) -> Vec<FakeFrame> {
     (0..frames).map(|frame| (frame * 3, 3, frame as u8)).collect()
 }
 
 fn region(name: &'static str) -> FakeRegion {
     let lanes = vec![(lane(1, 0), "us", frames(40)), (lane(2, 0), "eu", frames(20))];
-    let (late_frames, was_listed) = Default::default();
+    let (late_frames, were_lanes_listed) = Default::default();
     FakeRegion {
         region: name,
         lanes,
@@ -54,7 +54,7 @@ fn region(name: &'static str) -> FakeRegion {
         read_error: None,
         late_frames,
         trimmed_frames: 0,
-        was_listed,
+        were_lanes_listed,
     }
 }
 
@@ -67,9 +67,9 @@ impl Copies for FakeRegion {
         if let Some(error) = &self.list_error {
             return Err(error.clone());
         }
-        let (late_frames, dropped_frames) = (self.late_frames.take(), self.dropped_frames());
-        self.was_listed.set(true);
-        let to_lane_extent = |(lane, origin, frames): &(Lane, &str, Vec<Frame>)| LaneExtent {
+        let (late_frames, dropped_frames) = (self.late_frames.take(), self.dropped_frame_count());
+        self.were_lanes_listed.set(true);
+        let to_lane_extent = |(lane, origin, frames): &(Lane, &str, Vec<FakeFrame>)| LaneExtent {
             lane: *lane,
             origin: (*origin).to_owned(),
             start: Offset(frames.get(dropped_frames).map_or(0, |frame| frame.0)),
@@ -92,7 +92,7 @@ impl Copies for FakeRegion {
             .find(|stored_frames| stored_frames.0 == lane)
             .map_or(&[][..], |stored_frames| &stored_frames.2);
         for &(first_offset, events, content) in
-            stored_frames.iter().skip(self.dropped_frames()).filter(|f| (start.0..end.0).contains(&f.0))
+            stored_frames.iter().skip(self.dropped_frame_count()).filter(|f| (start.0..end.0).contains(&f.0))
         {
             if self.damaged_offset == Some(first_offset) {
                 digest.damaged = Some((Offset(first_offset), "crc".to_owned()));
@@ -113,7 +113,7 @@ fn run_verify(regions: &[FakeRegion]) -> Report {
     futures::executor::block_on(verify("s", regions))
 }
 
-fn statuses(report: &Report, lane: usize) -> Vec<CopyStatus> {
+fn copy_statuses(report: &Report, lane: usize) -> Vec<CopyStatus> {
     report.lanes[lane].copies.iter().map(|mirror| mirror.status.clone()).collect()
 }
 
@@ -136,7 +136,7 @@ fn empty_regions_agree() {
 }
 
 #[test]
-fn region_listed_early_during_writes_is_not_behind() {
+fn writes_during_verification_do_not_make_region_appear_behind() {
     let us = region("us");
     us.late_frames.set(2);
     let report = run_verify(&[us, region("eu"), region("ap")]);
@@ -150,7 +150,10 @@ fn shorter_mirror_is_only_behind() {
     eu.lanes[0].2.truncate(30);
     let report = run_verify(&[region("us"), eu, region("ap")]);
     assert!(!report.agree);
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Behind { behind_by: 30 }, CopyStatus::Ok]);
+    assert_eq!(
+        copy_statuses(&report, 0),
+        [CopyStatus::Ok, CopyStatus::Behind { behind_by: 30 }, CopyStatus::Ok]
+    );
     assert!(report.lanes[1].agree);
     assert_eq!(report.events, 90 + 60);
 }
@@ -160,7 +163,7 @@ fn unlisted_lane_counts_as_entirely_missing() {
     let mut eu = region("eu");
     eu.lanes.remove(0);
     let report = run_verify(&[region("us"), eu]);
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Behind { behind_by: 120 }]);
+    assert_eq!(copy_statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Behind { behind_by: 120 }]);
 }
 
 #[test]
@@ -170,7 +173,7 @@ fn locates_difference_in_any_frame() {
         eu.lanes[0].2[frame].2 ^= 1;
         let report = run_verify(&[eu, region("us"), region("ap")]);
         let differs_status = CopyStatus::Differs { differs_at: frame as u64 * 3, from: "us".to_owned() };
-        assert_eq!(statuses(&report, 0), [differs_status, CopyStatus::Ok, CopyStatus::Ok]);
+        assert_eq!(copy_statuses(&report, 0), [differs_status, CopyStatus::Ok, CopyStatus::Ok]);
         assert!(!report.agree);
     }
 }
@@ -183,7 +186,7 @@ fn uses_majority_as_reference_without_origin() {
     let report = run_verify(&[us, eu, region("ap"), region("sa")]);
     let differs_status = CopyStatus::Differs { differs_at: 15, from: "ap".to_owned() };
     assert_eq!(
-        statuses(&report, 0),
+        copy_statuses(&report, 0),
         [CopyStatus::Unreachable, differs_status, CopyStatus::Ok, CopyStatus::Ok]
     );
 }
@@ -197,22 +200,22 @@ fn distinguishes_unreachable_from_rejecting_region() {
     assert_eq!(report.silent_regions(), 2);
     assert_eq!(report.regions[2].status, RegionStatus::Unreachable { error: "timeout".into() });
     assert!(matches!(
-        &statuses(&report, 0)[..],
+        &copy_statuses(&report, 0)[..],
         [CopyStatus::Ok, CopyStatus::Refused { .. }, CopyStatus::Unreachable]
     ));
 }
 
 #[test]
 fn reports_read_error_of_region() {
-    let eu = FakeRegion {
+    let eu_region = FakeRegion {
         read_error: Some(ReadError::Unreachable("its folder was moved".into())),
         ..region("eu")
     };
-    let report = run_verify(&[region("us"), eu]);
+    let report = run_verify(&[region("us"), eu_region]);
     assert!(!report.agree);
     assert_eq!(report.regions[0].status, RegionStatus::Answered);
     assert_eq!(report.regions[1].status, RegionStatus::Unreachable { error: "its folder was moved".into() });
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Unreachable]);
+    assert_eq!(copy_statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Unreachable]);
 }
 
 #[test]
@@ -220,8 +223,8 @@ fn distinguishes_damage_from_difference() {
     let ap = FakeRegion { damaged_offset: Some(33), ..region("ap") };
     let report = run_verify(&[region("us"), region("eu"), ap]);
     assert!(!report.agree);
-    let damaged = CopyStatus::Damaged { damaged_at: Some(33), damage: "crc".into() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, damaged]);
+    let damaged_status = CopyStatus::Damaged { damaged_at: Some(33), damage: "crc".into() };
+    assert_eq!(copy_statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, damaged_status]);
 }
 
 #[test]
@@ -237,19 +240,19 @@ fn mirror_with_missing_events_is_damaged() {
         .collect();
     let report = run_verify(&regions);
     assert!(!report.agree);
-    assert!(matches!(statuses(&report, 0)[0], CopyStatus::Damaged { damaged_at: None, .. }));
+    assert!(matches!(copy_statuses(&report, 0)[0], CopyStatus::Damaged { damaged_at: None, .. }));
 }
 
 #[test]
 fn different_framing_is_a_difference_not_damage() {
-    // The lanes are identical up to offset 60. After that, `us` has frames of seven events, one of which straddles the
-    // other regions' end offset.
+    // The lanes are identical up to offset 60. From there, `us` groups its events into frames of seven, and one of
+    // those frames extends past the offset at which the other regions' lanes end.
     let mut us = region("us");
     us.lanes[0].2.truncate(20);
     us.lanes[0].2.extend((0..20).map(|frame| (60 + frame * 7, 7, 99)));
     let report = run_verify(&[us, region("eu"), region("ap")]);
     let differs_status = CopyStatus::Differs { differs_at: 60, from: "us".to_owned() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, differs_status.clone(), differs_status]);
+    assert_eq!(copy_statuses(&report, 0), [CopyStatus::Ok, differs_status.clone(), differs_status]);
 }
 
 #[test]
@@ -273,7 +276,7 @@ fn compares_trimmed_range_among_remaining_regions() {
     regions[3].lanes[0].2[5].2 ^= 1;
     let report = run_verify(&regions);
     let differs_status = CopyStatus::Differs { differs_at: 15, from: "us".to_owned() };
-    assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, CopyStatus::Ok, differs_status]);
+    assert_eq!(copy_statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, CopyStatus::Ok, differs_status]);
     assert!(!report.agree);
 }
 
@@ -299,8 +302,11 @@ fn report_serialises_to_documented_json() {
         (&lane["stream"], &lane["partition"], &lane["origin"]),
         (&"s".into(), &0.into(), &"us".into())
     );
-    let mirror = &lane["copies"][1];
-    assert_eq!((&mirror["region"], &mirror["start"], &mirror["end"]), (&"eu".into(), &0.into(), &117.into()));
-    assert_eq!((&mirror["status"], &mirror["behind_by"]), (&"behind".into(), &3.into()));
-    assert!(mirror["digest"].is_string());
+    let mirror_json = &lane["copies"][1];
+    assert_eq!(
+        (&mirror_json["region"], &mirror_json["start"], &mirror_json["end"]),
+        (&"eu".into(), &0.into(), &117.into())
+    );
+    assert_eq!((&mirror_json["status"], &mirror_json["behind_by"]), (&"behind".into(), &3.into()));
+    assert!(mirror_json["digest"].is_string());
 }

@@ -1,7 +1,7 @@
 //! Verifies that every region stores the same bytes for a stream.
 //!
-//! Each region reads its data from disk and returns digests. [`verify()`] compares the digests and end offsets, so no events
-//! are transferred. A digest counts only for the range that the region actually read.
+//! Each region reads its data from disk and returns digests. [`verify()`] compares the digests and end offsets, so no
+//! events are transferred. A digest verifies only the offsets that the region actually read.
 
 mod check;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Implements `Copies` over a region's admin API.
+//! Reads one region's copy of a stream for verification, by implementing `Copies` with that region's admin API.
 
 use meridian_types::{Lane, Offset};
 use meridian_wire::Reason;
@@ -14,12 +14,13 @@ pub struct RemoteCopy {
 }
 
 impl RemoteCopy {
-    /// Accesses `stream` in the region of `client`.
+    /// Creates a handle to the copy of `stream` in `region`. `client` must be connected to that region.
     pub fn new(region: impl Into<String>, stream: impl Into<String>, client: &Client) -> Self {
         Self::at(region, stream, client.admin())
     }
 
-    /// Accesses `stream` in the region whose nodes serve the calls of `admin`. See [`Admin::at`].
+    /// Creates a reader for the copy of `stream` in `region`. The calls of `admin` must be served by that region's
+    /// nodes, which [`Admin::at`] can arrange.
     pub fn at(region: impl Into<String>, stream: impl Into<String>, admin: Admin) -> Self {
         Self { region: region.into(), stream: stream.into(), admin }
     }

@@ -8,8 +8,8 @@ pub struct Report {
     /// Whether verification passed: every region responded, every lane has the same end offset and digest in all
     /// regions, and no data is corrupt.
     pub agree: bool,
-    /// The number of events compared: those stored in all responding regions, plus earlier events that at least two
-    /// regions still retain.
+    /// The number of events compared. This counts the events that all responding regions store, plus older events that
+    /// some regions have deleted but at least two still retain.
     pub events: u64,
     /// The stream's name.
     pub stream: String,
@@ -56,7 +56,7 @@ pub struct LaneReport {
     pub partition: u32,
     /// The name of the region that writes the lane.
     pub origin: String,
-    /// The incarnation of that region.
+    /// The incarnation of the region that writes the lane.
     pub incarnation: u16,
     /// Whether the lane is identical in all regions.
     pub agree: bool,
@@ -97,7 +97,7 @@ pub enum CopyStatus {
     Differs {
         /// The first offset of the first frame that differs.
         differs_at: u64,
-        /// The reference region.
+        /// The region whose copy this copy was compared with.
         from: String,
     },
     /// The data on disk is corrupt.

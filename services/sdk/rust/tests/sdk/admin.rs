@@ -35,8 +35,8 @@ async fn creates_lists_updates_and_deletes_streams() {
     assert_eq!(stream_names, ["a", "b", "c", "d", "s"]);
     let updated_stream = admin.update_stream("a", settings(4), 1).await.unwrap();
     assert_eq!(updated_stream.version, 2);
-    let stale_update = admin.update_stream("a", settings(5), 1).await;
-    assert!(matches!(stale_update, Err(SdkError::Refused(e)) if e.reason == Reason::VersionConflict));
+    let stale_update_result = admin.update_stream("a", settings(5), 1).await;
+    assert!(matches!(stale_update_result, Err(SdkError::Refused(e)) if e.reason == Reason::VersionConflict));
     admin.delete_stream("a").await.unwrap();
     let second_delete = admin.delete_stream("a").await;
     assert!(matches!(second_delete, Err(SdkError::Refused(e)) if e.reason == Reason::StreamNotFound));
@@ -72,9 +72,11 @@ async fn dials_target_node_directly_without_forwarding() {
     // Advertise node 1's address for node 3. The client must notice that it has reached the wrong node.
     let wrong_endpoint = nodes[0].endpoint();
     nodes[0].control.lock().placement.endpoints.insert(3, wrong_endpoint);
-    let short_retry = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
-    let short_retry = Client::connect(vec![nodes[0].endpoint()], short_retry).unwrap().admin();
-    let result = short_retry.at([NodeId(3)]).drain_node(NodeId(2), false).await;
+    let short_retry_options =
+        ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
+    let short_retry_options =
+        Client::connect(vec![nodes[0].endpoint()], short_retry_options).unwrap().admin();
+    let result = short_retry_options.at([NodeId(3)]).drain_node(NodeId(2), false).await;
     let Err(SdkError::Unreachable { last, .. }) = result else { panic!("{result:?}") };
     assert!(last.contains("belongs to node 1"), "{last}");
     assert_eq!(nodes[0].control.lock().placement.admin_requests, [""; 0]);
@@ -111,7 +113,7 @@ async fn verifies_regions_over_the_network() {
             let event = meridian_batch::Event { value, timestamp: Timestamp(1), ..Default::default() };
             let mut builder = BatchBuilder::new(Codec::None);
             builder.push(&event).unwrap();
-            server.mirror(1, 0, builder.build().unwrap());
+            server.append_mirrored_batch(1, 0, builder.build().unwrap());
         }
     }
     let mirrors = [

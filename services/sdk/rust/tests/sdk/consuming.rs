@@ -27,9 +27,9 @@ fn store_batches(server: &FakeServer, batches: u64, first_number: u64) -> BTreeM
             lanes.entry((partition, region)).or_default().push(number);
             number += 1;
         }
-        server.mirror(region, partition, builder.build().unwrap());
+        server.append_mirrored_batch(region, partition, builder.build().unwrap());
     }
-    server.notify();
+    server.wake_waiting_calls();
     lanes
 }
 
@@ -64,7 +64,7 @@ fn options(from: StartFrom, credit_bytes: u64) -> ConsumerOptions {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_connections_cause_no_gaps_or_duplicates() {
-    let mut cut_connections = 0;
+    let mut cut_count = 0;
     for seed in 0..12 {
         let server = FakeServer::start(seed, PARTITIONS);
         let expected = store_batches(&server, 600, 0);
@@ -74,9 +74,9 @@ async fn cut_connections_cause_no_gaps_or_duplicates() {
         let client = client(std::slice::from_ref(&proxy.endpoint));
         let mut consumer = client.consumer("s", options(StartFrom::Start, credit_bytes)).unwrap();
         assert_eq!(read_until_caught_up(&mut consumer).await, expected, "seed {seed}");
-        cut_connections += proxy.cut_count();
+        cut_count += proxy.cut_connection_count();
     }
-    assert!(cut_connections > 20, "{cut_connections} cuts");
+    assert!(cut_count > 20, "{cut_count} cuts");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,7 +106,7 @@ async fn delivers_intact_batches_despite_cut_connections() {
         }
     }
     assert_eq!((lanes, batches), (expected, 600));
-    assert!(proxy.cut_count() > 0);
+    assert!(proxy.cut_connection_count() > 0);
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn filters_partitions_when_node_sends_all() {
 }
 
 /// Stores batches with unordered timestamps. Returns each lane's events at or after `not_before_ms`.
-fn fill_out_of_order(
+fn store_unordered_batches(
     server: &FakeServer,
     seed: u64,
     first_number: u64,
@@ -148,16 +148,16 @@ fn fill_out_of_order(
             }
             number += 1;
         }
-        server.mirror(region, partition, builder.build().unwrap());
+        server.append_mirrored_batch(region, partition, builder.build().unwrap());
     }
-    server.notify();
+    server.wake_waiting_calls();
     lanes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn not_before_excludes_older_events_across_reconnects() {
     const NOT_BEFORE_MS: u64 = 1_000;
-    let mut cut_connections = 0;
+    let mut cut_count = 0;
     for seed in 0..8 {
         let server = FakeServer::start(seed, PARTITIONS);
         server.bus.hooks(|hooks| hooks.ignores_filters = seed % 4 == 3);
@@ -166,22 +166,22 @@ async fn not_before_excludes_older_events_across_reconnects() {
         let from = if seed % 2 == 0 { StartFrom::Time(Timestamp(NOT_BEFORE_MS)) } else { StartFrom::Start };
         let mut consumer =
             client.consumer("s", options(from, 4_000)).unwrap().not_before(Timestamp(NOT_BEFORE_MS));
-        let first_expected = fill_out_of_order(&server, seed, 0, NOT_BEFORE_MS);
-        assert_eq!(read_until_caught_up(&mut consumer).await, first_expected, "seed {seed}");
-        let second_expected = fill_out_of_order(&server, seed, 100_000, NOT_BEFORE_MS);
+        let first_expected_events = store_unordered_batches(&server, seed, 0, NOT_BEFORE_MS);
+        assert_eq!(read_until_caught_up(&mut consumer).await, first_expected_events, "seed {seed}");
+        let second_expected_events = store_unordered_batches(&server, seed, 100_000, NOT_BEFORE_MS);
         let mut received = BTreeMap::new();
-        while received != second_expected {
+        while received != second_expected_events {
             for (lane, numbers) in read_until_caught_up(&mut consumer).await {
                 received.entry(lane).or_insert_with(Vec::new).extend(numbers);
             }
             assert!(
-                received.iter().all(|(lane, numbers)| second_expected[lane].starts_with(numbers)),
+                received.iter().all(|(lane, numbers)| second_expected_events[lane].starts_with(numbers)),
                 "seed {seed}"
             );
         }
-        cut_connections += proxy.cut_count();
+        cut_count += proxy.cut_connection_count();
     }
-    assert!(cut_connections > 8, "{cut_connections} cuts");
+    assert!(cut_count > 8, "{cut_count} cuts");
 }
 
 #[tokio::test]
@@ -195,11 +195,11 @@ async fn reaches_latest_position_after_all_earlier_events() {
     );
     assert_eq!(empty_position.confirmed, Origin::first(RegionId(1)));
     let expected = store_batches(&server, 60, 0);
-    let latest = client.latest("s").await.unwrap();
+    let latest_position = client.latest("s").await.unwrap();
     store_batches(&server, 60, 100_000);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
     let mut received: BTreeMap<(u32, u16), u64> = BTreeMap::new();
-    while !consumer.cursor().is_some_and(|cursor| cursor.has_reached(&latest.cursor)) {
+    while !consumer.cursor().is_some_and(|cursor| cursor.has_reached(&latest_position.cursor)) {
         if let Item::Event(event) = consumer.next().await.unwrap() {
             *received.entry((event.lane.partition.0, event.lane.origin.region.0)).or_default() += 1;
         }
@@ -228,11 +228,11 @@ async fn retries_damaged_data_until_timeout() {
     let server = FakeServer::start(1, PARTITIONS);
     let expected = store_batches(&server, 60, 0);
     let client = client(&[server.endpoint()]);
-    server.set_faults(Faults { damaged_subscriptions: 2, ..Faults::default() });
+    server.set_faults(Faults { subscriptions_to_damage: 2, ..Faults::default() });
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
     assert_eq!(read_until_caught_up(&mut consumer).await, expected, "repaired meanwhile");
 
-    server.set_faults(Faults { damaged_subscriptions: u32::MAX, ..Faults::default() });
+    server.set_faults(Faults { subscriptions_to_damage: u32::MAX, ..Faults::default() });
     let started_at = std::time::Instant::now();
     let timeout = Duration::from_secs(1);
     let mut consumer =
@@ -253,9 +253,11 @@ async fn resumes_from_saved_cursor() {
     let mut expected = store_batches(&server, 100, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
-    let mut received: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
+    let mut received_by_lane: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut add_received = |lanes: BTreeMap<(u32, u16), Vec<u64>>| {
-        lanes.into_iter().for_each(|(lane, numbers)| received.entry(lane).or_default().extend(numbers));
+        lanes
+            .into_iter()
+            .for_each(|(lane, numbers)| received_by_lane.entry(lane).or_default().extend(numbers));
     };
     for _ in 0..137 {
         let Item::Event(event) = consumer.next().await.unwrap() else { continue };
@@ -271,7 +273,7 @@ async fn resumes_from_saved_cursor() {
         expected.entry(lane).or_default().extend(numbers);
     }
     add_received(read_until_caught_up(&mut consumer).await);
-    assert_eq!(received, expected);
+    assert_eq!(received_by_lane, expected);
 }
 
 /// A node of release 0.1.0 cannot read deleted streams, and serves the live stream with the same name instead. The
@@ -328,8 +330,9 @@ async fn distinguishes_rejection_from_unreachable_node() {
         "{rejection:?}"
     );
     server.kill();
-    let short_timeout = ConsumerOptions { timeout: Duration::from_millis(200), ..ConsumerOptions::default() };
-    let mut consumer = client.consumer("s", short_timeout).unwrap();
+    let short_timeout_options =
+        ConsumerOptions { timeout: Duration::from_millis(200), ..ConsumerOptions::default() };
+    let mut consumer = client.consumer("s", short_timeout_options).unwrap();
     let result = consumer.next().await;
     assert!(matches!(result, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{result:?}");
 }
@@ -339,8 +342,9 @@ async fn node_that_never_accepts_is_unreachable() {
     // Connections complete in the listen backlog, but never get a response.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let client = client(&[listener.local_addr().unwrap().to_string()]);
-    let short_timeout = ConsumerOptions { timeout: Duration::from_millis(300), ..ConsumerOptions::default() };
-    let mut consumer = client.consumer("s", short_timeout).unwrap();
+    let short_timeout_options =
+        ConsumerOptions { timeout: Duration::from_millis(300), ..ConsumerOptions::default() };
+    let mut consumer = client.consumer("s", short_timeout_options).unwrap();
     let started_at = std::time::Instant::now();
     let result = consumer.next().await;
     assert!(matches!(result, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{result:?}");

@@ -7,12 +7,12 @@ use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, ClientOptions, Event, Reason, SdkError};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
-const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+const LONG_DURABILITY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Marks all stored events as mirrored to `eu`.
-fn mark_mirrored(server: &FakeServer) {
+fn mark_mirrored_to_eu(server: &FakeServer) {
     server.control.lock().mirrored_to = vec!["eu".to_owned()];
-    server.notify();
+    server.wake_waiting_calls();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,19 +32,19 @@ async fn acks_locally_then_awaits_second_region() {
 
     let waiter = tokio::spawn({
         let (client, ack) = (client.clone(), ack.clone());
-        async move { client.await_durable("s", &ack, 2, LONG_TIMEOUT).await }
+        async move { client.await_durable("s", &ack, 2, LONG_DURABILITY_TIMEOUT).await }
     });
     server.wait_until(|control| control.await_durable_calls.len() > 1).await;
-    mark_mirrored(&server);
+    mark_mirrored_to_eu(&server);
     assert_eq!(waiter.await.unwrap().unwrap(), ["us", "eu"]);
     let mut next_delivery = publisher.send(Event::new("2")).await.unwrap();
     assert_eq!((&mut next_delivery).await.unwrap().regions.to_vec(), ["us", "eu"]);
     assert_eq!(next_delivery.missing_regions(), 0);
 
-    let missing_stream = client.await_durable("nowhere", &ack, 2, SHORT_TIMEOUT).await;
+    let missing_stream_result = client.await_durable("nowhere", &ack, 2, SHORT_TIMEOUT).await;
     assert!(
-        matches!(&missing_stream, Err(SdkError::Refused(error)) if error.reason == Reason::StreamNotFound),
-        "{missing_stream:?}"
+        matches!(&missing_stream_result, Err(SdkError::Refused(error)) if error.reason == Reason::StreamNotFound),
+        "{missing_stream_result:?}"
     );
 }
 
@@ -57,10 +57,10 @@ async fn await_durable_splits_long_wait_into_several_calls() {
     let ack = publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     let waiter = tokio::spawn(async move { client.await_durable("s", &ack, 2, Duration::MAX).await });
     server.wait_until(|control| control.await_durable_calls.len() > 2).await;
-    mark_mirrored(&server);
+    mark_mirrored_to_eu(&server);
     assert_eq!(waiter.await.unwrap().unwrap(), ["us", "eu"]);
-    let await_requests = server.control.lock().await_durable_calls.clone();
-    assert!(await_requests.iter().all(|request| *request == (2, 1000)), "{await_requests:?}");
+    let await_durable_calls = server.control.lock().await_durable_calls.clone();
+    assert!(await_durable_calls.iter().all(|request| *request == (2, 1000)), "{await_durable_calls:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,8 @@ use meridian_sdk::types::Partition;
 use meridian_sdk::{Ack, Client, ConsumerOptions, Delivery, Event, Item, Publisher, StartFrom};
 
 const PARTITIONS: u32 = 4;
-/// A time limit well below the timeout at which an unresponsive connection is replaced.
+/// Maximum time that a failover may take in these tests. It is well below the timeout after which the client replaces
+/// an unresponsive connection.
 const MAX_FAILOVER_TIME: Duration = Duration::from_secs(20);
 
 /// Starts two nodes that lead alternate shards. The client is given only the first node's address.
@@ -68,7 +69,8 @@ async fn sends_batches_directly_to_leaders() {
     assert_eq!(control.placement.batches_received.len(), 2, "{:?}", control.placement.batches_received);
 }
 
-/// Simulates a port mapping, or advertised addresses in a network that the client cannot reach.
+/// The leader advertises an address that the client cannot reach, as happens behind a port mapping or on a private
+/// network.
 #[tokio::test]
 async fn unreachable_leader_address_does_not_delay_events() {
     let nodes = FakeServer::start_region(8, PARTITIONS, 2);
@@ -122,11 +124,14 @@ async fn leader_changes_cause_only_retries() {
     let acks = await_acks(deliveries).await;
     assert_stored(&nodes[0], &acks);
     // Eventually the publisher sends directly to the new leaders.
-    let forwarded_before = nodes[0].control.lock().placement.forwarded_batches;
+    let earlier_forwarded_batches = nodes[0].control.lock().placement.forwarded_batches;
     publisher.flush().await.unwrap();
     publisher.send(Event::new("4000").to_partition(Partition(0))).await.unwrap().await.unwrap();
-    let forwarded_after = nodes[0].control.lock().placement.forwarded_batches;
-    assert!(forwarded_after <= forwarded_before + 1, "{forwarded_before} {forwarded_after}");
+    let forwarded_count_after = nodes[0].control.lock().placement.forwarded_batches;
+    assert!(
+        forwarded_count_after <= earlier_forwarded_batches + 1,
+        "{earlier_forwarded_batches} {forwarded_count_after}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

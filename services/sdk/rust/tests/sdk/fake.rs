@@ -22,7 +22,7 @@ async fn publish(client: &Client, stream: &str, values: &[&'static str]) {
 }
 
 /// Reads `events` events, starting at `from`.
-async fn read(client: &Client, stream: &str, from: StartFrom, events: usize) -> Vec<ConsumedEvent> {
+async fn read_events(client: &Client, stream: &str, from: StartFrom, events: usize) -> Vec<ConsumedEvent> {
     let options = ConsumerOptions { from, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(stream, options).unwrap();
     let mut received = Vec::new();
@@ -43,13 +43,13 @@ async fn reads_events_in_order_from_start_or_cursor() {
     let bus = FakeBus::new().with_stream("orders", 3);
     let client = bus.client();
     publish(&client, "orders", &["a", "b", "c"]).await;
-    let events = read(&bus.client(), "orders", StartFrom::Start, 3).await;
+    let events = read_events(&bus.client(), "orders", StartFrom::Start, 3).await;
     assert_eq!(value_texts(&events), ["a", "b", "c"]);
     assert_eq!(events[2].offset, Offset(2));
     let mut cursor = client.latest("orders").await.unwrap().cursor;
     let lane = events[1].lane;
     cursor.set(lane.origin, lane.partition, events[1].offset);
-    assert_eq!(value_texts(&read(&client, "orders", StartFrom::Cursor(cursor), 2).await), ["b", "c"]);
+    assert_eq!(value_texts(&read_events(&client, "orders", StartFrom::Cursor(cursor), 2).await), ["b", "c"]);
     let missing_stream = client.publisher("nowhere", PublisherOptions::default()).await;
     assert!(missing_stream.err().unwrap().to_string().contains("stream nowhere does not exist"));
 }
@@ -94,7 +94,7 @@ async fn reports_event_state_and_redrives_dead_letters() {
     );
     assert!(!admin.put_queue("jobs", "work", settings, StartFrom::End).await.unwrap().1);
     publish(&client, "jobs", &["a", "b"]).await;
-    let lane = read(&client, "jobs", StartFrom::Start, 1).await[0].lane;
+    let lane = read_events(&client, "jobs", StartFrom::Start, 1).await[0].lane;
     let query_event_state =
         async |offset| admin.queued_event("jobs", "work", lane, Offset(offset)).await.unwrap();
     assert_eq!(query_event_state(0).await.state(), State::Waiting);
@@ -119,7 +119,7 @@ async fn reports_event_state_and_redrives_dead_letters() {
         (dead_letter.state(), dead_letter.tries, dead_letter.reason.as_str()),
         (State::Dead, 1, "broken")
     );
-    assert_eq!(value_texts(&read(&client, "jobs.work.dead", StartFrom::Start, 2).await), ["a", "b"]);
+    assert_eq!(value_texts(&read_events(&client, "jobs.work.dead", StartFrom::Start, 2).await), ["a", "b"]);
     assert_eq!(admin.redrive("jobs", "work", 1).await.unwrap().redriven, 1);
     run_worker(false).await;
     assert_eq!(
@@ -133,8 +133,8 @@ async fn queue_honours_start_position_and_is_distinct_from_group() {
     let client = FakeBus::new().with_stream("jobs", 1).client();
     publish(&client, "jobs", &["a"]).await;
     let admin = client.admin();
-    let future_time = StartFrom::Time(Timestamp(u64::MAX >> 1));
-    admin.put_queue("jobs", "new", v1::QueueSettings::default(), future_time).await.unwrap();
+    let future_start = StartFrom::Time(Timestamp(u64::MAX >> 1));
+    admin.put_queue("jobs", "new", v1::QueueSettings::default(), future_start).await.unwrap();
     let group = admin.get_group("jobs", "new").await.unwrap();
     assert_eq!(group.lag.unwrap().events, 0, "all is older");
     let join_result = client.group_consumer("jobs", "new", GroupOptions::default()).await;

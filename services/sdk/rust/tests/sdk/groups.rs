@@ -20,9 +20,9 @@ fn store_batches(server: &FakeServer, partition: u32, batches: u16) {
             let event = meridian_batch::Event { value, timestamp: Timestamp(1), ..Default::default() };
             builder.push(&event).unwrap();
         }
-        server.mirror(1 + batch % 2, partition, builder.build().unwrap());
+        server.append_mirrored_batch(1 + batch % 2, partition, builder.build().unwrap());
     }
-    server.notify();
+    server.wake_waiting_calls();
 }
 
 /// Starts a region with `batches` batches in each of three partitions, and assigns the given partitions to the group
@@ -63,9 +63,9 @@ async fn next_member_resumes_from_offsets_committed_on_close() {
     assert_eq!(consumer.partitions(), [Partition(0), Partition(2)]);
     let stopper = consumer.stopper();
     // Run the consumer in its own task, as services do.
-    let next_task = tokio::spawn(async move { (consumer.next().await, consumer) });
+    let next_event_task = tokio::spawn(async move { (consumer.next().await, consumer) });
     stopper.stop();
-    let (result, consumer) = next_task.await.unwrap();
+    let (result, consumer) = next_event_task.await.unwrap();
     assert_eq!(result, Ok(None));
     consumer.close().await.unwrap();
     let last_heartbeat = server.last_heartbeat();
@@ -125,11 +125,11 @@ async fn releases_revoked_partition_after_commit() {
     let item = consumer.next_item().await;
     assert_eq!(item, Ok(Some(GroupItem::Revoking(vec![Partition(1)]))));
     let stopper = consumer.stopper();
-    let next_task = tokio::spawn(async move { consumer.next().await });
+    let next_event_task = tokio::spawn(async move { consumer.next().await });
     server.bus.until(|hooks| hooks.assignment.is_empty()).await;
     assert_eq!(server.committed_offset_sum("billing", 1), 5);
     stopper.stop();
-    assert_eq!(next_task.await.unwrap(), Ok(None));
+    assert_eq!(next_event_task.await.unwrap(), Ok(None));
 }
 
 #[tokio::test]
@@ -157,8 +157,8 @@ async fn does_not_commit_lost_partitions() {
         Err(GroupError::Lost { partitions })
     );
     consumer.commit().await.unwrap();
-    let committed_offset = |partition| server.committed_offset_sum("billing", partition);
-    assert_eq!([0, 1].map(committed_offset), [12, 0]);
+    let committed_offset_of = |partition| server.committed_offset_sum("billing", partition);
+    assert_eq!([0, 1].map(committed_offset_of), [12, 0]);
     store_batches(&server, 0, 1);
     assert_eq!(count_by_partition(&mut consumer, 3).await, BTreeMap::from([(0, 3)]));
     assert_eq!(*lost_partitions.lock(), [Partition(1)]);
@@ -175,11 +175,11 @@ async fn loses_partitions_after_session_timeout() {
     let mut consumer = join(&server, options).await;
     count_by_partition(&mut consumer, 3).await;
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
-    let next_task = tokio::spawn(async move { consumer.next().await });
+    let next_event_task = tokio::spawn(async move { consumer.next().await });
     lost_partitions.notified().await;
     server.assign(&[0]);
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = false);
-    let event = next_task.await.unwrap().unwrap().unwrap();
+    let event = next_event_task.await.unwrap().unwrap().unwrap();
     assert_eq!(value_text(&event), "0/0/0", "nothing was committed");
     let heartbeats = server.bus.hooks(|hooks| hooks.heartbeats.clone());
     assert!(heartbeats.iter().skip(1).any(|heartbeat| heartbeat.wait_ms == 0 && heartbeat.holds.is_empty()));

@@ -25,7 +25,7 @@ async fn event_carries_current_trace_context() {
     let (server, publisher) = start_server_and_publisher().await;
     let tracer = SdkTracerProvider::builder().build().tracer("service");
     let context = Context::new().with_span(tracer.start("request"));
-    let span = context.span().span_context().clone();
+    let span_context = context.span().span_context().clone();
     publisher.send(Event::new("outside")).await.unwrap();
     publisher.send(Event::new("inside")).with_context(context.clone()).await.unwrap();
     {
@@ -37,7 +37,10 @@ async fn event_carries_current_trace_context() {
     for trace in &traces[1..] {
         let restored_context = trace.as_ref().expect("a trace").to_context();
         let restored_span = restored_context.span().span_context().clone();
-        assert_eq!((restored_span.trace_id(), restored_span.span_id()), (span.trace_id(), span.span_id()));
+        assert_eq!(
+            (restored_span.trace_id(), restored_span.span_id()),
+            (span_context.trace_id(), span_context.span_id())
+        );
         assert!(restored_span.is_sampled() && restored_span.is_remote());
     }
 }

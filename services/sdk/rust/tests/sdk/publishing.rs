@@ -85,7 +85,7 @@ async fn cut_connections_cause_no_loss_or_duplicates() {
         let publisher = publisher.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let acks = publish(&publisher, 4000).await;
         assert_stored(&server, &acks);
-        cut_connections += proxy.cut_count();
+        cut_connections += proxy.cut_connection_count();
         duplicates += server.control.lock().duplicate_batches;
     }
     // Without enough cuts and duplicates, the test would prove nothing.
@@ -109,8 +109,8 @@ async fn follows_partition_increase() {
     for (event, ack) in keyed_events(100).zip(&acks_after_increase) {
         assert_eq!(ack.lane.partition, partition_for_key(&event.key.unwrap(), PARTITIONS));
     }
-    let stored = (0..PARTITIONS).map(|partition| server.stored_records(partition).len());
-    assert_eq!((stored.sum::<usize>(), publisher.partitions()), (200, PARTITIONS));
+    let stored_event_counts = (0..PARTITIONS).map(|partition| server.stored_records(partition).len());
+    assert_eq!((stored_event_counts.sum::<usize>(), publisher.partitions()), (200, PARTITIONS));
     // The publisher sends nothing between this increase and the next event, so its partition count is stale.
     add_partitions(9).await;
     let ack = publisher.send(Event::new("new").to_partition(Partition(8))).await.unwrap().await.unwrap();
@@ -196,16 +196,16 @@ async fn try_send_returns_event_when_memory_is_full() {
     let options =
         PublisherOptions { memory_bytes: memory_limit_bytes, answer_timeout, ..PublisherOptions::default() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
-    let event = |n: usize| Event::new(vec![n as u8; 10_000]).with_key(n.to_string());
+    let new_event = |n: usize| Event::new(vec![n as u8; 10_000]).with_key(n.to_string());
     let mut deliveries = Vec::new();
     let returned_event = loop {
-        match publisher.try_send(event(deliveries.len())) {
+        match publisher.try_send(new_event(deliveries.len())) {
             Ok(delivery) => deliveries.push(delivery),
             Err(TrySendError::Full(event)) => break *event,
             Err(TrySendError::Failed(error)) => panic!("{error}"),
         }
     };
-    assert_eq!(returned_event, event(deliveries.len()), "nothing of it is lost");
+    assert_eq!(returned_event, new_event(deliveries.len()), "nothing of it is lost");
     assert!((350..=memory_limit_bytes / 10_000).contains(&deliveries.len()), "{}", deliveries.len());
     server.set_faults(Faults::default());
     drop(deliveries.split_off(300));
@@ -214,7 +214,7 @@ async fn try_send_returns_event_when_memory_is_full() {
     }
     publisher.flush().await.unwrap();
     publisher.try_send(returned_event).unwrap().await.unwrap();
-    let missing_partition_result = publisher.try_send(event(0).to_partition(Partition(PARTITIONS)));
+    let missing_partition_result = publisher.try_send(new_event(0).to_partition(Partition(PARTITIONS)));
     assert!(matches!(
         missing_partition_result,
         Err(TrySendError::Failed(PublishError::NoSuchPartition { .. }))
@@ -243,10 +243,10 @@ async fn bounds_memory_and_stops_after_progress_timeout() {
         assert!(deliveries.len() * value.len() <= memory_limit_bytes, "send must wait");
     };
     assert!(started.elapsed() >= Duration::from_secs(5));
-    let count = deliveries.len() as u64;
-    assert!(count > 350, "{count}: almost all of the memory is of use");
+    let event_count = deliveries.len() as u64;
+    assert!(event_count > 350, "{event_count}: almost all of the memory is of use");
     let PublishError::Stalled { events, sent, .. } = &error else { panic!("{error:?}") };
-    assert!(*events == count && *sent > 0 && *sent < count, "{error:?} of {count}");
+    assert!(*events == event_count && *sent > 0 && *sent < event_count, "{error:?} of {event_count}");
     for delivery in deliveries {
         assert!(matches!(delivery.await, Err(PublishError::Stalled { .. })));
     }

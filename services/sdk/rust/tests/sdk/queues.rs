@@ -19,7 +19,7 @@ fn start_region_with_queue(events: &[&str]) -> FakeServer {
     server
 }
 
-fn worker(server: &FakeServer, options: WorkerOptions) -> QueueWorker {
+fn new_worker(server: &FakeServer, options: WorkerOptions) -> QueueWorker {
     client(&[server.endpoint()]).queue_worker("s", "thumbnails", options)
 }
 
@@ -30,7 +30,7 @@ fn value_text(event: &ConsumedEvent) -> String {
 #[tokio::test]
 async fn reports_outcome_of_each_event() {
     let server = start_region_with_queue(&["good", "7", "seven", "never", "later", "broken"]);
-    let worker = worker(&server, WorkerOptions::default().concurrency(3));
+    let worker = new_worker(&server, WorkerOptions::default().concurrency(3));
     let stopper = worker.stopper();
     let run = worker.run(|job: Job| async move {
         match value_text(&job).as_str() {
@@ -71,7 +71,7 @@ async fn reports_outcome_of_each_event() {
 #[tokio::test]
 async fn stop_finishes_running_jobs_and_returns_the_rest() {
     let server = start_region_with_queue(&["a", "b", "c"]);
-    let worker = worker(&server, WorkerOptions::default().concurrency(1).prefetch(2));
+    let worker = new_worker(&server, WorkerOptions::default().concurrency(1).prefetch(2));
     let (handler_started, finish_permits) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
     let run = worker.run({
         let (handler_started, finish_permits) = (Arc::clone(&handler_started), Arc::clone(&finish_permits));
@@ -115,7 +115,7 @@ impl Drop for NotifyOnDrop {
 async fn cancels_handler_when_lease_is_lost() {
     let server = FakeServer::start(1, 1);
     server.fill_queue("thumbnails", Duration::from_secs(1), ["a"]);
-    let worker = worker(&server, WorkerOptions::default());
+    let worker = new_worker(&server, WorkerOptions::default());
     let handler_dropped = Arc::new(Notify::new());
     let run = worker.run({
         let handler_dropped = Arc::clone(&handler_dropped);
@@ -147,7 +147,7 @@ async fn rejection_stops_worker_with_error() {
     client.admin().create_group("s", "thumbnails", StartFrom::Start, None).await.unwrap();
     let rejection =
         ApiError::new(Reason::InvalidArgument, "thumbnails is a consumer group, not a work queue");
-    let result = worker(&server, WorkerOptions::default()).run(|_| async { Ok(()) }).await;
+    let result = new_worker(&server, WorkerOptions::default()).run(|_| async { Ok(()) }).await;
     assert_eq!(result, Err(SdkError::Refused(rejection)));
     let missing_stream = client.queue_worker("nowhere", "thumbnails", WorkerOptions::default());
     let result = missing_stream.run(|_| async { Ok(()) }).await;

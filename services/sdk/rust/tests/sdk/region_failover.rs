@@ -31,17 +31,17 @@ fn stored_numbers(server: &FakeServer) -> Vec<usize> {
 /// A scenario from services/sdk/scenarios/publishing, which every client runs. The README there describes the fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Scenario {
+struct FailoverScenario {
     says: String,
     #[serde(default)]
     repeat_elsewhere: bool,
-    steps: Vec<Step>,
-    expect: Expectation,
+    steps: Vec<ScenarioStep>,
+    expect: ExpectedOutcome,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Step {
+enum ScenarioStep {
     Publish(usize),
     Silence(String),
     Send(usize),
@@ -50,7 +50,7 @@ enum Step {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Expectation {
+struct ExpectedOutcome {
     us: Vec<usize>,
     eu: Vec<usize>,
     #[serde(default)]
@@ -69,7 +69,7 @@ async fn passes_shared_failover_scenarios() {
     assert!(scenario_count > 0, "there are no scenarios");
 }
 
-async fn run_scenario(scenario: Scenario) {
+async fn run_scenario(scenario: FailoverScenario) {
     println!("{}", scenario.says);
     let (servers, [us_client, eu_client]) = start_regions();
     let mut servers: BTreeMap<&str, FakeServer> = ["us", "eu"].into_iter().zip(servers).collect();
@@ -80,18 +80,18 @@ async fn run_scenario(scenario: Scenario) {
     let (mut sent_count, mut silenced_region) = (0, None);
     for step in scenario.steps {
         match step {
-            Step::Publish(count) => {
+            ScenarioStep::Publish(count) => {
                 for _ in 0..count {
                     outcomes.insert(sent_count, send(&publisher, sent_count).await.await);
                     sent_count += 1;
                     assert!(outcomes.values().all(Result::is_ok), "{outcomes:?}");
                 }
             }
-            Step::Silence(region) => {
+            ScenarioStep::Silence(region) => {
                 servers[region.as_str()].control.lock().placement.unresponsive_nodes.insert(1);
                 silenced_region = Some(region);
             }
-            Step::Send(count) => {
+            ScenarioStep::Send(count) => {
                 for _ in 0..count {
                     deliveries.push((sent_count, send(&publisher, sent_count).await));
                     sent_count += 1;
@@ -101,7 +101,7 @@ async fn run_scenario(scenario: Scenario) {
                     server.wait_until(|_| server.stored_records(0).len() == sent_count).await;
                 }
             }
-            Step::Lose(region) => {
+            ScenarioStep::Lose(region) => {
                 silenced_region = None;
                 servers.get_mut(region.as_str()).unwrap().kill();
                 while publisher.trouble().is_none() {

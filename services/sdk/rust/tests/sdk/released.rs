@@ -1,9 +1,9 @@
 //! A source compatibility test, written against the first release, 0.1.0 (`f488d9d`). It constructs every public struct
 //! in full, matches every enum exhaustively, implements every trait and names the types of every call.
 //!
-//! If this file stops compiling, so do users' applications. Add new settings as methods and new information as types.
-//! Only `v1` and `Reason` may gain members. Do not change its use of the API after a release; append the next release's
-//! additions.
+//! If this file stops compiling, so do users' applications. To extend the API, add methods for new settings and new
+//! types for new information, rather than fields or variants. Only the `v1` types and `Reason` may gain fields or
+//! variants. After a release, do not change how this file uses the API; only append uses of what the next release adds.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -119,8 +119,8 @@ fn is_retryable(error: &SdkError) -> bool {
     }
 }
 
-/// Returns whether the event may have been stored, if the error says so.
-fn stored_state(error: &PublishError) -> Option<Stored> {
+/// Returns what `error` says about whether the event was stored, or `None` if the error gives no indication.
+fn storage_outcome_of(error: &PublishError) -> Option<Stored> {
     match error {
         PublishError::Client(error) if is_retryable(error) => None,
         PublishError::Client(_) => Some(Stored::No),
@@ -184,7 +184,7 @@ fn classify_consume_error(error: &ConsumeError) -> &'static str {
     }
 }
 
-fn cursor_error(error: &CursorError) -> u64 {
+fn cursor_error_detail(error: &CursorError) -> u64 {
     match error {
         CursorError::Version(version) => u64::from(*version),
         CursorError::Malformed => 0,
@@ -202,7 +202,7 @@ fn codec_number(codec: Codec) -> u8 {
     }
 }
 
-fn copy_status(status: &CopyStatus) -> u64 {
+fn destructure_copy_status(status: &CopyStatus) -> u64 {
     match status {
         CopyStatus::Ok | CopyStatus::Unreachable | CopyStatus::Refused { error: _ } => 0,
         CopyStatus::Behind { behind_by } => *behind_by,
@@ -211,14 +211,14 @@ fn copy_status(status: &CopyStatus) -> u64 {
     }
 }
 
-fn region_status(status: &RegionStatus) -> &str {
+fn region_status_error(status: &RegionStatus) -> &str {
     match status {
         RegionStatus::Answered => "",
         RegionStatus::Unreachable { error } | RegionStatus::Refused { error } => error,
     }
 }
 
-/// An application's own implementation of `Copies`.
+/// Represents an application's own implementation of the `Copies` trait, through which verification reads one region.
 struct CustomRegion {
     digest_error: Option<ReadError>,
 }
@@ -301,18 +301,28 @@ async fn call_every_method(
 
 /// Asserts the traits that applications rely on to store, hash, print and send these types.
 fn assert_trait_bounds() {
-    fn assert_value<T: Clone + Debug + PartialEq + Eq + Send + Sync + 'static>() {}
-    fn assert_key<T: Copy + Default + Hash + Ord>() {}
+    fn assert_value_traits<T: Clone + Debug + PartialEq + Eq + Send + Sync + 'static>() {}
+    fn assert_key_traits<T: Copy + Default + Hash + Ord>() {}
     fn assert_display<T: Display>() {}
-    fn assert_error<T: std::error::Error + Clone + PartialEq + Eq + Send + Sync + 'static>() {}
+    fn assert_error_traits<T: std::error::Error + Clone + PartialEq + Eq + Send + Sync + 'static>() {}
     fn assert_options<T: Clone + Debug + Send + Sync + 'static>() {}
     fn assert_send_sync<T: Send + Sync + 'static>() {}
     fn assert_send<T: Send + 'static>() {}
 
-    assert_value::<(Event, Header, ConsumedEvent, Item, Gap, Mark, Latest, Ack, StartFrom, Cursor)>();
-    assert_value::<(LaneExtent, RangeDigest, Report, RegionReport, LaneReport, CopyReport, Principal)>();
-    assert_value::<(StreamName, TenantName, RegionName, Stored, Codec, Reason, CopyStatus, RegionStatus)>();
-    assert_key::<(
+    assert_value_traits::<(Event, Header, ConsumedEvent, Item, Gap, Mark, Latest, Ack, StartFrom, Cursor)>();
+    assert_value_traits::<(LaneExtent, RangeDigest, Report, RegionReport, LaneReport, CopyReport, Principal)>(
+    );
+    assert_value_traits::<(
+        StreamName,
+        TenantName,
+        RegionName,
+        Stored,
+        Codec,
+        Reason,
+        CopyStatus,
+        RegionStatus,
+    )>();
+    assert_key_traits::<(
         RegionId,
         Incarnation,
         NodeId,
@@ -325,7 +335,7 @@ fn assert_trait_bounds() {
         Timestamp,
         Hlc,
     )>();
-    assert_key::<(
+    assert_key_traits::<(
         LogEpoch,
         LeaderEpoch,
         SetVersion,
@@ -337,27 +347,27 @@ fn assert_trait_bounds() {
         Lane,
         LogEnd,
     )>();
-    assert_key::<(ClusterUuid, DiskUuid)>();
+    assert_key_traits::<(ClusterUuid, DiskUuid)>();
     assert_display::<Lane>();
     assert_display::<Offset>();
     assert_display::<Cursor>();
     assert_display::<StreamName>();
     assert_display::<Reason>();
-    assert_error::<SdkError>();
-    assert_error::<PublishError>();
-    assert_error::<TrySendError>();
-    assert_error::<ConsumeError>();
-    assert_error::<ReadError>();
-    assert_error::<BatchError>();
-    assert_error::<CursorError>();
-    assert_error::<NameError>();
-    assert_error::<ApiError>();
+    assert_error_traits::<SdkError>();
+    assert_error_traits::<PublishError>();
+    assert_error_traits::<TrySendError>();
+    assert_error_traits::<ConsumeError>();
+    assert_error_traits::<ReadError>();
+    assert_error_traits::<BatchError>();
+    assert_error_traits::<CursorError>();
+    assert_error_traits::<NameError>();
+    assert_error_traits::<ApiError>();
     assert_options::<(ClientOptions, PublisherOptions, ConsumerOptions)>();
     assert_send_sync::<(Client, Admin, Publisher, Delivery, RemoteCopy)>();
     assert_send::<Consumer>();
 }
 
-fn spawn_calls(client: Client, cursor: Cursor) -> tokio::task::JoinHandle<bool> {
+fn spawn_all_method_calls(client: Client, cursor: Cursor) -> tokio::task::JoinHandle<bool> {
     tokio::spawn(async move { call_every_method(&client, cursor).await.is_ok() })
 }
 
@@ -370,7 +380,7 @@ fn cursor_text_and_item_types_are_unchanged() {
     // The text that release 0.1.0 printed for this cursor.
     assert_eq!(cursor_text, "AQcAAAAAAAAAAQAAAAEAAgABAAAABAAAAAAAAABgp02k_ynIrg");
     assert_eq!(cursor_text.parse(), Ok(cursor.clone()));
-    assert_eq!(cursor_error(&Cursor::from_bytes(&[9; 40]).unwrap_err()), 9);
+    assert_eq!(cursor_error_detail(&Cursor::from_bytes(&[9; 40]).unwrap_err()), 9);
     assert_eq!(describe_start(&consumer_options(StartFrom::Cursor(cursor.clone())).from), cursor_text);
     assert_eq!(next_offset(Item::Mark(Mark { cursor, caught_up: true })), Offset(4));
     let (hlc, timestamp) = (Hlc::at(Timestamp(5)), Timestamp(5));
@@ -381,7 +391,7 @@ fn cursor_text_and_item_types_are_unchanged() {
     assert_eq!(next_offset(Item::Gap(gap)), Offset(3));
 }
 
-/// Applications that choose partitions themselves must get the same results as before.
+/// Applications that choose partitions themselves must get the same partition for a key as with earlier releases.
 #[test]
 fn key_partitioning_is_unchanged() {
     assert_eq!(murmur2(b"ada"), 2_460_771_469);
@@ -398,10 +408,10 @@ async fn error_classification_is_unchanged() {
     let Err(error) = client.publisher("orders", publisher_options()).await else {
         panic!("expected the node to be unreachable")
     };
-    assert_eq!(stored_state(&error), None, "{error}");
+    assert_eq!(storage_outcome_of(&error), None, "{error}");
     let mut consumer = client.consumer("orders", consumer_options(StartFrom::Start)).unwrap();
     assert_eq!(classify_consume_error(&consumer.next().await.unwrap_err()), "later");
-    assert!(!spawn_calls(client, Cursor::start(StreamId(1))).await.unwrap());
+    assert!(!spawn_all_method_calls(client, Cursor::start(StreamId(1))).await.unwrap());
 
     let rejection = ApiError {
         reason: Reason::StreamNotFound,
@@ -422,15 +432,15 @@ async fn verifies_custom_copies_implementation() {
     let Report { agree, events, stream, regions, lanes } = report;
     assert!(agree && events == 3 && stream == "orders");
     let errors: Vec<&str> =
-        regions.iter().map(|RegionReport { region: _, status }| region_status(status)).collect();
+        regions.iter().map(|RegionReport { region: _, status }| region_status_error(status)).collect();
     assert_eq!(errors, ["", ""]);
     for LaneReport { stream: _, partition, origin: _, incarnation: _, agree, copies } in lanes {
         assert!(agree && partition == 1);
         for CopyReport { region: _, start, end, digest, status } in copies {
-            assert_eq!((start, end, copy_status(&status)), (Some(0), Some(3), 0));
+            assert_eq!((start, end, destructure_copy_status(&status)), (Some(0), Some(3), 0));
             assert_eq!(digest, Some("07".repeat(32)));
         }
     }
-    let damaged = CustomRegion { digest_error: Some(ReadError::Refused("torn".to_owned())) };
-    assert!(!verify("orders", &[CustomRegion { digest_error: None }, damaged]).await.agree);
+    let damaged_region = CustomRegion { digest_error: Some(ReadError::Refused("torn".to_owned())) };
+    assert!(!verify("orders", &[CustomRegion { digest_error: None }, damaged_region]).await.agree);
 }

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Errors that need user action must be reported within this time.
-const FAIL_FAST_LIMIT: Duration = Duration::from_secs(2);
+const MAX_TIME_TO_FAIL: Duration = Duration::from_secs(2);
 
 /// A CA, with its certificate in a file.
 struct Ca {
@@ -28,7 +28,7 @@ struct Ca {
 
 impl Ca {
     fn new(dir: &TempDir, name: &str) -> Self {
-        let authority = CertificateAuthority::new("example.com", Validity::lasting(HOUR)).unwrap();
+        let authority = CertificateAuthority::new("example.com", Validity::from_now_for(HOUR)).unwrap();
         let certificate_path =
             authority.certificate_and_key().write(dir.path(), name).unwrap().certificate.unwrap();
         Self { authority, certificate_path }
@@ -40,7 +40,7 @@ impl Ca {
     }
 
     fn issue_for_server(&self, host: &str) -> TlsFiles {
-        self.issue(host, &CertificateSubject::Server(vec![host.to_owned()]), Validity::lasting(HOUR))
+        self.issue(host, &CertificateSubject::Server(vec![host.to_owned()]), Validity::from_now_for(HOUR))
     }
 }
 
@@ -90,11 +90,12 @@ async fn publishes_and_consumes_over_tls() {
     let server_files = TlsFiles { ca: Some(ca.certificate_path.clone()), ..ca.issue_for_server("127.0.0.1") };
     let proxy = TlsProxy::start(server_files, &region).await;
     let client_files =
-        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::lasting(HOUR));
-    let tls = TlsOptions::default().with_ca(&ca.certificate_path);
-    let tls = tls.with_certificate(client_files.certificate.unwrap(), client_files.key.unwrap());
+        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::from_now_for(HOUR));
+    let tls_options = TlsOptions::default().with_ca(&ca.certificate_path);
+    let tls_options =
+        tls_options.with_certificate(client_files.certificate.unwrap(), client_files.key.unwrap());
     // Setting a CA implies TLS, even for an endpoint without a scheme.
-    let client = client(&[proxy.address.to_string()]).with_tls(&tls).unwrap();
+    let client = client(&[proxy.address.to_string()]).with_tls(&tls_options).unwrap();
 
     let publisher = client.publisher("s", PublisherOptions::default()).await.unwrap();
     for number in 0..100 {
@@ -125,7 +126,7 @@ async fn handshake_failures_are_explained_immediately() {
         ca.issue("old", &server, Validity { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
     let expired_certificate = TlsProxy::start(expired_certificate, &region).await;
     let plaintext_endpoint = valid_proxy.endpoint().replace("https", "http");
-    let tls_to_plain = region.endpoint().replace("http", "https");
+    let mismatched_tls_endpoint = region.endpoint().replace("http", "https");
 
     for (endpoint, tls, expected) in [
         (
@@ -136,7 +137,7 @@ async fn handshake_failures_are_explained_immediately() {
         (valid_proxy.endpoint(), TlsOptions::default(), "--tls-ca"),
         (wrong_host_proxy.endpoint(), options_trusting(&ca), "is for db.example, not for 127.0.0.1"),
         (expired_certificate.endpoint(), options_trusting(&ca), "expired at"),
-        (tls_to_plain, options_trusting(&ca), "in plaintext"),
+        (mismatched_tls_endpoint, options_trusting(&ca), "in plaintext"),
         (plaintext_endpoint, options_trusting(&ca), "plaintext; use https://"),
     ] {
         let (started, client) = (Instant::now(), client(&[endpoint]).with_tls(&tls).unwrap());
@@ -149,7 +150,7 @@ async fn handshake_failures_are_explained_immediately() {
         );
         let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
         assert!(consumer.next().await.unwrap_err().to_string().contains(expected));
-        assert!(started.elapsed() < FAIL_FAST_LIMIT, "{error_message}: after {:?}", started.elapsed());
+        assert!(started.elapsed() < MAX_TIME_TO_FAIL, "{error_message}: after {:?}", started.elapsed());
     }
     // An untrusted node does not stop the client from trying the next one.
     let two_node_client = client(&[wrong_host_proxy.endpoint(), valid_proxy.endpoint()])
@@ -158,16 +159,17 @@ async fn handshake_failures_are_explained_immediately() {
     assert_eq!(two_node_client.admin().list_streams().await.unwrap().len(), 1);
 }
 
-/// Revocation is not retried even on a client that worked before, because waiting cannot fix it.
+/// A client whose certificate is revoked does not retry, even if it has connected before, because waiting cannot fix
+/// the error.
 #[tokio::test]
 async fn revoked_certificate_fails_immediately() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(74, 1));
     let ca = Ca::new(&dir, "ca");
     let crl = dir.path().join("ca.crl");
-    let revoke = |revoked: &[CertificateNames]| {
+    let write_revocation_list = |revoked: &[CertificateNames]| {
         std::fs::write(&crl, ca.authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
-    revoke(&[]);
+    write_revocation_list(&[]);
     let server_files = TlsFiles {
         ca: Some(ca.certificate_path.clone()),
         crl: Some(crl.clone()),
@@ -175,7 +177,7 @@ async fn revoked_certificate_fails_immediately() {
     };
     let proxy = TlsProxy::start(server_files, &region).await;
     let client_files =
-        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::lasting(HOUR));
+        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::from_now_for(HOUR));
     let certificate = client_files.certificate.unwrap();
     let tls = TlsOptions::default()
         .with_ca(&ca.certificate_path)
@@ -186,7 +188,7 @@ async fn revoked_certificate_fails_immediately() {
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
     while !matches!(consumer.next().await.unwrap(), Item::Mark(mark) if mark.caught_up) {}
 
-    revoke(&[CertificateNames::from_file(&certificate).unwrap()]);
+    write_revocation_list(&[CertificateNames::from_file(&certificate).unwrap()]);
     assert!(proxy.tls.refresh().unwrap());
     let started = Instant::now();
     let consume_error = loop {
@@ -205,7 +207,7 @@ async fn revoked_certificate_fails_immediately() {
         assert!(message.contains("the presented certificate is revoked"), "{message}");
     }
     // An open connection rechecks its certificate every second.
-    assert!(started.elapsed() < 2 * FAIL_FAST_LIMIT, "{:?}", started.elapsed());
+    assert!(started.elapsed() < 2 * MAX_TIME_TO_FAIL, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
@@ -252,7 +254,7 @@ async fn running_publisher_reloads_api_key() {
 
     write_key_file(&path, &new_key);
     require_key(&region, &new_key);
-    // The restart ends the RPC streams that were opened with the old key.
+    // Restart the server to end the RPC streams that were opened with the old key.
     region.restart();
     publisher.send(Event::new("after")).await.unwrap().await.unwrap();
 

@@ -1,5 +1,5 @@
-//! Checks that clients in all languages read each other's batches and cursors, and partition keys identically, using
-//! services/sdk/vectors.
+//! Uses the test vectors in services/sdk/vectors to check that the clients in all languages can read each other's
+//! batches and cursors, and map each key to the same partition.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         write!(text, "{byte:02x}").unwrap();
         text
@@ -62,20 +62,20 @@ fn build_vectors(events: &[Event]) -> Value {
     let batch = |codec: Codec| {
         let mut builder = BatchBuilder::new(codec);
         events.iter().for_each(|event| builder.push(event).unwrap());
-        (codec.name(), hex(&builder.build().unwrap()))
+        (codec.name(), encode_hex(&builder.build().unwrap()))
     };
     let mut keys: Vec<&Bytes> = events.iter().filter_map(|event| event.key.as_ref()).collect();
     keys.sort();
     keys.dedup();
-    let partition_row = |key: &&Bytes| {
+    let build_partition_row = |key: &&Bytes| {
         let partitions = [1, 4, 7, 1024]
             .map(|partition_count| json!([partition_count, partition_for_key(key, partition_count).0]));
-        json!({ "key": hex(key), "among": partitions })
+        json!({ "key": encode_hex(key), "among": partitions })
     };
     let lanes = json!({ "stream": 7, "lanes": [[1, 1, 0, 5], [1, 1, 3, 4_294_967_296_u64], [2, 3, 1, 9]] });
     json!({
         "batches": Codec::ALL.map(batch).into_iter().collect::<BTreeMap<_, _>>(),
-        "partitions": keys.iter().map(partition_row).collect::<Vec<_>>(),
+        "partitions": keys.iter().map(build_partition_row).collect::<Vec<_>>(),
         "cursors": [{ "text": cursor_from_json(&lanes).to_string(), "is": lanes }],
     })
 }

@@ -45,16 +45,16 @@ async fn detects_unresponsive_node_while_other_partition_backs_off() {
     let server = FakeServer::start(6, 2);
     let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batch_options() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
-    let event_for = |partition| Event::new("x").to_partition(Partition(partition));
-    publisher.send(event_for(0)).await.unwrap().await.unwrap();
-    publisher.send(event_for(1)).await.unwrap().await.unwrap();
-    let reject_partition_zero = Some(Duration::from_secs(30));
-    server.set_faults(Faults { reject_partition_zero, drop_requests: true, ..Faults::default() });
-    let _rejected_delivery = publisher.send(event_for(0)).await.unwrap();
+    let event_for_partition = |partition| Event::new("x").to_partition(Partition(partition));
+    publisher.send(event_for_partition(0)).await.unwrap().await.unwrap();
+    publisher.send(event_for_partition(1)).await.unwrap().await.unwrap();
+    let partition_zero_retry_delay = Some(Duration::from_secs(30));
+    server.set_faults(Faults { partition_zero_retry_delay, drop_requests: true, ..Faults::default() });
+    let _rejected_delivery = publisher.send(event_for_partition(0)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    let unanswered_delivery = publisher.send(event_for(1)).await.unwrap();
+    let unanswered_delivery = publisher.send(event_for_partition(1)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    server.set_faults(Faults { reject_partition_zero, ..Faults::default() });
+    server.set_faults(Faults { partition_zero_retry_delay, ..Faults::default() });
     timeout(WAKE_TIMEOUT, unanswered_delivery).await.unwrap().unwrap();
 }
 

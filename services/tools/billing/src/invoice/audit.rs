@@ -20,7 +20,7 @@ use crate::common::{ConnectionArgs, to_failure};
 
 /// Options shared by `invoice replay` and `invoice explain`.
 #[derive(Debug, Args)]
-struct AuditArgs {
+struct InvoiceAuditArgs {
     /// Recompute the invoice on a node instead of locally. Use this if you cannot read system/usage, for example as an organisation
     /// owner.
     #[arg(long, visible_alias = "server-side")]
@@ -41,7 +41,7 @@ pub struct Replay {
     #[command(flatten)]
     invoice_selector: InvoiceSelector,
     #[command(flatten)]
-    options: AuditArgs,
+    options: InvoiceAuditArgs,
 }
 
 /// Arguments for `invoice explain`.
@@ -59,7 +59,7 @@ pub struct Explain {
     #[arg(long, value_name = "TOKEN", visible_alias = "page-token")]
     after: Option<String>,
     #[command(flatten)]
-    options: AuditArgs,
+    options: InvoiceAuditArgs,
 }
 
 /// Checks that the caller can read the usage stream. Access to an invoice does not imply access to the usage of all
@@ -79,7 +79,7 @@ async fn check_usage_access(client: &Client) -> Result<(), Failure> {
         "permission denied on stream {stream}, which holds the usage of all tenants; add --at-node to \
          run the computation on a node instead"
     );
-    Err(Failure { exit: Exit::Rejected, message })
+    Err(Failure { exit_code: Exit::Rejected, message })
 }
 
 /// Rebuilds the ledger as it was when the invoice was drafted.
@@ -96,22 +96,22 @@ async fn load_ledger(
 pub async fn replay(Replay { invoice_selector, options }: Replay) -> Outcome {
     let client = options.connection.client_in_region(options.region.clone())?;
     let admin = client.admin();
-    let sealed_invoice = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
-    let report = if options.at_node {
+    let sealed_invoice = selector::fetch_sealed_invoice(&admin, &invoice_selector.to_ref()).await?;
+    let replay_report = if options.at_node {
         let invoice_ref = v1::InvoiceRef { number: sealed_invoice.number.clone(), ..Default::default() };
         admin.check_invoice(invoice_ref).await.map_err(to_failure)?
     } else {
         check_usage_access(&client).await?;
         meridian_invoice::replay(&load_ledger(&client, &sealed_invoice, &mut |_| {}).await?, &sealed_invoice)
     };
-    let is_identical = report.differences.is_empty();
+    let is_identical = replay_report.differences.is_empty();
     if options.json {
-        output::json(&json!({
-            "number": report.number, "same": is_identical, "at_node": options.at_node, "frames": report.frames,
-            "sealed_digest": report.sealed_digest, "replayed_digest": report.replayed_digest, "differences": report.differences,
+        output::print_json(&json!({
+            "number": replay_report.number, "same": is_identical, "at_node": options.at_node, "frames": replay_report.frames,
+            "sealed_digest": replay_report.sealed_digest, "replayed_digest": replay_report.replayed_digest, "differences": replay_report.differences,
         }))?;
     } else {
-        output::text(render_replay(&sealed_invoice, &report, options.at_node).text())?;
+        output::print_text(render_replay(&sealed_invoice, &replay_report, options.at_node).print_text())?;
     }
     Ok(if is_identical { Exit::Ok } else { Exit::CheckFailed })
 }
@@ -120,14 +120,17 @@ fn render_replay(sealed_invoice: &v1::Invoice, report: &v1::CheckInvoiceResponse
     let mut page = Page::default();
     let (location, frames) =
         (if at_node { "on a node" } else { "locally" }, human::pluralise(report.frames, "usage frame"));
-    page.line(format_args!("{}, recomputed {location} from {frames}", page::title(sealed_invoice)));
-    page.line(format_args!("sealed:   {}", human::escape(&report.sealed_digest)));
-    page.line(format_args!("replayed: {}", human::escape(&report.replayed_digest)));
+    page.print_line(format_args!("{}, recomputed {location} from {frames}", page::title(sealed_invoice)));
+    page.print_line(format_args!("sealed:   {}", human::escape_control_chars(&report.sealed_digest)));
+    page.print_line(format_args!("replayed: {}", human::escape_control_chars(&report.replayed_digest)));
     for difference in &report.differences {
-        page.line(format_args!("DIFFERS: {}", human::escape(difference)));
+        page.print_line(format_args!("DIFFERS: {}", human::escape_control_chars(difference)));
     }
     if report.differences.is_empty() {
-        page.line(human::escape(&format!("identical: {} {}", sealed_invoice.total, sealed_invoice.currency)));
+        page.print_line(human::escape_control_chars(&format!(
+            "identical: {} {}",
+            sealed_invoice.total, sealed_invoice.currency
+        )));
     }
     page
 }
@@ -137,7 +140,7 @@ pub async fn explain(Explain { invoice_selector, line, limit, after, options }: 
     let client = options.connection.client_in_region(options.region.clone())?;
     let (admin, invoice_ref) = (client.admin(), invoice_selector.to_ref());
     let invoice =
-        selector::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
+        selector::fetch_invoice(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
     let request = v1::ListLineFramesRequest {
         invoice: Some(invoice_ref),
         line,
@@ -159,18 +162,21 @@ pub async fn explain(Explain { invoice_selector, line, limit, after, options }: 
         line_explainer.finish(&second_pass_ledger)
     };
     if options.json {
-        output::json(&to_json(&response))
+        output::print_json(&to_json(&response))
     } else {
-        output::text(render_line_explanation(&invoice, &response).text())
+        output::print_text(render_line_explanation(&invoice, &response).print_text())
     }?;
     if !options.json && !response.next_page_token.is_empty() {
-        eprintln!("to see more frames, add --after {}", human::escape(&response.next_page_token));
+        eprintln!(
+            "to see more frames, add --after {}",
+            human::escape_control_chars(&response.next_page_token)
+        );
     }
-    Ok(if frames_match_line(&response) { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if frames_sum_to_line(&response) { Exit::Ok } else { Exit::CheckFailed })
 }
 
 /// Returns whether the frames sum to the line's quantity. A line without a meter, such as a credit, has no frames.
-fn frames_match_line(response: &v1::ListLineFramesResponse) -> bool {
+fn frames_sum_to_line(response: &v1::ListLineFramesResponse) -> bool {
     let is_zero = |quantity: &str| ["", "0"].contains(&quantity);
     response.line.as_ref().is_some_and(|line| {
         line.counted == response.counted || (is_zero(&line.counted) && is_zero(&response.counted))
@@ -179,12 +185,14 @@ fn frames_match_line(response: &v1::ListLineFramesResponse) -> bool {
 
 fn render_line_explanation(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) -> Page {
     let (mut page, line) = (Page::default(), response.line.clone().unwrap_or_default());
-    page.line(format_args!("{}\n", page::title(invoice)));
+    page.print_line(format_args!("{}\n", page::title(invoice)));
     page::add_lines_table(&mut page, std::slice::from_ref(&line), &invoice.currency);
-    line.steps.iter().for_each(|step| page.line(format_args!("      {}", human::escape(step))));
-    page.line("");
-    if response.count == 0 && frames_match_line(response) {
-        page.line("no usage frames contribute to this line");
+    line.steps
+        .iter()
+        .for_each(|step| page.print_line(format_args!("      {}", human::escape_control_chars(step))));
+    page.print_line("");
+    if response.count == 0 && frames_sum_to_line(response) {
+        page.print_line("no usage frames contribute to this line");
         return page;
     }
     let unit = line.meter.parse::<meridian_rating::Meter>().map_or("counted", |meter| meter.unit());
@@ -212,13 +220,13 @@ fn render_line_explanation(invoice: &v1::Invoice, response: &v1::ListLineFramesR
         Number(unit),
         Text("source"),
     ];
-    table::append(&mut page, &columns, rows);
-    let match_text = if frames_match_line(response) {
+    table::append_table(&mut page, &columns, rows);
+    let match_text = if frames_sum_to_line(response) {
         "which matches the line".to_owned()
     } else {
         format!("MISMATCH: the line has {}", line.counted)
     };
-    page.line(human::escape(&format!(
+    page.print_line(human::escape_control_chars(&format!(
         "sum of {}: {} {unit}, {match_text}",
         human::pluralise(response.count, "row"),
         response.counted
@@ -234,8 +242,8 @@ fn to_json(response: &v1::ListLineFramesResponse) -> Value {
         })
     });
     json!({
-        "line": response.line.as_ref().map(page::line_json), "frames": frames.collect::<Value>(), "count": response.count, "counted": response.counted,
-        "sums_up": frames_match_line(response), "after": response.next_page_token,
+        "line": response.line.as_ref().map(page::invoice_line_to_json), "frames": frames.collect::<Value>(), "count": response.count, "counted": response.counted,
+        "sums_up": frames_sum_to_line(response), "after": response.next_page_token,
     })
 }
 
@@ -254,13 +262,14 @@ mod tests {
         let mut report = v1::CheckInvoiceResponse { frames: 1200, ..Default::default() };
         let page = render_replay(&sealed_invoice, &report, false);
         assert!(
-            page.text().contains("locally from 1,200 usage frames")
-                && page.text().ends_with("identical: 1.50 EUR\n")
+            page.print_text().contains("locally from 1,200 usage frames")
+                && page.print_text().ends_with("identical: 1.50 EUR\n")
         );
         report.differences.push("line 2: 1.40 and 1.50".into());
         let page = render_replay(&sealed_invoice, &report, true);
         assert!(
-            page.text().contains("on a node") && page.text().ends_with("DIFFERS: line 2: 1.40 and 1.50\n")
+            page.print_text().contains("on a node")
+                && page.print_text().ends_with("DIFFERS: line 2: 1.40 and 1.50\n")
         );
     }
 
@@ -282,7 +291,7 @@ mod tests {
             ..Default::default()
         };
         let render_explanation = |response: &v1::ListLineFramesResponse| {
-            render_line_explanation(&v1::Invoice::default(), response).text().to_owned()
+            render_line_explanation(&v1::Invoice::default(), response).print_text().to_owned()
         };
         assert!(
             render_explanation(&response).contains("      10 free\n")
@@ -291,17 +300,18 @@ mod tests {
         );
         response.counted = "69".into();
         assert!(
-            !frames_match_line(&response)
+            !frames_sum_to_line(&response)
                 && render_explanation(&response).ends_with("69 bytes, MISMATCH: the line has 70\n")
         );
-        let credit = v1::ListLineFramesResponse {
+        let credit_line_response = v1::ListLineFramesResponse {
             line: Some(v1::InvoiceLine::default()),
             counted: "0".into(),
             ..Default::default()
         };
         assert!(
-            frames_match_line(&credit)
-                && render_explanation(&credit).ends_with("no usage frames contribute to this line\n")
+            frames_sum_to_line(&credit_line_response)
+                && render_explanation(&credit_line_response)
+                    .ends_with("no usage frames contribute to this line\n")
         );
     }
 }

@@ -10,7 +10,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 
 use super::{page, selector};
-use crate::common::{ResourceName, with_suggestions};
+use crate::common::{ResourceName, add_name_suggestions};
 
 /// Output options for an invoice.
 #[derive(Debug, clap::Args)]
@@ -43,7 +43,7 @@ impl FileFormat {
             .into_iter()
             .find_map(|(extension, file_format)| name.ends_with(extension).then_some(file_format));
         file_format.ok_or_else(|| {
-            Failure::input(format!(
+            Failure::bad_input(format!(
                 "cannot infer the format from the file name {}; add --format html, pdf, csv or focus",
                 file.display()
             ))
@@ -63,7 +63,7 @@ impl OutputArgs {
             (None, None) => return Ok(Format::Unspecified),
         };
         match file_format {
-            FileFormat::Pdf if is_terminal && self.output_path().is_none() => Err(Failure::input(
+            FileFormat::Pdf if is_terminal && self.output_path().is_none() => Err(Failure::bad_input(
                 "cannot write a PDF to a terminal: add --out FILE, or redirect the output",
             )),
             FileFormat::Pdf => Ok(Format::Pdf),
@@ -77,21 +77,22 @@ impl OutputArgs {
     pub async fn fetch_and_write(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
         let format = self.format(stdout().is_terminal())?;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
-            selector::fetch(admin, invoice_ref, format).await?;
+            selector::fetch_invoice(admin, invoice_ref, format).await?;
         self.write(format, &invoice.unwrap_or_default(), &credit_notes, &file)
     }
 
-    /// Fetches and writes the draft of a final invoice, or the month's invoice if it is already sealed.
-    pub async fn preview_final(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
+    /// Fetches and writes a preview of an organisation's final invoice. If the month is already sealed, writes the
+    /// month's sealed invoice instead.
+    pub async fn preview_final_invoice(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
         let format = self.format(stdout().is_terminal())?;
         let response = admin.preview_final_invoice(invoice_ref.clone(), format).await;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
-            with_suggestions(admin, [ResourceName::Organisation(&invoice_ref.organisation)], response)
+            add_name_suggestions(admin, [ResourceName::Organisation(&invoice_ref.organisation)], response)
                 .await?;
         let invoice = invoice.unwrap_or_default();
         if invoice.number.is_empty() && !invoice.is_final {
             let message = "this node cannot preview a final invoice: upgrade the cluster".to_owned();
-            return Err(Failure { exit: Exit::Rejected, message });
+            return Err(Failure { exit_code: Exit::Rejected, message });
         }
         self.write(format, &invoice, &credit_notes, &file)
     }
@@ -112,13 +113,14 @@ impl OutputArgs {
     ) -> Outcome {
         match self.output_path() {
             Some(out) => {
-                let write_error = |error| Failure::input(format!("cannot write {}: {error}", out.display()));
-                std::fs::write(out, file).map_err(write_error)?;
+                let to_write_failure =
+                    |error| Failure::bad_input(format!("cannot write {}: {error}", out.display()));
+                std::fs::write(out, file).map_err(to_write_failure)?;
                 eprintln!("{}: {}", out.display(), page::title(invoice));
             }
             None if format != Format::Unspecified => output::file(file)?,
-            None if self.json => output::json(&page::detail_json(invoice, credit_notes))?,
-            None => output::text(page::render_details(invoice, credit_notes).text())?,
+            None if self.json => output::print_json(&page::detail_json(invoice, credit_notes))?,
+            None => output::print_text(page::render_details(invoice, credit_notes).print_text())?,
         }
         Ok(Exit::Ok)
     }

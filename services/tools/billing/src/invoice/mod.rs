@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use self::export::OutputArgs;
 use self::selector::InvoiceSelector;
 use super::common::{
-    ConfirmArgs, ConnectionArgs, ResourceName, check_organisation_exists, to_failure, with_suggestions,
+    ConfirmArgs, ConnectionArgs, ResourceName, add_name_suggestions, check_organisation_exists, to_failure,
 };
 use super::text;
 
@@ -144,28 +144,31 @@ pub async fn run(command: Command) -> Outcome {
         Command::Preview(Preview { organisation, month, is_final, output_args, connection }) => {
             let (admin, invoice_ref) = (connection.admin()?, selector::ref_for_month(&organisation, month));
             let exit_code = if is_final {
-                Box::pin(output_args.preview_final(&admin, &invoice_ref)).await?
+                Box::pin(output_args.preview_final_invoice(&admin, &invoice_ref)).await?
             } else {
                 output_args.fetch_and_write(&admin, &invoice_ref).await?
             };
-            // A sealed invoice excludes usage that was recorded later. The cost API reports how much that is.
+            // A sealed invoice excludes usage that was recorded after sealing. Ask the cost API what was excluded, and
+            // print the answer.
             let request = v1::GetCostRequest { organisation, month: invoice_ref.month, ..Default::default() };
             let exclusion_reasons = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
-            exclusion_reasons.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
+            exclusion_reasons
+                .iter()
+                .for_each(|reason| eprintln!("not included: {}", human::escape_control_chars(reason)));
             Ok(exit_code)
         }
         Command::Show(Show { invoice_selector, output_args, connection }) => {
             output_args.fetch_and_write(&connection.admin()?, &invoice_selector.to_ref()).await
         }
-        Command::Seal(args) => seal(args).await,
-        Command::List(args) => list(args).await,
-        Command::Credit(args) => credit(args).await,
+        Command::Seal(args) => seal_invoices(args).await,
+        Command::List(args) => list_invoices(args).await,
+        Command::Credit(args) => issue_credit_note(args).await,
         Command::Replay(args) => Box::pin(audit::replay(args)).await,
         Command::Explain(args) => Box::pin(audit::explain(args)).await,
     }
 }
 
-async fn seal(
+async fn seal_invoices(
     Seal { organisation, month, early, is_final, json, confirmation, connection }: Seal,
 ) -> Outcome {
     let admin = connection.admin()?;
@@ -183,7 +186,7 @@ async fn seal(
         true => request.final_month = month.to_string(),
         false => request.month = month.to_string(),
     }
-    let response = with_suggestions(
+    let response = add_name_suggestions(
         &admin,
         [ResourceName::Organisation(&organisation)],
         admin.seal_invoices(request).await,
@@ -191,22 +194,25 @@ async fn seal(
     .await?;
     if json {
         let sealed_json: Value = response.sealed.iter().map(page::summary_json).collect();
-        output::json(
+        output::print_json(
             &json!({ "sealed": sealed_json, "sealed_before": response.sealed_before, "left_out": response.left_out }),
         )?;
     } else if !response.sealed.is_empty() {
-        output::text(page::render_list(&response.sealed).text())?;
+        output::print_text(page::render_list(&response.sealed).print_text())?;
     }
     if !response.sealed_before.is_empty() {
         eprintln!("already sealed: {}", response.sealed_before.join(", "));
     } else if response.sealed.is_empty() && response.left_out.is_empty() {
         eprintln!("no organisation needs an invoice for {month}");
     }
-    response.left_out.iter().for_each(|reason| eprintln!("meridian: skipped: {}", human::escape(reason)));
+    response
+        .left_out
+        .iter()
+        .for_each(|reason| eprintln!("meridian: skipped: {}", human::escape_control_chars(reason)));
     Ok(if response.left_out.is_empty() { Exit::Ok } else { Exit::CheckFailed })
 }
 
-async fn list(List { organisation, month, json, connection }: List) -> Outcome {
+async fn list_invoices(List { organisation, month, json, connection }: List) -> Outcome {
     let (admin, organisation) = (connection.admin()?, organisation.unwrap_or_default());
     let request = v1::ListInvoicesRequest {
         organisation: organisation.clone(),
@@ -218,17 +224,17 @@ async fn list(List { organisation, month, json, connection }: List) -> Outcome {
         check_organisation_exists(&admin, &organisation, &invoices).await?;
     }
     match json {
-        true => invoices.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
-        false => output::text(page::render_list(&invoices).text())?,
+        true => invoices.iter().try_for_each(|invoice| output::print_json(&page::summary_json(invoice)))?,
+        false => output::print_text(page::render_list(&invoices).print_text())?,
     }
     Ok(Exit::Ok)
 }
 
-async fn credit(
+async fn issue_credit_note(
     Credit { invoice_selector, reason, line, amount, json, confirmation, connection }: Credit,
 ) -> Outcome {
     let admin = connection.admin()?;
-    let invoice = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
+    let invoice = selector::fetch_sealed_invoice(&admin, &invoice_selector.to_ref()).await?;
     let amount_text = amount
         .as_ref()
         .map_or("the remaining amount".to_owned(), |amount| format!("{amount} {}", invoice.currency));
@@ -251,9 +257,9 @@ async fn credit(
         );
     }
     if json {
-        output::json(&page::summary_json(&credit_note))
+        output::print_json(&page::summary_json(&credit_note))
     } else {
-        output::text(page::render_list(&[credit_note]).text())
+        output::print_text(page::render_list(&[credit_note]).print_text())
     }?;
     Ok(Exit::Ok)
 }

@@ -19,15 +19,15 @@ pub fn title(invoice: &v1::Invoice) -> String {
         _ => format!("invoice {number}"),
     };
     if number.is_empty() {
-        return human::escape(&format!("{document_name} for {organisation}, {month}"));
+        return human::escape_control_chars(&format!("{document_name} for {organisation}, {month}"));
     }
-    human::escape(&format!("{document_name} of {organisation} for {month}"))
+    human::escape_control_chars(&format!("{document_name} of {organisation} for {month}"))
 }
 
 /// Formats a full invoice with its credit notes.
 pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
     let mut page = Page::default();
-    page.line(title(invoice));
+    page.print_line(title(invoice));
     let early_suffix = if invoice.early { ", before the end of the month" } else { "" };
     let sealed_at_text = (invoice.sealed_at_ms > 0)
         .then(|| format!("{}{early_suffix}", timestamp::format_utc(invoice.sealed_at_ms)));
@@ -43,26 +43,30 @@ pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Pa
         ("digest:", &invoice.digest),
     ] {
         if !value.is_empty() {
-            page.line(format_args!("{name:<10} {}", human::escape(value)));
+            page.print_line(format_args!("{name:<10} {}", human::escape_control_chars(value)));
         }
     }
-    page.line("");
+    page.print_line("");
     add_lines_table(&mut page, &invoice.lines, &invoice.currency);
-    page.line(human::escape(&format!("total: {} {}", invoice.total, invoice.currency)));
+    page.print_line(human::escape_control_chars(&format!("total: {} {}", invoice.total, invoice.currency)));
     if !invoice.tenants.is_empty() {
-        page.line("");
+        page.print_line("");
         let rows = invoice
             .tenants
             .iter()
             .map(|row| vec![row.name.clone(), row.amount.clone(), text::format_labels(&row.labels)]);
-        table::append(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
+        table::append_table(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
     }
     if !credit_notes.is_empty() {
-        page.line("");
+        page.print_line("");
         let rows = credit_notes
             .iter()
             .map(|note| vec![note.number.clone(), note.total.clone(), note.reason.clone()]);
-        table::append(&mut page, &[Text("credit note"), Number(&invoice.currency), Text("reason")], rows);
+        table::append_table(
+            &mut page,
+            &[Text("credit note"), Number(&invoice.currency), Text("reason")],
+            rows,
+        );
     }
     page
 }
@@ -88,7 +92,7 @@ pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &st
         Text("unit"),
         Number(currency),
     ];
-    table::append(page, &columns, rows);
+    table::append_table(page, &columns, rows);
 }
 
 /// Formats a table with one row per invoice.
@@ -106,7 +110,7 @@ pub fn render_list(invoices: &[v1::Invoice]) -> Page {
         Text("sealed"),
         Text("corrects"),
     ];
-    table::page(&columns, rows)
+    table::table_page(&columns, rows)
 }
 
 /// Converts a protobuf enum name such as `KIND_CREDIT_NOTE` to `credit_note`.
@@ -127,9 +131,10 @@ pub fn summary_json(invoice: &v1::Invoice) -> Value {
 /// Returns a full invoice with its credit notes as JSON.
 pub fn detail_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
     let tenant_to_json = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
-    let lane_to_json = |lane_to_json: &v1::UsageCutLane| json!({ "origin": lane_to_json.origin.map(origin_json), "end": lane_to_json.end });
+    let lane_to_json =
+        |lane: &v1::UsageCutLane| json!({ "origin": lane.origin.map(origin_json), "end": lane.end });
     let mut invoice_json = summary_json(invoice);
-    invoice_json["lines"] = invoice.lines.iter().map(line_json).collect();
+    invoice_json["lines"] = invoice.lines.iter().map(invoice_line_to_json).collect();
     invoice_json["tenants"] = invoice.tenants.iter().map(tenant_to_json).collect();
     invoice_json["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane_to_json).collect();
     invoice_json["credit_notes"] = credit_notes.iter().map(summary_json).collect();
@@ -141,7 +146,7 @@ pub fn origin_json(origin: v1::Origin) -> Value {
     json!({ "region": origin.region, "incarnation": origin.incarnation })
 }
 
-pub fn line_json(line: &v1::InvoiceLine) -> Value {
+pub fn invoice_line_to_json(line: &v1::InvoiceLine) -> Value {
     let shares = line.shares.iter().map(
         |share| json!({ "tenant_id": share.tenant_id, "counted": share.counted, "amount": share.amount }),
     );
@@ -200,7 +205,7 @@ LINE  ITEM     FROM        THROUGH     QUANTITY  UNIT   EUR
    1  Ingress  2024-03-01  2024-03-31       1.5  GiB   0.15
 total: 0.15 EUR
 ";
-        assert_eq!(render_details(&sample_draft_invoice(), &[]).text(), expected);
+        assert_eq!(render_details(&sample_draft_invoice(), &[]).print_text(), expected);
     }
 
     #[test]
@@ -225,7 +230,7 @@ total: 0.15 EUR
             "12:00:00Z, before the end of the month",
             r"CN-000001    -0.05  a\nb",
         ] {
-            assert!(page.text().contains(part), "{part}: {}", page.text());
+            assert!(page.print_text().contains(part), "{part}: {}", page.print_text());
         }
         let json = detail_json(&sealed_invoice, &credit_notes);
         assert_eq!(

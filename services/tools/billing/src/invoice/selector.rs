@@ -5,7 +5,7 @@ use meridian_sdk::v1::get_invoice_request::Format;
 use meridian_sdk::{Admin, v1};
 use meridian_terminal::exit::Failure;
 
-use crate::common::{ResourceName, with_suggestions};
+use crate::common::{ResourceName, add_name_suggestions};
 use crate::text;
 
 /// Arguments that identify an invoice.
@@ -49,12 +49,12 @@ fn parse_invoice_number(text: &str) -> Option<String> {
 }
 
 /// Fetches an invoice in the given format.
-pub async fn fetch(
+pub async fn fetch_invoice(
     admin: &Admin,
     invoice_ref: &v1::InvoiceRef,
     format: Format,
 ) -> Result<v1::GetInvoiceResponse, Failure> {
-    with_suggestions(
+    add_name_suggestions(
         admin,
         [ResourceName::Organisation(&invoice_ref.organisation)],
         admin.invoice(invoice_ref.clone(), format).await,
@@ -63,11 +63,14 @@ pub async fn fetch(
 }
 
 /// Fetches an invoice, and fails if it is still a draft.
-pub async fn fetch_sealed(admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Result<v1::Invoice, Failure> {
-    let invoice = fetch(admin, invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
+pub async fn fetch_sealed_invoice(
+    admin: &Admin,
+    invoice_ref: &v1::InvoiceRef,
+) -> Result<v1::Invoice, Failure> {
+    let invoice = fetch_invoice(admin, invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
     if invoice.number.is_empty() {
         let v1::Invoice { organisation, month, .. } = invoice;
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "the invoice of {organisation} for {month} is a draft; run `meridian invoice list` to see \
              the sealed invoices"
         )));
@@ -81,15 +84,15 @@ mod tests {
 
     #[test]
     fn distinguishes_number_from_organisation() {
-        let invoice_ref = |invoice: &str, month: Option<&str>| {
+        let parse_invoice_ref = |invoice: &str, month: Option<&str>| {
             let invoice_ref =
                 InvoiceSelector { invoice: invoice.into(), month: month.map(|month| month.parse().unwrap()) }
                     .to_ref();
             [invoice_ref.number, invoice_ref.organisation, invoice_ref.month]
         };
-        assert_eq!(invoice_ref("inv-7", None), ["INV-000007", "", ""]);
-        assert_eq!(invoice_ref("CN-1234567", None), ["CN-1234567", "", ""]);
-        assert_eq!(invoice_ref("inv-corp", None), ["", "inv-corp", ""]);
-        assert_eq!(invoice_ref("cn-1", Some("2026-03")), ["", "cn-1", "2026-03"]);
+        assert_eq!(parse_invoice_ref("inv-7", None), ["INV-000007", "", ""]);
+        assert_eq!(parse_invoice_ref("CN-1234567", None), ["CN-1234567", "", ""]);
+        assert_eq!(parse_invoice_ref("inv-corp", None), ["", "inv-corp", ""]);
+        assert_eq!(parse_invoice_ref("cn-1", Some("2026-03")), ["", "cn-1", "2026-03"]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_node::config::{NodeConfig, PeerMode};
+use meridian_node::config::{NodeConfig, PeerTlsMode};
 use meridian_sdk::v1::CertificateEnd;
 use meridian_terminal::{human, timestamp};
 
@@ -15,15 +15,15 @@ const CERT_EXPIRY_PROBLEM_THRESHOLD: Duration = Duration::from_secs(24 * 3600);
 
 pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let condition = node.runtime_condition()?;
+        let runtime_status = node.runtime_condition()?;
         // Use the node's own clock, since the node validates certificates against it.
-        let node_now_ms = condition.answered_at_ms;
-        // Nodes also reject expired certificates. Exclude those here, because `check_expiry` reports them.
+        let node_now_ms = runtime_status.answered_at_ms;
+        // Skip certificates that are rejected and have expired, because `check_expiry` reports them.
         let is_rejected_but_unexpired = |certificate: &&CertificateEnd| {
             !certificate.refusal.is_empty() && certificate.expires_at_ms > node_now_ms
         };
         if let Some(CertificateEnd { listener, refusal, .. }) =
-            condition.certificates.iter().find(is_rejected_but_unexpired)
+            runtime_status.certificates.iter().find(is_rejected_but_unexpired)
         {
             let message = format!("the certificate of the {listener} listener is rejected: {refusal}");
             let finding = Finding::new(Check::Certificates, Verdict::Problem, message)
@@ -34,7 +34,7 @@ pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
             ));
         }
         let first_to_expire =
-            condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
+            runtime_status.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
         Some(check_expiry(node, first_to_expire, node_now_ms))
     };
     facts.nodes.iter().filter_map(check_node).collect()
@@ -54,7 +54,7 @@ fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, node_now_ms: u64
     } else {
         format!(
             "the {certificate_kind} of the {listener} listener expires in {}, at {expires_at}",
-            human::approx_time(time_to_expiry)
+            human::format_approx_duration(time_to_expiry)
         )
     };
     Finding::new(Check::Certificates, verdict, message)
@@ -85,12 +85,12 @@ pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
             }
             None => return Vec::new(),
         };
-        let finding = |(verdict, details, advice, manual)| {
+        let to_finding = |(verdict, details, advice, manual)| {
             Finding::new(Check::Access, verdict, details)
                 .at_node(&node.topology_entry.region, node.topology_entry.id)
                 .with_advice(advice, manual)
         };
-        let findings: Vec<Finding> = details.into_iter().map(finding).collect();
+        let findings: Vec<Finding> = details.into_iter().map(to_finding).collect();
         if findings.is_empty() {
             let details = "all non-loopback listeners use TLS, and clients must authenticate";
             return vec![
@@ -106,11 +106,12 @@ pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
 /// Returns the verdict, message, advice and manual link for each insecure setting.
 fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
     let NodeConfig { listen, tls, auth, raft, .. } = settings;
-    let is_exposed = |listener: &str| {
+    let listens_beyond_loopback = |listener: &str| {
         let mut listeners = listen.named_addresses().into_iter();
         listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
     };
-    let exposed_client_listener = ["client", "kafka"].into_iter().find(|listener| is_exposed(listener));
+    let exposed_client_listener =
+        ["client", "kafka"].into_iter().find(|listener| listens_beyond_loopback(listener));
     let mut insecure_settings = Vec::new();
     if let Some(listener) = exposed_client_listener.filter(|_| !auth.required) {
         let address = listen.kafka.filter(|_| listener == "kafka").unwrap_or(listen.client);
@@ -133,10 +134,10 @@ fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'stat
             "docs/operate/tls.md#enable-tls-for-clients",
         ));
     }
-    if is_exposed("peer") && !tls.requires_tls("peer") {
+    if listens_beyond_loopback("peer") && !tls.requires_tls("peer") {
         // A node that is migrating to TLS still accepts plaintext connections.
         let (verdict, message) = match tls.effective_peer_mode() {
-            Some(PeerMode::Allow | PeerMode::Prefer) => {
+            Some(PeerTlsMode::Allow | PeerTlsMode::Prefer) => {
                 (Verdict::Warning, "the peer listener also accepts plaintext connections")
             }
             _ => (
@@ -152,7 +153,7 @@ fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'stat
             "docs/operate/tls.md#enable-mtls-on-a-running-cluster",
         ));
     }
-    if is_exposed("admin") && !tls.requires_tls("admin") {
+    if listens_beyond_loopback("admin") && !tls.requires_tls("admin") {
         let message = "the admin listener has no certificate: logins and metrics are sent unencrypted";
         insecure_settings.push((
             Verdict::Warning,

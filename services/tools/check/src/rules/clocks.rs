@@ -5,12 +5,12 @@ use std::time::Duration;
 use meridian_terminal::human;
 
 use super::super::facts::{ClockReading, ClusterFacts, NodeFacts};
-use super::super::finding::{Check, Finding, threshold_verdict};
+use super::super::finding::{Check, Finding, verdict_from_thresholds};
 
 /// Clock skew at which the check warns, because event timestamps and ages are wrong by the same amount.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
-/// Clock skew at which the check reports a problem, because it affects when certificates and API keys become valid and
-/// expire.
+/// Clock skew at which the check reports a problem. A skew this large shifts the times at which certificates and API
+/// keys become valid and expire.
 const SKEW_PROBLEM_THRESHOLD: Duration = Duration::from_secs(60);
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
@@ -23,11 +23,11 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let other_clocks =
         clocks.iter().filter(|(node, _)| node.topology_entry.id != median_node.topology_entry.id);
     other_clocks
-        .map(|(node, clock)| compare_with_median(facts, node, *clock, median_node, median_clock))
+        .map(|(node, clock)| compare_with_median_clock(facts, node, *clock, median_node, median_clock))
         .collect()
 }
 
-fn compare_with_median(
+fn compare_with_median_clock(
     facts: &ClusterFacts,
     node: &NodeFacts,
     clock: ClockReading,
@@ -48,7 +48,7 @@ fn compare_with_median(
     );
     Finding::new(
         Check::Clocks,
-        threshold_verdict(min_skew, SKEW_WARNING_THRESHOLD, SKEW_PROBLEM_THRESHOLD),
+        verdict_from_thresholds(min_skew, SKEW_WARNING_THRESHOLD, SKEW_PROBLEM_THRESHOLD),
         message,
     )
     .at_node(&node.topology_entry.region, node.topology_entry.id)

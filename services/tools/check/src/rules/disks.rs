@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_terminal::human;
 
 use super::super::facts::{ClusterFacts, NodeFacts};
-use super::super::finding::{Check, Finding, Verdict, threshold_verdict};
+use super::super::finding::{Check, Finding, Verdict, verdict_from_thresholds};
 
 /// The p99 fsync latency at which the check warns. It is low because every publish waits for an fsync.
 const FSYNC_WARNING_LATENCY: Duration = Duration::from_millis(10);
@@ -14,7 +14,7 @@ const FSYNC_PROBLEM_LATENCY: Duration = Duration::from_millis(100);
 const DISK_USED_WARNING_PERCENT: u64 = 80;
 const DISK_USED_PROBLEM_PERCENT: u64 = 95;
 /// The check warns if a disk is estimated to be full within this time.
-const TIME_TO_FULL_WARNING: Duration = Duration::from_secs(3 * 24 * 3600);
+const DISK_FULL_WARNING_HORIZON: Duration = Duration::from_secs(3 * 24 * 3600);
 const TIME_TO_FULL_PROBLEM: Duration = Duration::from_secs(4 * 3600);
 
 pub fn check_sync_latency(facts: &ClusterFacts) -> Vec<Finding> {
@@ -23,13 +23,13 @@ pub fn check_sync_latency(facts: &ClusterFacts) -> Vec<Finding> {
 
 fn check_node_sync_latency(node: &NodeFacts) -> Option<Finding> {
     let condition = node.runtime_condition()?;
-    let finding = |verdict, message| {
+    let new_finding = |verdict, message| {
         let finding = Finding::new(Check::DiskSync, verdict, message)
             .at_node(&node.topology_entry.region, node.topology_entry.id);
         finding.with_advice("Use a dedicated local SSD", "docs/operate/configuration.md#recommended-settings")
     };
     let Some(syncs) = &condition.disk_syncs else {
-        return Some(finding(Verdict::Warning, "disk sync latency could not be measured".to_owned()));
+        return Some(new_finding(Verdict::Warning, "disk sync latency could not be measured".to_owned()));
     };
     let [median, p99] = [syncs.median_us, syncs.p99_us].map(Duration::from_micros);
     let message = format!(
@@ -38,7 +38,8 @@ fn check_node_sync_latency(node: &NodeFacts) -> Option<Finding> {
         human::format_duration(p99),
         human::format_duration(FSYNC_WARNING_LATENCY),
     );
-    let finding = finding(threshold_verdict(p99, FSYNC_WARNING_LATENCY, FSYNC_PROBLEM_LATENCY), message);
+    let finding =
+        new_finding(verdict_from_thresholds(p99, FSYNC_WARNING_LATENCY, FSYNC_PROBLEM_LATENCY), message);
     Some(finding.with_measurement(p99.as_secs_f64(), FSYNC_WARNING_LATENCY.as_secs_f64(), "seconds"))
 }
 
@@ -52,17 +53,18 @@ fn check_node_space(node: &NodeFacts) -> Option<Finding> {
     let time_to_full = disk_usage.full_in_ms.map(Duration::from_millis);
     let forecast_verdict = match time_to_full {
         Some(remaining) if remaining < TIME_TO_FULL_PROBLEM => Verdict::Problem,
-        Some(remaining) if remaining < TIME_TO_FULL_WARNING => Verdict::Warning,
+        Some(remaining) if remaining < DISK_FULL_WARNING_HORIZON => Verdict::Warning,
         _ => Verdict::Ok,
     };
     let mut message =
         format!("disk is {used_percent}% full (capacity {})", human::bytes(disk_usage.disk_bytes));
     if let Some(remaining) = time_to_full {
-        message += &format!("; at the current rate it will be full in {}", human::approx_time(remaining));
+        message +=
+            &format!("; at the current rate it will be full in {}", human::format_approx_duration(remaining));
     }
     let finding = Finding::new(
         Check::DiskSpace,
-        threshold_verdict(used_percent, DISK_USED_WARNING_PERCENT, DISK_USED_PROBLEM_PERCENT)
+        verdict_from_thresholds(used_percent, DISK_USED_WARNING_PERCENT, DISK_USED_PROBLEM_PERCENT)
             .max(forecast_verdict),
         message,
     );

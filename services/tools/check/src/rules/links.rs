@@ -53,7 +53,7 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
         )
         .with_advice("Check the direct network link between the two regions", network_manual_link),
         State::CatchingUp if link.caught_up_in_ms.is_none() && lag >= MAX_MIRROR_LAG => {
-            let lag_text = human::approx_time(lag);
+            let lag_text = human::format_approx_duration(lag);
             new_finding(
                 Verdict::Problem,
                 format!("the mirror of {origin} is {lag_text} behind and is not catching up"),
@@ -64,37 +64,42 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
                 "docs/operate/configuration.md#high-latency-links-between-regions",
             )
         }
-        State::CatchingUp | State::Live => match LinkLoad::estimate(facts, link) {
-            Some(load) => load.check(link),
+        State::CatchingUp | State::Live => match LinkUtilisation::estimate(facts, link) {
+            Some(load) => load.check_capacity(link),
             None => new_finding(Verdict::Ok, format!("the mirror of {origin} is keeping up")),
         },
     })
 }
 
 /// The peak publish rate and the estimated capacity of a link, in bytes per second.
-struct LinkLoad {
+struct LinkUtilisation {
     peak_bytes_per_sec: f64,
     capacity_bytes_per_sec: f64,
     round_trip: Duration,
 }
 
-impl LinkLoad {
+impl LinkUtilisation {
     fn estimate(facts: &ClusterFacts, link: &WorldLink) -> Option<Self> {
         let origin = facts.overview.regions.iter().find(|region| region.name == link.origin)?;
         let publish_rate_samples =
             origin.history.iter().map(|sample| &sample.published).chain([&origin.published]);
         let peak_bytes_per_sec = publish_rate_samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
-        let round_trip = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
+        let round_trip_time = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
         let nodes = facts.nodes_in_service(&link.region).filter_map(|node| node.settings());
         // Add up the flow-control credit of all nodes, because each node has its own connection for the shards that it
-        // leads. Under packet loss only half of the credit is in flight.
+        // leads. Count only half of each node's credit, because only half is in flight under packet loss.
         let in_flight_bytes: f64 =
             nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
-        let capacity_bytes_per_sec = in_flight_bytes / round_trip.max(Duration::from_micros(1)).as_secs_f64();
-        (in_flight_bytes > 0.0).then_some(Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip })
+        let capacity_bytes_per_sec =
+            in_flight_bytes / round_trip_time.max(Duration::from_micros(1)).as_secs_f64();
+        (in_flight_bytes > 0.0).then_some(Self {
+            peak_bytes_per_sec,
+            capacity_bytes_per_sec,
+            round_trip: round_trip_time,
+        })
     }
 
-    fn check(&self, link: &WorldLink) -> Finding {
+    fn check_capacity(&self, link: &WorldLink) -> Finding {
         let Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip } = *self;
         let origin = &link.origin;
         let (peak_text, round_trip_text) =

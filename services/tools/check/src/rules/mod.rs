@@ -32,14 +32,15 @@ pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
         access::check_certificates,
         access::check_listeners,
         settings::check_versions,
-        settings::check,
+        settings::check_settings,
     ];
     let run_checks = |checks: &[fn(&ClusterFacts) -> Vec<Finding>]| {
         checks.iter().flat_map(|check| check(facts)).collect::<Vec<_>>()
     };
     let mut findings = run_checks(&health_checks);
     if is_dev_cluster(facts) && !skip.contains(&Check::Development) {
-        // Skip the readiness checks, because their findings would all follow from this being a development cluster.
+        // Report a development cluster as one finding. The production readiness checks would only list its
+        // consequences.
         findings.insert(0, dev_cluster_finding());
     } else {
         findings.extend(run_checks(&readiness_checks));

@@ -3,7 +3,7 @@
 use meridian_terminal::human;
 
 use super::super::facts::{ClusterFacts, NodeFacts};
-use super::super::finding::{Check, Finding, Verdict, threshold_verdict};
+use super::super::finding::{Check, Finding, Verdict, verdict_from_thresholds};
 
 /// Share of the open file limit at which the check warns.
 const OPEN_FILES_WARNING_PERCENT: u64 = 80;
@@ -12,17 +12,17 @@ const SIZING_MANUAL_LINK: &str = "docs/operate/sizing.md#memory-and-open-files";
 
 pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let condition = node.runtime_condition()?;
-        let (open_files, open_file_limit) = (condition.open_files?, condition.most_open_files?);
+        let runtime_status = node.runtime_condition()?;
+        let (open_files, open_file_limit) = (runtime_status.open_files?, runtime_status.most_open_files?);
         let used_percent = open_files.saturating_mul(100) / open_file_limit.max(1);
         let message = format!(
             "{} files are open; the limit is {}",
-            human::count(open_files),
-            human::count(open_file_limit)
+            human::format_count(open_files),
+            human::format_count(open_file_limit)
         );
         let finding = Finding::new(
             Check::OpenFiles,
-            threshold_verdict(used_percent, OPEN_FILES_WARNING_PERCENT, OPEN_FILES_PROBLEM_PERCENT),
+            verdict_from_thresholds(used_percent, OPEN_FILES_WARNING_PERCENT, OPEN_FILES_PROBLEM_PERCENT),
             message,
         );
         let finding = finding.at_node(&node.topology_entry.region, node.topology_entry.id);
@@ -38,8 +38,9 @@ pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
 
 pub fn check_memory(facts: &ClusterFacts) -> Vec<Finding> {
     let check_node = |node: &NodeFacts| {
-        let condition = node.runtime_condition()?;
-        let (max_usage_bytes, available_bytes) = (condition.memory_bound_bytes?, condition.memory_bytes?);
+        let runtime_status = node.runtime_condition()?;
+        let (max_usage_bytes, available_bytes) =
+            (runtime_status.memory_bound_bytes?, runtime_status.memory_bytes?);
         let verdict = if max_usage_bytes > available_bytes { Verdict::Warning } else { Verdict::Ok };
         let message = format!(
             "with its configured limits, the node may use up to {} of memory; {} is available",

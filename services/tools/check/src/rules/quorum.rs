@@ -7,7 +7,7 @@ use meridian_connect::names::host_or_address;
 use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
-const SETTINGS_MANUAL_LINK: &str = "docs/operate/configuration.md#recommended-settings";
+const RECOMMENDED_SETTINGS_LINK: &str = "docs/operate/configuration.md#recommended-settings";
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
@@ -56,10 +56,11 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
     Finding::new(Check::Quorum, verdict, message)
         .in_region(region)
         .with_measurement(node_count as f64, 3.0, "nodes")
-        .with_advice("Run three nodes to tolerate the failure of one", SETTINGS_MANUAL_LINK)
+        .with_advice("Run three nodes to tolerate the failure of one", RECOMMENDED_SETTINGS_LINK)
 }
 
-/// Checks the region's replication factor. Skipped below three nodes, which `check_node_count` already reports.
+/// Checks the region's replication factor. Skips a region with fewer than three nodes, because `check_node_count`
+/// already reports such a region.
 fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let nodes = facts.nodes_in_service(region).count();
     let replication_factor = facts.region(region)?.topology.replication as usize;
@@ -90,7 +91,7 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let finding = Finding::new(Check::Quorum, verdict, message).in_region(region);
     Some(finding.with_advice(
         "Set an odd replication factor, usually 3, with `meridian region set-replication`",
-        SETTINGS_MANUAL_LINK,
+        RECOMMENDED_SETTINGS_LINK,
     ))
 }
 
@@ -103,8 +104,10 @@ fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
         nodes_by_host.entry(host_or_address(&topology_entry.endpoint)).or_default().push(topology_entry.id);
     }
     let (host, nodes) = nodes_by_host.into_iter().find(|(_, nodes)| nodes.len() > 1)?;
-    let message =
-        format!("nodes {} share the host {host} and would fail together", facts.node_names.labels(&nodes));
+    let message = format!(
+        "nodes {} share the host {host} and would fail together",
+        facts.node_names.format_node_list(&nodes)
+    );
     let finding = Finding::new(Check::Quorum, Verdict::Warning, message).in_region(region);
     Some(finding.with_advice(
         "Run each node on its own machine",
@@ -124,7 +127,7 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
         return Some(finding.with_advice(
             "To tolerate the loss of a region, bootstrap a cluster with three regions. Regions cannot be \
              added later",
-            SETTINGS_MANUAL_LINK,
+            RECOMMENDED_SETTINGS_LINK,
         ));
     }
     let voters_in_region = |region: &str| {

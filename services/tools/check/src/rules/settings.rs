@@ -24,7 +24,7 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
         Some(_) => {
             let version_descriptions = nodes_by_version
                 .iter()
-                .map(|(version, nodes)| format!("{version} on {}", facts.node_names.labels(nodes)));
+                .map(|(version, nodes)| format!("{version} on {}", facts.node_names.format_node_list(nodes)));
             (
                 Verdict::Warning,
                 format!("versions differ: {}", version_descriptions.collect::<Vec<_>>().join("; ")),
@@ -46,25 +46,30 @@ fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
             .iter()
             .filter_map(|node| Some((node.topology_entry.id, node.runtime_condition()?.max_feature_level)))
     };
-    let highest_level = node_feature_levels().map(|(_, level)| level).max()?;
-    let outdated_nodes: Vec<u32> =
-        node_feature_levels().filter(|(_, level)| *level < highest_level).map(|(node, _)| node).collect();
+    let highest_feature_level = node_feature_levels().map(|(_, level)| level).max()?;
+    let outdated_nodes: Vec<u32> = node_feature_levels()
+        .filter(|(_, level)| *level < highest_feature_level)
+        .map(|(node, _)| node)
+        .collect();
     if outdated_nodes.is_empty() {
         return None;
     }
     let message = format!(
         "the cluster stays at feature level {} until you upgrade {}; the other nodes already support \
-         level {highest_level}",
+         level {highest_feature_level}",
         facts.overview.feature_level,
-        facts.node_names.labels(&outdated_nodes)
+        facts.node_names.format_node_list(&outdated_nodes)
     );
     let finding = Finding::new(Check::Versions, Verdict::Warning, message);
-    let finding =
-        finding.with_measurement(facts.overview.feature_level.into(), highest_level.into(), "feature level");
+    let finding = finding.with_measurement(
+        facts.overview.feature_level.into(),
+        highest_feature_level.into(),
+        "feature level",
+    );
     Some(finding.with_advice("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
 }
 
-pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+pub fn check_settings(facts: &ClusterFacts) -> Vec<Finding> {
     let regions = facts.overview.regions.iter().filter_map(|region| check_placement(facts, &region.name));
     let mut findings: Vec<Finding> =
         regions.chain(facts.nodes.iter().filter_map(check_simulated_wan)).collect();
@@ -82,7 +87,7 @@ fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let (verdict, message) = match differing_node {
         None => (Verdict::Ok, "all nodes have the same [placement] settings".to_owned()),
         Some((differing_node, _)) => {
-            let nodes = facts.node_names.labels(&[first_node_id, differing_node]);
+            let nodes = facts.node_names.format_node_list(&[first_node_id, differing_node]);
             (Verdict::Warning, format!("[placement] differs between nodes {nodes}"))
         }
     };
@@ -95,7 +100,7 @@ fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
 
 fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
     let max_round_trip = node.settings()?.wan.max_round_trip();
-    let finding = || {
+    let build_finding = || {
         let message = "the [wan] section adds simulated latency between regions";
         let finding = Finding::new(Check::Settings, Verdict::Problem, message)
             .at_node(&node.topology_entry.region, node.topology_entry.id);
@@ -104,7 +109,7 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
             "docs/reference/configuration.md",
         )
     };
-    (max_round_trip > Duration::ZERO).then(finding)
+    (max_round_trip > Duration::ZERO).then(build_finding)
 }
 
 /// Checks that the node's election timeout is long enough for the slowest link between regions.

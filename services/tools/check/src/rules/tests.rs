@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use meridian_connect::names::NodeNames;
-use meridian_node::config::{ClientMode, NodeConfig, PeerMode, Span};
+use meridian_node::config::{ClientMode, NodeConfig, PeerTlsMode, Span};
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{
     Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
@@ -86,7 +86,7 @@ fn healthy_cluster() -> ClusterFacts {
         (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| healthy_node(id, region)).collect();
     let node_infos: Vec<Node> = nodes.iter().map(|node| node.topology_entry.clone()).collect();
     let publish_rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
-    let region = |name: &&str| WorldRegion {
+    let new_region = |name: &&str| WorldRegion {
         name: (*name).into(),
         age_ms: Some(0),
         published: publish_rate,
@@ -116,7 +116,7 @@ fn healthy_cluster() -> ClusterFacts {
     };
     ClusterFacts {
         overview: GetWorldResponse {
-            regions: REGIONS.iter().map(region).collect(),
+            regions: REGIONS.iter().map(new_region).collect(),
             links: links.collect(),
             feature_level: 5,
             catalog_voters: (1..=9).collect(),
@@ -141,8 +141,10 @@ fn failed_findings(facts: &ClusterFacts) -> Vec<ActualFinding> {
         (Some(node), _) => node.to_string(),
         (None, region) => region.clone().unwrap_or_default(),
     };
-    let failed = evaluate(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
-    failed.map(|finding| (finding.check, finding.verdict, format_location(&finding), finding.found)).collect()
+    let failed_findings = evaluate(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
+    failed_findings
+        .map(|finding| (finding.check, finding.verdict, format_location(&finding), finding.found))
+        .collect()
 }
 
 fn report_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeReport {
@@ -153,7 +155,7 @@ fn condition_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeCondition {
     report_mut(facts, node).response.condition.as_mut().unwrap()
 }
 
-fn usage_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeUsage {
+fn node_usage_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeUsage {
     report_mut(facts, node).response.usage.as_mut().unwrap()
 }
 
@@ -248,7 +250,7 @@ const CASES: &[TestCase] = &[
         &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
     ),
     (
-        // The link's capacity is three nodes times 32 MiB per round trip, which is close to this publish rate.
+        // This publish rate is close to the link's capacity, which is 32 MiB per round trip for each of three nodes.
         |facts| facts.overview.regions[0].history[0].published = Some(Rate { events: 1.0, bytes: 1e9 }),
         &[
             (
@@ -331,11 +333,11 @@ const CASES: &[TestCase] = &[
     ),
     (
         |facts| {
-            usage_mut(facts, 0).disk_free_bytes = 15 << 30;
-            usage_mut(facts, 1).disk_free_bytes = 2 << 30;
-            usage_mut(facts, 2).full_in_ms = Some(2 * DAY_MS);
-            usage_mut(facts, 3).full_in_ms = Some(3_600_000);
-            usage_mut(facts, 4).full_in_ms = Some(30 * DAY_MS);
+            node_usage_mut(facts, 0).disk_free_bytes = 15 << 30;
+            node_usage_mut(facts, 1).disk_free_bytes = 2 << 30;
+            node_usage_mut(facts, 2).full_in_ms = Some(2 * DAY_MS);
+            node_usage_mut(facts, 3).full_in_ms = Some(3_600_000);
+            node_usage_mut(facts, 4).full_in_ms = Some(30 * DAY_MS);
         },
         &[
             (Check::DiskSpace, Warning, "1", "85% full (capacity 100.0 GiB)"),
@@ -389,7 +391,7 @@ const CASES: &[TestCase] = &[
         |facts| {
             settings_mut(facts, 0).auth.required = false;
             settings_mut(facts, 1).tls.client_mode = Some(ClientMode::Allow);
-            settings_mut(facts, 2).tls.peer_mode = Some(PeerMode::Prefer);
+            settings_mut(facts, 2).tls.peer_mode = Some(PeerTlsMode::Prefer);
             (settings_mut(facts, 3).tls.client_cert, settings_mut(facts, 3).tls.peer_cert) = (None, None);
             settings_mut(facts, 4).listen.admin = ([0, 0, 0, 0], 7601).into();
             settings_mut(facts, 5).raft.test_switch = true;
@@ -408,7 +410,7 @@ const CASES: &[TestCase] = &[
     ),
     (
         |facts| {
-            usage_mut(facts, 0).version = "1.2.2".into();
+            node_usage_mut(facts, 0).version = "1.2.2".into();
             condition_mut(facts, 0).max_feature_level = 4;
             facts.overview.feature_level = 4;
         },
@@ -498,15 +500,15 @@ fn manual_links_resolve() {
             assert!(!finding.advice.is_empty() && !finding.advice.ends_with('.'), "{finding:?}");
             let manual_link = finding.manual.unwrap();
             let (file, heading) = manual_link.split_once('#').unwrap_or((manual_link, ""));
-            let text = std::fs::read_to_string(repo_root.join(file))
+            let heading_text = std::fs::read_to_string(repo_root.join(file))
                 .unwrap_or_else(|error| panic!("{file}: {error}"));
             let heading_to_anchor = |line: &str| {
-                let text = line.trim_start_matches('#').trim().to_lowercase();
-                let text: String =
-                    text.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c)).collect();
-                text.replace(' ', "-")
+                let heading_text = line.trim_start_matches('#').trim().to_lowercase();
+                let heading_text: String =
+                    heading_text.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c)).collect();
+                heading_text.replace(' ', "-")
             };
-            let headings = text.lines().filter(|line| line.starts_with('#'));
+            let headings = heading_text.lines().filter(|line| line.starts_with('#'));
             assert!(
                 heading.is_empty() || headings.map(heading_to_anchor).any(|candidate| candidate == heading),
                 "{manual_link}"

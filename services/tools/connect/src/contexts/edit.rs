@@ -19,7 +19,7 @@ pub(super) fn apply_changes(
     if old_contexts.current != new_contexts.current {
         match &new_contexts.current {
             Some(name) => set_value(file.as_table_mut(), CURRENT_CONTEXT_KEY, Value::from(name.as_str())),
-            None => remove_current(&mut file),
+            None => remove_current_context(&mut file),
         }
     }
     let is_added_context = |name: &&ContextName| !old_contexts.contexts.contains_key(*name);
@@ -47,7 +47,7 @@ pub(super) fn apply_changes(
 /// Returns the `contexts` table, whether standard or inline, and creates it if it is missing.
 fn contexts_table(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
     let mut empty_table = Table::new();
-    // An implicit table has no `[contexts]` header.
+    // Make the table implicit, so that no empty `[contexts]` header is written to the file.
     empty_table.set_implicit(true);
     file.entry(CONTEXTS_TABLE_KEY).or_insert(Item::Table(empty_table)).as_table_like_mut()
 }
@@ -106,7 +106,7 @@ fn remove_context(file: &mut DocumentMut, name: &str) {
     }
 }
 
-fn remove_current(file: &mut DocumentMut) {
+fn remove_current_context(file: &mut DocumentMut) {
     if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT_CONTEXT_KEY) {
         let leading_comments = key
             .leaf_decor()
@@ -118,8 +118,8 @@ fn remove_current(file: &mut DocumentMut) {
     }
 }
 
-/// Preserves comments above a removed item if a blank line separates them from it. Such comments move above the next
-/// table, or to the end of the file.
+/// Keeps the comments above a removed item that are separated from the item by a blank line. Such comments move above
+/// the next table, or to the end of the file.
 fn keep_detached_comments(file: &mut DocumentMut, leading_comments: &str, position: isize) {
     let Some((detached_comments, _)) = leading_comments
         .rsplit_once("\n\n")
@@ -199,11 +199,11 @@ endpoints = ["http://127.0.0.1:7401"]
             FILE.replace("\"prod\" #", "\"shop\" #").replace("contexts.prod", "contexts.shop")
         );
         let text_after_replace = apply_edit(FILE, |contexts| {
-            let mut prod = contexts.get(&context_name("prod")).unwrap().clone();
-            prod.endpoints = vec!["https://b:7401".to_owned()];
-            prod.credentials.tls_ca = Some("/ca.crt".into());
-            prod.credentials.api_key_file = None;
-            contexts.add(context_name("prod"), prod, true).unwrap();
+            let mut prod_context = contexts.get(&context_name("prod")).unwrap().clone();
+            prod_context.endpoints = vec!["https://b:7401".to_owned()];
+            prod_context.credentials.tls_ca = Some("/ca.crt".into());
+            prod_context.credentials.api_key_file = None;
+            contexts.add(context_name("prod"), prod_context, true).unwrap();
         });
         assert_eq!(
             text_after_replace,

@@ -228,15 +228,15 @@ async fn dial(
         })
     })?;
     let Some(tls) = &settings.tls else { return Ok(MaybeTlsStream::plain(stream)) };
-    let peer = ServerIdentity::Host(address.host.clone());
+    let broker_identity = ServerIdentity::Host(address.host.clone());
     let plaintext_hint = "set security.protocol to PLAINTEXT or SASL_PLAINTEXT";
-    match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.connect(stream, &peer))).await {
+    match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.connect(stream, &broker_identity))).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(TlsError::PlaintextResponse)) => {
             Err(ImportError::Input(format!("{address} does not use TLS: {plaintext_hint}")))
         }
-        // Treat these errors as transient, because a stopping broker causes them, as does a plaintext broker that
-        // reads the handshake as a request.
+        // Treat these errors as transient, because a broker that is stopping causes them. A plaintext broker causes
+        // the same errors, so the message mentions that possibility.
         Err(_) | Ok(Err(TlsError::ConnectionClosed | TlsError::Other(_))) => {
             Err(ImportError::Unreachable(format!(
                 "the TLS handshake with {address} failed; if the broker does not use TLS, {plaintext_hint}"

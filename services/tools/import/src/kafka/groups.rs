@@ -12,15 +12,16 @@ use crate::offset_map::KafkaOffset;
 
 /// The number of groups queried concurrently, each over its own connection.
 const MAX_CONCURRENT_GROUP_QUERIES: usize = 4;
-/// The protocol type of share groups. They have no positions to copy, but are reported to the user.
+/// The protocol type of Kafka's share groups. A share group has no positions to copy, so the import only reports the
+/// group to the user.
 const SHARE_PROTOCOL: &str = "share";
 
 #[derive(Clone, Debug)]
 pub(crate) struct KafkaGroup {
     pub name: String,
     pub is_share_group: bool,
-    /// Whether the group has members. Read before `positions`, so that the positions of a group without members are
-    /// final.
+    /// Whether the group has members. This is queried before `positions`, so if it is false, no member can have
+    /// committed after the positions were read.
     pub has_members: bool,
     pub positions: BTreeMap<TopicPartition, CommittedOffset>,
 }
@@ -34,7 +35,10 @@ pub(crate) struct CommittedOffset {
 
 impl KafkaClient {
     /// Returns the selected groups. Each broker lists the groups that it coordinates.
-    pub async fn groups(&self, is_selected: impl Fn(&str) -> bool) -> Result<Vec<KafkaGroup>, ImportError> {
+    pub async fn fetch_groups(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<Vec<KafkaGroup>, ImportError> {
         let brokers: Vec<BrokerId> = self.broker_addresses.lock().keys().copied().collect();
         let mut listed_groups = BTreeMap::new();
         for broker in brokers {
@@ -63,7 +67,8 @@ impl KafkaClient {
         let id = listed_group.group_id;
         let describe_group_id = || format!("group {}", id.as_str());
         let has_members = match listed_group.group_state.as_str() {
-            // Before Kafka 2.6, the list has no group state.
+            // Before Kafka 2.6, ListGroups does not return a group's state, so describe the group to find out whether
+            // it has members.
             "" => {
                 let request = |_| DescribeGroupsRequest::default().with_groups(vec![id.clone()]);
                 let described_groups = self.call(broker, 0..=5, request).await?.groups;
@@ -136,9 +141,9 @@ mod tests {
             response_header.encode(&mut response, key.response_header_version(version)).unwrap();
             let encode_result = match key {
                 ApiKey::ApiVersions => {
-                    let api_version =
+                    let build_api_version =
                         |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
-                    let supported_apis = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(api_version);
+                    let supported_apis = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(build_api_version);
                     ApiVersionsResponse::default()
                         .with_api_keys(supported_apis.into())
                         .encode(&mut response, version)
@@ -172,7 +177,7 @@ mod tests {
         });
         let kafka = KafkaClient::new(KafkaSettings::read(Some(&address), None).unwrap());
         kafka.broker_addresses.lock().insert(BrokerId(1), kafka.settings.bootstrap_servers[0].clone());
-        let groups = kafka.groups(|_| true).await.unwrap();
+        let groups = kafka.fetch_groups(|_| true).await.unwrap();
         let groups: Vec<_> = groups
             .iter()
             .map(|group| (group.name.as_str(), group.is_share_group, group.has_members))

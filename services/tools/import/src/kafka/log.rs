@@ -22,9 +22,9 @@ const READ_COMMITTED: i8 = 1;
 const FETCH_MAX_WAIT_MS: i32 = 300;
 /// Size limit of a fetch response. Kafka still returns a larger batch if it is the first in the response.
 const FETCH_MAX_BYTES: i32 = 16 * 1024 * 1024;
-const PARTITION_MAX_BYTES: i32 = 4 * 1024 * 1024;
+const FETCH_PARTITION_MAX_BYTES: i32 = 4 * 1024 * 1024;
 /// The first Fetch API version that names topics by id, and therefore never reads a recreated topic.
-const FETCH_TOPIC_ID_VERSION: i16 = 13;
+const MIN_TOPIC_ID_VERSION: i16 = 13;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TopicPartition {
@@ -66,7 +66,7 @@ pub(crate) enum FetchResult {
 }
 
 impl KafkaClient {
-    /// Looks up an offset of each partition at its leader.
+    /// Asks each partition's leader for the partition's start or end offset, as selected by `spec`.
     pub async fn list_offsets(
         &self,
         topic_partitions: &[(TopicPartition, Option<BrokerId>)],
@@ -79,7 +79,7 @@ impl KafkaClient {
             partitions_by_leader.entry(leader).or_default().push(topic_partition);
         }
         let sentinel_timestamp = if spec == OffsetSpec::Start { -2 } else { -1 };
-        let partition = |topic_partition: &&TopicPartition| {
+        let to_request_partition = |topic_partition: &&TopicPartition| {
             let partition_index = topic_partition.partition.0.cast_signed();
             ListOffsetsPartition::default()
                 .with_partition_index(partition_index)
@@ -91,7 +91,7 @@ impl KafkaClient {
                 topic_partitions.chunk_by(|previous, next| previous.topic == next.topic).map(|item| {
                     ListOffsetsTopic::default()
                         .with_name(item[0].topic_name())
-                        .with_partitions(item.iter().map(partition).collect())
+                        .with_partitions(item.iter().map(to_request_partition).collect())
                 });
             let request = ListOffsetsRequest::default()
                 .with_replica_id(BrokerId(-1))
@@ -132,10 +132,10 @@ impl KafkaClient {
                     FetchPartition::default()
                         .with_partition(topic_partition.partition.0.cast_signed())
                         .with_fetch_offset(fetch_offset.0.cast_signed())
-                        .with_partition_max_bytes(PARTITION_MAX_BYTES)
+                        .with_partition_max_bytes(FETCH_PARTITION_MAX_BYTES)
                 });
                 let topic = FetchTopic::default().with_partitions(partitions.collect());
-                if version >= FETCH_TOPIC_ID_VERSION {
+                if version >= MIN_TOPIC_ID_VERSION {
                     topic.with_topic_id(item[0].1)
                 } else {
                     topic.with_topic(item[0].0.topic_name())
@@ -148,12 +148,12 @@ impl KafkaClient {
                 .with_isolation_level(READ_COMMITTED)
                 .with_topics(topics.collect())
         };
-        let max_version = if targets.iter().any(|(_, id, _)| id.is_nil()) {
-            FETCH_TOPIC_ID_VERSION - 1
+        let max_fetch_version = if targets.iter().any(|(_, id, _)| id.is_nil()) {
+            MIN_TOPIC_ID_VERSION - 1
         } else {
-            FETCH_TOPIC_ID_VERSION
+            MIN_TOPIC_ID_VERSION
         };
-        let response = self.call(leader, 4..=max_version, request).await?;
+        let response = self.call(leader, 4..=max_fetch_version, request).await?;
         check_error_code(response.error_code, || "events".to_owned())?;
         let topic_names: HashMap<Uuid, &str> =
             targets.iter().map(|(topic_partition, id, _)| (*id, &*topic_partition.topic)).collect();

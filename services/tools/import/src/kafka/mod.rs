@@ -53,7 +53,7 @@ impl KafkaClient {
         let address = self.broker_addresses.lock().get(&broker).cloned();
         let address =
             address.ok_or_else(|| ImportError::Unreachable(format!("broker {} is unavailable", broker.0)))?;
-        self.call_address(&address, versions, build_request).await.map_err(|error| match error {
+        self.call_broker_at(&address, versions, build_request).await.map_err(|error| match error {
             ImportError::Unreachable(reason) if !self.settings.bootstrap_servers.contains(&address) => {
                 ImportError::Unreachable(format!(
                     "{reason} (broker {} advertises this address in advertised.listeners)",
@@ -78,7 +78,7 @@ impl KafkaClient {
         }
         let mut errors = Vec::new();
         for address in addresses {
-            match self.call_address(&address, versions.clone(), &build_request).await {
+            match self.call_broker_at(&address, versions.clone(), &build_request).await {
                 Err(ImportError::Unreachable(reason)) => errors.push(reason),
                 response => {
                     *self.last_responding_broker.lock() = Some(address);
@@ -89,7 +89,7 @@ impl KafkaClient {
         Err(ImportError::Unreachable(errors.join("; ")))
     }
 
-    async fn call_address<R: Request>(
+    async fn call_broker_at<R: Request>(
         &self,
         address: &BrokerAddress,
         versions: RangeInclusive<i16>,

@@ -8,9 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::settings::{SaslCredentials, SaslMechanism};
 
-/// The accepted PBKDF2 iteration counts, from Kafka's minimum to far above its maximum. Fewer would make the password
-/// cheap to crack, and more would take minutes.
-const ALLOWED_ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
+/// The accepted PBKDF2 iteration counts, from Kafka's minimum to far above its maximum. Fewer iterations would make the
+/// password cheap to crack, and more would take minutes to compute.
+const ALLOWED_SCRAM_ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
 
 /// The state of one SCRAM exchange.
 pub(super) struct Scram<'a> {
@@ -36,13 +36,14 @@ impl<'a> Scram<'a> {
         let iterations = scram_attribute(server_first, "i=")?
             .parse()
             .ok()
-            .filter(|count| ALLOWED_ITERATIONS.contains(count))?;
+            .filter(|count| ALLOWED_SCRAM_ITERATIONS.contains(count))?;
         let (pbkdf2_algorithm, hmac_algorithm) = match self.credentials.mechanism {
             SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
         };
-        let hmac_sign =
-            |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac_algorithm, key), text.as_bytes());
+        let hmac_sign = |client_key: &[u8], text: &str| {
+            hmac::sign(&hmac::Key::new(hmac_algorithm, client_key), text.as_bytes())
+        };
         let mut salted_password = vec![0; hmac_algorithm.digest_algorithm().output_len()];
         pbkdf2::derive(
             pbkdf2_algorithm,
@@ -53,13 +54,13 @@ impl<'a> Scram<'a> {
         );
         let final_without_proof = format!("c=biws,r={nonce}");
         let auth_message = format!("{},{server_first},{final_without_proof}", self.client_first_bare());
-        let key = hmac_sign(&salted_password, "Client Key");
+        let client_key = hmac_sign(&salted_password, "Client Key");
         let client_signature = hmac_sign(
-            digest::digest(hmac_algorithm.digest_algorithm(), key.as_ref()).as_ref(),
+            digest::digest(hmac_algorithm.digest_algorithm(), client_key.as_ref()).as_ref(),
             &auth_message,
         );
         let client_proof: Vec<u8> =
-            key.as_ref().iter().zip(client_signature.as_ref()).map(|(a, b)| a ^ b).collect();
+            client_key.as_ref().iter().zip(client_signature.as_ref()).map(|(a, b)| a ^ b).collect();
         let expected_signature = hmac_sign(hmac_sign(&salted_password, "Server Key").as_ref(), &auth_message);
         Some((format!("{final_without_proof},p={}", STANDARD.encode(client_proof)), expected_signature))
     }

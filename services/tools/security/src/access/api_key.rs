@@ -48,7 +48,7 @@ pub struct Revoke {
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    match human::parse_time(text)? {
+    match human::parse_duration(text)? {
         Duration::ZERO => Err("the lifetime must be greater than zero; use a duration such as 90d, or omit the flag for no expiry".to_owned()),
         lifetime => Ok(lifetime),
     }
@@ -57,7 +57,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 /// Parses an API key ID, or extracts it from a full API key so that the secret is never sent.
 fn parse_key_id(text: &str) -> Result<KeyId, Failure> {
     let id = text.parse::<ApiKey>().map_or_else(|_| text.parse::<KeyId>(), |key| Ok(key.id()));
-    id.map_err(|error| Failure::input(error.to_string()))
+    id.map_err(|error| Failure::bad_input(error.to_string()))
 }
 
 pub async fn run(command: Command) -> Outcome {
@@ -78,7 +78,7 @@ async fn create(args: Create) -> Outcome {
         args.expires_in.map_or(0, |lifetime| u64::try_from((now + lifetime).as_millis()).unwrap_or(u64::MAX));
     let admin = args.connection.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "cannot write the API key: {} already exists and may contain a key that is in use; choose \
              another file",
             path.display()
@@ -93,13 +93,13 @@ async fn create(args: Create) -> Outcome {
         }
     });
     let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
-    let created_key = suggest::for_grant(&admin, &grant, created_key).await?;
+    let created_key = suggest::suggest_for_grant(&admin, &grant, created_key).await?;
     let id = created_key.key.map(|key| key.id).unwrap_or_default();
     match (file, &args.file) {
         (Some(mut file), Some(path)) => {
             let write_result = writeln!(file, "{}", created_key.secret).and_then(|()| file.sync_all());
             write_result.map_err(|error| {
-                Failure::input(format!(
+                Failure::bad_input(format!(
                     "cannot write {}: {error}; revoke API key {id} and try again",
                     path.display()
                 ))
@@ -107,7 +107,7 @@ async fn create(args: Create) -> Outcome {
             eprintln!("created API key {id} for {} and wrote it to {}", args.principal, path.display());
         }
         _ => {
-            output::line(&created_key.secret)?;
+            output::print_line(&created_key.secret)?;
             eprintln!(
                 "created API key {id} for {}; store it now, because it cannot be shown again",
                 args.principal
@@ -123,7 +123,7 @@ async fn list(args: List) -> Outcome {
     };
     for key in args.connection.admin()?.list_api_keys().await? {
         if args.json {
-            output::json(&serde_json::json!({
+            output::print_json(&serde_json::json!({
                 "id": key.id,
                 "principal": key.principal,
                 "created_at_ms": key.created_at_ms,
@@ -132,7 +132,7 @@ async fn list(args: List) -> Outcome {
             }))?;
             continue;
         }
-        output::line(format_args!(
+        output::print_line(format_args!(
             "{}  {:<32} created {}, {}, {}",
             key.id,
             key.principal,

@@ -91,28 +91,28 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
         tenant: none_if_empty(identity.tenant),
     };
     if args.json {
-        output::json(&identity_row)?;
+        output::print_json(&identity_row)?;
         return Ok(Exit::Ok);
     }
     let Some(principal) = identity_row.principal else {
-        output::line("anonymous: authentication is disabled on this cluster")?;
+        output::print_line("anonymous: authentication is disabled on this cluster")?;
         return Ok(Exit::Ok);
     };
-    output::line(&principal)?;
+    output::print_line(&principal)?;
     if let Some(key) = identity_row.api_key {
         let expiry = identity_row.expires_at_ms.map_or("does not expire".to_owned(), |expiry| {
             format!("expires {}", timestamp::format_utc(expiry))
         });
-        output::line(format_args!("API key {key}, {expiry}"))?;
+        output::print_line(format_args!("API key {key}, {expiry}"))?;
     }
     if let Some(expiry) = identity_row.certificate_expires_at_ms {
-        output::line(format_args!("certificate, expires {}", timestamp::format_utc(expiry)))?;
+        output::print_line(format_args!("certificate, expires {}", timestamp::format_utc(expiry)))?;
     }
     for grant in &identity_row.grants {
-        output::line(format_args!("{} on {}", grant.role, grant.resource))?;
+        output::print_line(format_args!("{} on {}", grant.role, grant.resource))?;
     }
     if let Some(tenant) = identity_row.tenant {
-        output::line(format_args!("tenant {tenant}"))?;
+        output::print_line(format_args!("tenant {tenant}"))?;
     } else {
         eprintln!(
             "you have no default tenant, so requests must name a tenant and Kafka clients see no topics. \
@@ -127,18 +127,18 @@ async fn check_permission(args: CheckPermissionArgs) -> Outcome {
         (args.connection.admin()?, args.connection.qualified_resource(&args.resource).await?);
     let response = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
     if response.allowed {
-        output::line("yes")?;
+        output::print_line("yes")?;
         return Ok(Exit::Ok);
     }
-    output::line(format_args!("no: {}", response.why))?;
+    output::print_line(format_args!("no: {}", response.why))?;
     Ok(Exit::CheckFailed)
 }
 
 fn create_owner_key(args: &NewOwner) -> Outcome {
-    let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
-    data_dir::read_identity(&config).map_err(|error| Failure::input(error.to_string()))?;
+    let config = NodeConfig::load(&args.config).map_err(|error| Failure::bad_input(error.to_string()))?;
+    data_dir::read_identity(&config).map_err(|error| Failure::bad_input(error.to_string()))?;
     if !config.is_founder() {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "cannot create an owner API key: node {} is not a founder; run this command on a node that \
              is listed in cluster.founders",
             config.node.id
@@ -146,14 +146,14 @@ fn create_owner_key(args: &NewOwner) -> Outcome {
     }
     let path = owner_key::path(&config);
     if path.exists() {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "{} already exists and contains an API key with the owner role; use that key, or move the file first",
             path.display()
         )));
     }
     owner_key::create(&config)
-        .map_err(|error| Failure::input(format!("cannot create {}: {error}", path.display())))?;
-    output::line(format_args!(
+        .map_err(|error| Failure::bad_input(format!("cannot create {}: {error}", path.display())))?;
+    output::print_line(format_args!(
         "wrote an API key with the owner role to {} (only you can read the file). A running node accepts \
          the key within seconds. If the node is stopped, start it",
         path.display()

@@ -65,7 +65,7 @@ pub async fn run(command: Command) -> Outcome {
             let proto_grant = grant.to_proto().await?;
             let admin = grant.connection.admin()?;
             let was_created = admin.create_grant(proto_grant.clone()).await;
-            let was_created = suggest::for_grant(&admin, &proto_grant, was_created).await?;
+            let was_created = suggest::suggest_for_grant(&admin, &proto_grant, was_created).await?;
             print_result(if was_created { "now has role" } else { "already has role" }, &proto_grant);
         }
         Command::Delete(DeleteArgs { inner: grant, ignore_not_found }) => {
@@ -77,10 +77,11 @@ pub async fn run(command: Command) -> Outcome {
         Command::List(List { json, connection }) => {
             for row in connection.admin()?.list_grants().await?.into_iter().map(GrantRow::from) {
                 match json {
-                    true => output::json(&row)?,
-                    false => {
-                        output::line(format_args!("{:<32} {:<10} {}", row.principal, row.role, row.resource))?
-                    }
+                    true => output::print_json(&row)?,
+                    false => output::print_line(format_args!(
+                        "{:<32} {:<10} {}",
+                        row.principal, row.role, row.resource
+                    ))?,
                 }
             }
         }

@@ -59,12 +59,12 @@ pub async fn run(command: Command) -> Outcome {
             for HomeTenant { principal, tenant, automatic } in connection.admin()?.list_home_tenants().await?
             {
                 if json {
-                    output::json(
+                    output::print_json(
                         &serde_json::json!({ "principal": principal, "tenant": tenant, "automatic": automatic }),
                     )?;
                 } else {
                     let automatic_suffix = if automatic { " (automatic)" } else { "" };
-                    output::line(format_args!("{principal:<32} {tenant}{automatic_suffix}"))?;
+                    output::print_line(format_args!("{principal:<32} {tenant}{automatic_suffix}"))?;
                 }
             }
         }

@@ -23,7 +23,7 @@ const CLUSTER_RESOURCE: &str = "cluster";
 #[derive(Debug, Args)]
 pub struct ConnectionArgs {
     /// How long to wait for a node to respond.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     target: Target,
@@ -68,7 +68,7 @@ fn qualify_resource(tenant: &TenantName, resource: &str) -> Result<String, Failu
     }
     let qualified_name = format!("{tenant}/{resource}");
     if suggest::is_typo(resource, CLUSTER_RESOURCE) {
-        return Err(Failure::input(format!(
+        return Err(Failure::bad_input(format!(
             "ambiguous resource name: did you mean {CLUSTER_RESOURCE}? Write {CLUSTER_RESOURCE} for the \
              whole cluster, or {qualified_name} for a stream named {resource}"
         )));
@@ -87,14 +87,15 @@ fn report_deletion(
     was_deleted: bool,
     ignore_not_found: bool,
     verb: &str,
-    object: impl std::fmt::Display,
+    object_description: impl std::fmt::Display,
 ) -> Outcome {
     match was_deleted {
-        true => eprintln!("{verb} {object}"),
-        false if ignore_not_found => eprintln!("{object} does not exist"),
+        true => eprintln!("{verb} {object_description}"),
+        false if ignore_not_found => eprintln!("{object_description} does not exist"),
         false => {
-            let message = format!("{object} does not exist; check the name with the `list` subcommand");
-            return Err(Failure { exit: Exit::Rejected, message });
+            let message =
+                format!("{object_description} does not exist; check the name with the `list` subcommand");
+            return Err(Failure { exit_code: Exit::Rejected, message });
         }
     }
     Ok(Exit::Ok)
@@ -133,7 +134,7 @@ mod tests {
         let Err(failure) = report_deletion(false, false, "deleted", "tenant shpo") else {
             panic!("deleting a missing object should fail")
         };
-        assert_eq!(failure.exit, Exit::Rejected);
+        assert_eq!(failure.exit_code, Exit::Rejected);
         assert!(failure.message.contains("tenant shpo does not exist"), "{}", failure.message);
     }
 }

@@ -43,8 +43,8 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(Create { name, description, connection }) => {
             let name = service_principal(&name);
-            let was_changed = connection.admin()?.create_service_account(&name, &description).await?;
-            if was_changed {
+            let was_created = connection.admin()?.create_service_account(&name, &description).await?;
+            if was_created {
                 eprintln!("created {name}");
             } else {
                 eprintln!("{name} already exists");
@@ -59,10 +59,10 @@ pub async fn run(command: Command) -> Outcome {
             for row in connection.admin()?.list_service_accounts().await? {
                 let (name, description, created_at_ms) = (row.name, row.description, row.created_at_ms);
                 match json {
-                    true => output::json(&serde_json::json!({
+                    true => output::print_json(&serde_json::json!({
                         "name": name, "description": description, "created_at_ms": created_at_ms
                     }))?,
-                    false => output::line(format!("{name:<32} {description}").trim_end())?,
+                    false => output::print_line(format!("{name:<32} {description}").trim_end())?,
                 }
             }
         }

@@ -62,8 +62,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::List(List { json, connection }) => {
             for tenant in connection.admin()?.list_tenants().await? {
                 match json {
-                    true => output::json(&serde_json::json!({ "name": tenant.name }))?,
-                    false => output::line(&tenant.name)?,
+                    true => output::print_json(&serde_json::json!({ "name": tenant.name }))?,
+                    false => output::print_line(&tenant.name)?,
                 }
             }
         }

@@ -21,14 +21,14 @@ pub(crate) async fn describe_node(
         ApiError::new(Reason::NotReady, format!("node {node_id} is not in the catalog yet; try again"))
     })?;
     let node_info = admin.node_info();
-    let condition = node_info.readiness_facts(request.measure).await;
+    let node_condition = node_info.readiness_facts(request.measure).await;
     let quarantined_frames: u64 =
-        admin.host().all_shards().iter().map(|shard| shard.quarantine_counts().0).sum();
+        admin.host().all_shards().iter().map(|shard| shard.damaged_and_repaired_counts().0).sum();
     let metrics = node_info.metrics().await;
     Ok(v1::GetNodeResponse {
         node: Some(node),
         usage: node_usage(admin.reads()),
-        configuration: node_info.configuration(),
+        configuration: node_info.effective_config_toml(),
         metrics,
         log: node_info.recent_warnings(usize::try_from(request.log_lines).unwrap_or(usize::MAX)),
         condition: Some(v1::NodeCondition {
@@ -37,7 +37,7 @@ pub(crate) async fn describe_node(
             quarantined_frames,
             // Read the clock last, just before the response is sent.
             answered_at_ms: admin.clock().now().0,
-            ..condition
+            ..node_condition
         }),
     })
 }

@@ -33,15 +33,9 @@ pub(crate) async fn cluster_overview(
             admin.reads().overview_state().cached_status(region_id_of(&catalog_entry), history_start_ms);
         let nodes = nodes.iter().filter(|node| node.region == catalog_entry.name);
         let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
-        let v1::Region { id: region_id_of, name, incarnation, shards } = catalog_entry;
-        let catalog_entry = v1::WorldRegion {
-            id: region_id_of,
-            name,
-            incarnation,
-            shards,
-            nodes,
-            ..v1::WorldRegion::default()
-        };
+        let v1::Region { id: region_id, name, incarnation, shards } = catalog_entry;
+        let catalog_entry =
+            v1::WorldRegion { id: region_id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
         RegionReport { catalog_entry, status, error }
     });
     let (regions, links) = build_overview(&reports.collect::<Vec<_>>());
@@ -65,14 +59,14 @@ pub(crate) async fn cluster_overview(
 /// is cancelled.
 async fn refresh_region(admin: &Admin, region: RegionId) {
     if let Some(query) = admin.reads().overview_state().begin_query(region) {
-        let admin = admin.with_gateway(admin.gateway().as_node());
+        let admin = admin.with_gateway(admin.gateway().for_internal_caller());
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = query_region(&admin, region, query) => result,
-                () = admin.until_draining() => Err("this node is stopping".to_owned()),
+                () = admin.wait_until_draining() => Err("this node is stopping".to_owned()),
             };
             admin.reads().overview_state().record_response(region, result);
         });
     }
-    admin.reads().overview_state().until_response(region).await;
+    admin.reads().overview_state().wait_for_status_response(region).await;
 }

@@ -13,7 +13,7 @@ use crate::operate::root_cause::root_cause;
 use meridian_overview::{RegionStatusParts, merge_lag_reports};
 
 /// Timeout for one node's response.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
+const NODE_QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Builds a region's report from the responses of its 0.1.0 nodes.
 pub(super) async fn query_legacy_region(nodes: &[Arc<NodeRow>]) -> Result<v1::RegionWord, String> {
@@ -51,5 +51,5 @@ async fn fetch_legacy_topology(address: &str) -> Result<v1::GetTopologyResponse,
 
 async fn with_timeout<T>(query: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let timeout_error = |_| Err("timed out waiting for a response".to_owned());
-    tokio::time::timeout(QUERY_TIMEOUT, query).await.unwrap_or_else(timeout_error)
+    tokio::time::timeout(NODE_QUERY_TIMEOUT, query).await.unwrap_or_else(timeout_error)
 }

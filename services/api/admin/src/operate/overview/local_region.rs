@@ -22,7 +22,7 @@ pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::Re
 /// Returns the region's current report.
 ///
 /// # Errors
-/// See [`region_report`].
+/// NOT_READY if this node cannot report yet.
 pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
     admin.check_readable()?;
     let local_region_name = admin.local_node().region.as_str();
@@ -31,7 +31,7 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
         let report = fetch_node_report(admin, &node).await;
         (node, report)
     }));
-    let (at_risk, nodes) = join(admin.at_risk(), nodes).await;
+    let (at_risk, nodes) = join(admin.report_data_at_risk(), nodes).await;
     let (outbound_links, at_risk) = at_risk?;
     let ingest_rates = sum_ingest_rates(&nodes);
     let (mut node_rows, mut inbound_links) = (Vec::new(), Vec::new());
@@ -51,7 +51,7 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
         ingest_rates,
     };
     let history = admin.reads().overview_state().history.lock();
-    let report = status_parts.into_status_at(admin.clock().now().0, &history);
+    let report = status_parts.into_status_report(admin.clock().now().0, &history);
     Ok(v1::RegionWord { node: admin.local_node().node.0, ..report })
 }
 

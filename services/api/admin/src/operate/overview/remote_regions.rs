@@ -40,7 +40,7 @@ pub(super) async fn query_region(
     query: StatusQuery,
 ) -> Result<v1::RegionWord, String> {
     if region == admin.host().local_origin().region {
-        let report = region_report(admin, query.since_ms).await;
+        let report = region_report(admin, query.newest_cached_sample_ms).await;
         return report.map_err(|error| error.message);
     }
     let state = admin.catalog().state();
@@ -52,7 +52,9 @@ pub(super) async fn query_region(
     let first_node_index = admin.local_node().node.0 as usize % nodes.len();
     nodes.rotate_left(first_node_index);
     nodes.sort_by_key(|node| Some(node.id) != query.last_responder);
-    let result = tokio::time::timeout(QUERY_TIMEOUT, query_any_node(admin, nodes, query.since_ms)).await;
+    let result =
+        tokio::time::timeout(QUERY_TIMEOUT, query_any_node(admin, nodes, query.newest_cached_sample_ms))
+            .await;
     result.unwrap_or_else(|_| Err(format!("no response within {:.1} s", QUERY_TIMEOUT.as_secs_f64())))
 }
 

@@ -12,47 +12,48 @@ use meridian_overview::SAMPLE_INTERVAL_MS;
 use meridian_reads::local_replicas::run_blocking;
 
 /// Interval at which the shards' ingest totals are read.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const INGEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for fetching the region's history from another node.
 const HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Samples the node and the region periodically. Never returns.
 pub async fn run_overview_sampler(admin: Admin) {
-    recover_history(&admin).await;
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    fetch_history_from_peer(&admin).await;
+    let mut ticker = tokio::time::interval(INGEST_POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut last_disk_period, mut last_region_period) = (None, None);
     loop {
         ticker.tick().await;
-        let totals: BTreeMap<_, _> =
+        let totals_by_shard: BTreeMap<_, _> =
             admin.host().all_shards().iter().map(|shard| (shard.id, shard.progress().totals)).collect();
         let overview = admin.reads().overview_state();
-        overview.ingest_samples.lock().record(overview.now(), totals);
-        let sample_period = admin.clock().now().0 / SAMPLE_INTERVAL_MS;
-        if last_disk_period.replace(sample_period) != Some(sample_period) {
+        overview.ingest_samples.lock().record(overview.now(), totals_by_shard);
+        let sample_period_number = admin.clock().now().0 / SAMPLE_INTERVAL_MS;
+        if last_disk_period.replace(sample_period_number) != Some(sample_period_number) {
             sample_disk(&admin).await;
         }
         // If sampling the region's status fails, retry on every tick, so that a starting node takes its first sample
         // as soon as the node is ready.
-        if last_region_period != Some(sample_period)
-            && sample_region(&admin, sample_period * SAMPLE_INTERVAL_MS).await
+        if last_region_period != Some(sample_period_number)
+            && sample_region(&admin, sample_period_number * SAMPLE_INTERVAL_MS).await
         {
-            last_region_period = Some(sample_period);
+            last_region_period = Some(sample_period_number);
         }
     }
 }
 
-/// Fetches the region's history from another of its nodes after a restart.
-async fn recover_history(admin: &Admin) {
+/// Reloads the region's metrics history after this node restarts, by fetching the history from another node of the
+/// region.
+async fn fetch_history_from_peer(admin: &Admin) {
     let local_region_name = admin.local_node().region.as_str();
     let region_nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
     for node in region_nodes.filter(|node| node.id != admin.local_node().node.0) {
         let query = query_node(admin, NodeId(node.id), 0);
         if let Ok(Ok(mut report)) = tokio::time::timeout(HISTORY_FETCH_TIMEOUT, query).await {
-            let samples = report.region.as_ref().map_or(0, |region| region.history.len());
+            let sample_count = report.region.as_ref().map_or(0, |region| region.history.len());
             tracing::debug!(
                 node = node.id,
-                samples,
+                sample_count,
                 "loaded the last hour of metrics history from another node"
             );
             admin.reads().overview_state().history.lock().take_samples_from(&mut report);
@@ -67,7 +68,7 @@ async fn sample_disk(admin: &Admin) {
     match result {
         Ok((Ok(disk), stored_bytes)) => {
             let overview = admin.reads().overview_state();
-            overview.disk_samples.lock().record(overview.now(), disk, stored_bytes);
+            overview.disk_samples.lock().record_sample(overview.now(), disk, stored_bytes);
         }
         Ok((Err(error), _)) => tracing::debug!(%error, "failed to read disk usage"),
         Err(error) => tracing::debug!(%error, "the disk usage task failed"),

@@ -43,9 +43,9 @@ impl WorldService for OverviewServer {
                 "the request does not identify the sending node (no Hello message)",
             )
         })?;
-        let peer = PeerHello::from_inbound(hello, &extensions)?;
-        peer.check_compatible(admin.local_node())?;
-        (self.peer_validator)(&peer)?;
+        let peer_hello = PeerHello::from_inbound(hello, &extensions)?;
+        peer_hello.check_compatible(admin.local_node())?;
+        (self.peer_validator)(&peer_hello)?;
         let node_id = admin.local_node().node;
         if request.to_node != node_id.0 {
             let message = format!("this is node {node_id}, not node {}", request.to_node);

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::limit::LimitKind;
 
-/// A limit is reported as reached for this long after it last throttled a caller.
+/// How long after a limit last throttled a caller the limit is still reported as reached.
 const REPORT_REACHED_DURATION: Duration = Duration::from_secs(10);
 /// Time constant of the moving average of the reported rate.
 const SMOOTHING_TIME_CONSTANT: Duration = Duration::from_secs(2);
@@ -25,13 +25,13 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Retry delay suggested for a rejected connection.
 const CONNECT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Usage state that survives a change of the limit's value.
+/// The usage counted against a limit. This state is kept when the limit is set to a new value.
 #[derive(Default)]
 struct LimitUsage {
     connection_slots: Arc<ConnectionLimiter>,
     /// The amount charged to the rate limit. Like `limited_count` and `waited_micros`, it is reset at each refresh.
     consumed_since_refresh: AtomicU64,
-    limited_count: AtomicU64,
+    limit_hit_count: AtomicU64,
     waited_micros: AtomicU64,
     /// Usage according to the ledger, for the stored-bytes and mirrored-bytes limits.
     ledger_usage: AtomicU64,
@@ -43,7 +43,7 @@ struct ObservedUsage {
     /// This node's consumption per second.
     smoothed_rate_per_sec: f64,
     /// When the limit last throttled or rejected a caller.
-    reached_at: Option<Duration>,
+    limit_last_reached_at: Option<Duration>,
     status: LimitStatus,
 }
 
@@ -51,7 +51,7 @@ struct ObservedUsage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LimitStatus {
     /// The region's usage in the limit's unit, or `None` if it is unknown.
-    pub used: Option<u64>,
+    pub region_usage: Option<u64>,
     pub is_reached: bool,
 }
 
@@ -59,21 +59,22 @@ pub struct LimitStatus {
 pub struct PeerDemands<'a> {
     /// The demand that other nodes reported for this limit, in node id order.
     pub demands: &'a [&'a v1::QuotaDemand],
-    /// Number of entries in `demands` from nodes with a lower id than this node's.
+    /// This node's position among the entries of `demands`, in order of node id. Equals the number of entries with a
+    /// lower node id.
     pub local_index: usize,
     /// Number of nodes that share the limit, including this one.
     pub node_count: usize,
 }
 
-/// The output of [`Allowance::refresh`].
-pub struct RefreshResult {
-    /// The demand to report to other nodes, or `None` if this node uses nothing.
+/// The quota demand and throttling statistics that [`Allowance::refresh`] returns.
+pub struct AllowanceRefreshResult {
+    /// This node's demand for the quota, to report to other nodes. `None` if this node uses none of the quota.
     pub demand: Option<v1::QuotaDemand>,
     pub limited_count: u64,
     pub throttled_time: Duration,
 }
 
-/// One limit of one quota, with its rate limiter and usage.
+/// One limit of a quota, such as a tenant's egress rate, together with the limit's rate limiter and current usage.
 pub struct Allowance {
     /// The quota's holder: `tenant:NAME`, or a principal name.
     pub subject: String,
@@ -93,14 +94,14 @@ impl Allowance {
             usage.connection_slots.set_limit(limit);
         }
         let refill_clock =
-            ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
+            ArcSwap::from_pointee(RefillClock::new(RateShare::from_debts(limit, 0.0, &[], 1), now));
         let (subject, rate_counter, is_retired) =
             (subject.to_owned(), RateCounter::default(), AtomicBool::new(false));
         Self { subject, kind, limit, rate_counter, refill_clock, usage, is_retired }
     }
 
     /// Marks this limit as replaced or removed.
-    pub fn retire(&self) {
+    pub fn mark_retired(&self) {
         self.is_retired.store(true, Relaxed);
     }
 
@@ -119,20 +120,20 @@ impl Allowance {
         self.rate_counter.snapshot()
     }
 
-    /// Returns the excess usage and the wait time for a caller that took `usage_snapshot` on arrival, or `None` if the
-    /// caller may proceed.
+    /// Returns by how much the rate limit is exceeded and how long the caller must wait, or `None` if the caller may
+    /// proceed. `usage_snapshot` is the usage at the time that the caller arrived.
     pub fn overage(&self, usage_snapshot: UsageSnapshot, now: Duration) -> Option<RateExceeded> {
-        self.refill_clock.load().throttle(usage_snapshot, now)
+        self.refill_clock.load().check_rate(usage_snapshot, now)
     }
 
-    /// Returns the slots of a connection limit.
+    /// Returns the limiter that counts open connections against a connection quota.
     pub fn connection_slots(&self) -> &Arc<ConnectionLimiter> {
         &self.usage.connection_slots
     }
 
     /// Counts a throttled or rejected request.
-    pub fn record_limited(&self) {
-        self.usage.limited_count.fetch_add(1, Relaxed);
+    pub fn count_limited_request(&self) {
+        self.usage.limit_hit_count.fetch_add(1, Relaxed);
     }
 
     /// Adds to the total time that callers were throttled.
@@ -142,7 +143,7 @@ impl Allowance {
 
     pub fn set_ledger_usage(&self, used: u64) {
         self.usage.ledger_usage.store(used, Relaxed);
-        self.usage.observed_usage.lock().status.used = Some(used);
+        self.usage.observed_usage.lock().status.region_usage = Some(used);
     }
 
     /// Checks that the usage in the ledger is below the limit.
@@ -162,9 +163,9 @@ impl Allowance {
 
     /// Counts a rejection by a rate limit and returns its error.
     pub fn rate_exceeded_error(&self, overage: RateExceeded) -> ApiError {
-        let wait = overage.throttle_time.min(MAX_RETRY_AFTER);
-        let advice = format!("try again in {} ms", wait.as_millis());
-        self.reject(Reason::QuotaExceeded, overage.excess_units, &advice).retry_after(wait)
+        let retry_after = overage.throttle_time.min(MAX_RETRY_AFTER);
+        let advice = format!("try again in {} ms", retry_after.as_millis());
+        self.reject(Reason::QuotaExceeded, overage.excess_units, &advice).retry_after(retry_after)
     }
 
     /// Counts a rejected connection and returns its error.
@@ -173,15 +174,17 @@ impl Allowance {
     }
 
     fn reject(&self, reason: Reason, excess: u64, advice: &str) -> ApiError {
-        self.record_limited();
+        self.count_limited_request();
         let (subject, name, limit) = (&self.subject, self.kind.name(), self.limit);
-        let raise_hint = "raise the quota with `meridian quota set`";
+        let raise_quota_hint = "raise the quota with `meridian quota set`";
         let message = match [excess, limit].map(|amount| self.kind.format_amount(amount)) {
             _ if limit == 0 => {
-                format!("{subject} has a quota of 0 ({name}), which blocks all use: {raise_hint}")
+                format!("{subject} has a quota of 0 ({name}), which blocks all use: {raise_quota_hint}")
             }
             [excess, limit] => {
-                format!("{subject} is {excess} over its quota of {limit} ({name}): {advice}, or {raise_hint}")
+                format!(
+                    "{subject} is {excess} over its quota of {limit} ({name}): {advice}, or {raise_quota_hint}"
+                )
             }
         };
         let error = ApiError::new(reason, message).with("subject", subject).with("quota", name);
@@ -194,19 +197,24 @@ impl Allowance {
     }
 
     /// Recomputes this node's share of the limit. `elapsed` is the time since the last refresh.
-    pub fn refresh(&self, peers: &PeerDemands<'_>, now: Duration, elapsed: Duration) -> RefreshResult {
+    pub fn refresh(
+        &self,
+        peers: &PeerDemands<'_>,
+        now: Duration,
+        elapsed: Duration,
+    ) -> AllowanceRefreshResult {
         let LimitUsage {
             consumed_since_refresh,
-            limited_count,
+            limit_hit_count,
             waited_micros,
             connection_slots,
             observed_usage,
             ..
         } = &*self.usage;
-        let (limited_count, waited) = (limited_count.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
+        let (limit_hit_count, waited) = (limit_hit_count.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
         let mut observed_usage = observed_usage.lock();
-        if limited_count > 0 || waited > 0 {
-            observed_usage.reached_at = Some(now);
+        if limit_hit_count > 0 || waited > 0 {
+            observed_usage.limit_last_reached_at = Some(now);
         }
         let (owed, used) = match self.kind {
             LimitKind::Stored | LimitKind::Mirrored => (0.0, None),
@@ -235,7 +243,7 @@ impl Allowance {
             }
         };
         let reached = observed_usage
-            .reached_at
+            .limit_last_reached_at
             .is_some_and(|reached_time| now.saturating_sub(reached_time) < REPORT_REACHED_DURATION);
         observed_usage.status.is_reached = reached || peers.demands.iter().any(|peer| peer.reached);
         if let Some(local_used) = used {
@@ -243,12 +251,16 @@ impl Allowance {
                 .demands
                 .iter()
                 .fold(local_used, |region_usage, peer| region_usage.saturating_add(peer.used));
-            observed_usage.status.used = Some(region_usage);
+            observed_usage.status.region_usage = Some(region_usage);
         }
         let (used, limit) = (used.unwrap_or(0), self.kind as u32);
-        let demand = || v1::QuotaDemand { subject: self.subject.clone(), limit, owed, used, reached };
-        let demand = (owed > 0.0 || used > 0 || reached).then(demand);
-        RefreshResult { demand, limited_count, throttled_time: Duration::from_micros(waited) }
+        let build_demand = || v1::QuotaDemand { subject: self.subject.clone(), limit, owed, used, reached };
+        let demand = (owed > 0.0 || used > 0 || reached).then(build_demand);
+        AllowanceRefreshResult {
+            demand,
+            limited_count: limit_hit_count,
+            throttled_time: Duration::from_micros(waited),
+        }
     }
 
     /// Recomputes this node's share of the rate limit. Returns the node's debt: the usage not yet covered by refills.
@@ -256,8 +268,8 @@ impl Allowance {
         let refill_clock = self.refill_clock.load();
         let local_debt = refill_clock.debt(self.rate_counter.snapshot(), now);
         let peer_debts: Vec<f64> = peers.demands.iter().map(|peer| peer.owed).collect();
-        let share = RateShare::compute(self.limit, local_debt, &peer_debts, peers.node_count);
-        if share != refill_clock.share() {
+        let share = RateShare::from_debts(self.limit, local_debt, &peer_debts, peers.node_count);
+        if share != refill_clock.rate_share() {
             self.refill_clock.store(Arc::new(refill_clock.with_share(share, now)));
         }
         local_debt

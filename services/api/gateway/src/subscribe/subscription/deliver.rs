@@ -14,14 +14,14 @@ use v1::subscribe_response::Response as ResponseKind;
 use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::LimitKind;
-use crate::quotas::accounting::meter_read;
+use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
 use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered};
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
 use crate::subscribe::response_packer::ResponseChunk;
 use crate::subscribe::time_filter::BatchSelection;
 use meridian_reads::gap_search::ReadMode;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, damaged_batch_error};
+use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, to_read_committed_view};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
@@ -34,26 +34,27 @@ const NOT_RETAINED_REASON: &str = "no reachable node has these events any more, 
 const UNKNOWN_OUTCOME_REASON: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
  was skipped while its origin was unreachable, or its end marker was lost. If the transaction turns out \
  to be committed, these offsets can be read again";
-/// How often a reader of individual events is sent a cursor, since it cannot derive one itself.
+/// How often a subscription sends the cursor to a reader that receives individual events. Such a reader cannot work out
+/// the cursor itself.
 const CURSOR_SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an idle subscription sends a keepalive message. Many proxies close streams that are idle for a minute.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
 const MAX_LANES_PER_SEND: usize = 16;
-/// A read larger than this is sent without waiting for other lanes.
+/// Reads up to this size are sent together with the reads of other lanes. A larger read is sent immediately.
 const SMALL_READ_BYTES: u64 = 32 * 1024;
 /// Uncompressed batches up to this size are split on the async thread.
 const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 
 impl Subscription {
-    /// Reads and sends the due lanes. Small reads are sent together, because each send wakes two more tasks and the
-    /// reader.
+    /// Reads and sends the lanes that may have new events. The results of small reads are sent together, because each
+    /// send costs a wake-up of two other tasks and of the subscriber.
     pub(super) async fn send_due_lanes(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<(), CloseReason> {
         self.drain_local_appends();
-        for _ in 0..self.plan.due_count().min(MAX_LANES_PER_SEND) {
+        for _ in 0..self.plan.due_lane_count().min(MAX_LANES_PER_SEND) {
             match self.deliver_next_lane(out).await {
                 Ok(true)
                     if self.credit_bytes > 0
@@ -68,7 +69,7 @@ impl Subscription {
             }
         }
         self.flush(out).await?;
-        if self.format.is_events() && self.last_mark_at.elapsed() >= CURSOR_SEND_INTERVAL {
+        if self.format.delivers_individual_events() && self.last_mark_at.elapsed() >= CURSOR_SEND_INTERVAL {
             let mark = self.build_mark();
             self.send(out, mark).await?;
         }
@@ -78,23 +79,23 @@ impl Subscription {
     /// Returns whether partitions were added since the group's assignment. If so, another group member may have a key's
     /// earlier events.
     fn is_assignment_stale(&self) -> bool {
-        let assigned_partitions = self.assigned_stream_partitions;
-        let row = || self.gateway.readable_stream(self.stream, self.is_deleted);
-        assigned_partitions > 0 && row().is_some_and(|row| row.settings.partitions > assigned_partitions)
+        let assigned_partitions = self.partition_count_at_assignment;
+        let read_row = || self.gateway.readable_stream(self.stream, self.is_deleted);
+        assigned_partitions > 0 && read_row().is_some_and(|row| row.settings.partitions > assigned_partitions)
     }
 
     /// Reads the next due lane and packs its new events. Returns whether another lane may be added before flushing.
     async fn deliver_next_lane(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<bool, CloseReason> {
         let Some(due_read) = self.plan.next_read() else { return Ok(false) };
-        if self.repairs.is_waiting(due_read.lane) {
+        if self.pending_repairs.has_retry_scheduled(due_read.lane) {
             return Ok(false);
         }
-        if self.must_wait(due_read.lane) {
+        if self.waits_for_other_lane(due_read.lane) {
             return Ok(true);
         }
-        let buffered = self.take_buffered(due_read);
-        let is_new_read = buffered.is_none();
-        let read = match buffered {
+        let buffered_read = self.take_buffered(due_read);
+        let is_new_read = buffered_read.is_none();
+        let read_result = match buffered_read {
             Some((batches, end)) => {
                 let (budget, _) = self.read_budget();
                 let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
@@ -103,11 +104,11 @@ impl Subscription {
             }
             None => self.read_lane(due_read, out).await?,
         };
-        let Some((mut batches, end, permit)) = read else { return Ok(false) };
+        let Some((mut batches, end, permit)) = read_result else { return Ok(false) };
         // Check the group's assignment after the read, because the read may have returned events stored after a
         // partition increase.
         if self.is_assignment_stale() {
-            self.plan.mark_behind(due_read.lane);
+            self.plan.mark_lane_lagging(due_read.lane);
             return Ok(false);
         }
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches)) {
@@ -115,17 +116,17 @@ impl Subscription {
             self.plan.requeue(due_read.lane);
             return Ok(false);
         }
-        if is_new_read && !self.hold_back(due_read.lane, &mut batches, end).await {
+        if is_new_read && !self.hold_back_batches(due_read.lane, &mut batches, end).await {
             return Ok(false);
         }
-        let is_small = permit.bytes() <= SMALL_READ_BYTES;
-        let first_new = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
-        let reason = if first_new.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown)
-        {
-            UNKNOWN_OUTCOME_REASON
-        } else {
-            NOT_RETAINED_REASON
-        };
+        let is_small_read = permit.bytes() <= SMALL_READ_BYTES;
+        let first_new_batch = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
+        let reason =
+            if first_new_batch.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown) {
+                UNKNOWN_OUTCOME_REASON
+            } else {
+                NOT_RETAINED_REASON
+            };
         let NewBatches { batches, gap } = self.plan.apply_read(due_read.lane, batches, end);
         if self.gaps.contains_key(&due_read.lane) {
             // The lane may have grown since the gap was found.
@@ -141,17 +142,19 @@ impl Subscription {
             )
             .await?;
         }
-        let selections = self.format.time_filter().select(batches);
-        let selection_bytes = |selections: &BatchSelection| match selections {
+        let batch_selections = self.format.time_filter().select(batches);
+        let selection_bytes = |batch_selections: &BatchSelection| match batch_selections {
             BatchSelection::Deliver(batch, _) => batch.batch.len(),
             BatchSelection::Skipped { .. } => 0,
         };
-        let bytes =
-            selections.iter().map(|selections| selection_bytes(selections) + RESPONSE_OVERHEAD_BYTES).sum();
+        let bytes = batch_selections
+            .iter()
+            .map(|batch_selections| selection_bytes(batch_selections) + RESPONSE_OVERHEAD_BYTES)
+            .sum();
         self.packer.start_lane(permit, bytes);
-        self.pack_batches(due_read.lane, selections, out).await?;
+        self.pack_batches(due_read.lane, batch_selections, out).await?;
         self.packer.finish_lane();
-        Ok(is_small)
+        Ok(is_small_read)
     }
 
     /// Packs a lane's batches in the reader's format.
@@ -163,14 +166,21 @@ impl Subscription {
     ) -> Result<(), CloseReason> {
         let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
         let is_shared = self.key_index.is_none() && self.stream_readers.should_share_responses();
-        let cache_key = self.format.shared_form().filter(|_| is_shared).map(|cache_key| (lane, cache_key));
+        let cache_key =
+            self.format.shareable_response_form().filter(|_| is_shared).map(|cache_key| (lane, cache_key));
         let mut selections = selections.into_iter();
         loop {
             if let Some(cache_key) = cache_key {
-                let copied = self.packer.add_shared(&self.stream_readers, cache_key, selections.as_slice());
-                if copied.batch_count > 0 {
-                    self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(copied.credit));
-                    self.record_copied(lane, selections.by_ref().take(copied.batch_count), &mut tracker);
+                let copied_responses =
+                    self.packer.add_shared(&self.stream_readers, cache_key, selections.as_slice());
+                if copied_responses.batch_count > 0 {
+                    self.credit_bytes =
+                        self.credit_bytes.saturating_sub(saturating_i64(copied_responses.credit_cost));
+                    self.record_copied_batches(
+                        lane,
+                        selections.by_ref().take(copied_responses.batch_count),
+                        &mut tracker,
+                    );
                 }
             }
             let Some(next) = selections.next() else { break };
@@ -178,16 +188,17 @@ impl Subscription {
             let (batch, first) = match next {
                 BatchSelection::Deliver(batch, first) => (batch, first),
                 BatchSelection::Skipped { first, next } => {
-                    if !self.format.is_events() {
-                        self.pack(out, delivery_format::skipped_response(lane, first, next)).await?;
+                    if !self.format.delivers_individual_events() {
+                        self.pack_response_part(out, delivery_format::skipped_response(lane, first, next))
+                            .await?;
                     }
                     continue;
                 }
             };
             let bytes = batch.batch.len() as u64;
-            let split = self.split_batch(out, lane, &batch, first).await?;
+            let split_output = self.split_batch(out, lane, &batch, first).await?;
             let total_events = batch.next_offset().0 - first.0;
-            let events = split.as_ref().map_or(total_events, |(parts, _)| parts.delivered_count());
+            let events = split_output.as_ref().map_or(total_events, |(parts, _)| parts.delivered_count());
             if events > 0 {
                 self.record_delivery(lane, events, bytes * events / total_events);
                 tracker.add(&batch, first);
@@ -196,28 +207,31 @@ impl Subscription {
                 .filter(|_| first == batch.base_offset)
                 .map(|cache_key| (cache_key, (first, batch.next_offset())));
             if shared_entry.is_some() {
-                self.packer.start_sharing();
+                self.packer.begin_shared_responses();
             }
-            match split {
-                None => self.pack(out, delivery_format::batch_response(lane, batch, first)).await?,
+            match split_output {
+                None => {
+                    self.pack_response_part(out, delivery_format::batch_response(lane, batch, first)).await?
+                }
                 Some((parts, _permit)) => {
-                    for part in parts {
-                        let part = part.map_err(|error| damaged_batch_error(lane, first, &error))?;
-                        self.pack(out, part).await?;
+                    for response_part in parts {
+                        let response_part =
+                            response_part.map_err(|error| damaged_batch_error(lane, first, &error))?;
+                        self.pack_response_part(out, response_part).await?;
                     }
                 }
             }
             if let Some((cache_key, batch)) = shared_entry {
-                self.packer.finish_sharing(&self.stream_readers, cache_key, batch);
+                self.packer.share_buffered_responses(&self.stream_readers, cache_key, batch);
             }
-            self.packer.mark_packed(bytes);
+            self.packer.add_packed_bytes(bytes);
         }
         self.delivery_trackers.push(tracker);
         Ok(())
     }
 
-    /// Accounts for whole batches whose responses were copied from another reader.
-    fn record_copied(
+    /// Records the delivery of whole batches whose encoded responses were copied from another reader of the stream.
+    fn record_copied_batches(
         &mut self,
         lane: Lane,
         batches: impl Iterator<Item = BatchSelection>,
@@ -233,22 +247,22 @@ impl Subscription {
         }
         self.caught_up_sent = false;
         self.record_delivery(lane, events, bytes);
-        self.packer.mark_packed(bytes);
+        self.packer.add_packed_bytes(bytes);
     }
 
     fn record_delivery(&self, lane: Lane, events: u64, bytes: u64) {
         count_delivered(&self.gateway, lane.stream, events, bytes);
-        meter_read(&self.gateway, (self.row.tenant, lane.stream), bytes, 0);
+        charge_for_read(&self.gateway, (self.stream_row.tenant, lane.stream), bytes, 0);
     }
 
-    async fn pack(
+    async fn pack_response_part(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
         part: delivery_format::ResponsePart,
     ) -> Result<(), CloseReason> {
-        self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(part.credit));
-        let bytes = usize::try_from(part.credit).unwrap_or(usize::MAX);
-        match self.packer.add(part.response, bytes) {
+        self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(part.credit_bytes));
+        let part_bytes = usize::try_from(part.credit_bytes).unwrap_or(usize::MAX);
+        match self.packer.add(part.response, part_bytes) {
             Some(chunk) => self.enqueue(out, chunk).await,
             None => Ok(()),
         }
@@ -265,8 +279,10 @@ impl Subscription {
         Ok(())
     }
 
-    /// Prepares a batch for splitting and reserves the extra memory. Returns `None` if the batch is sent unchanged. A
-    /// holder of this reservation never waits for the delivery budget, so there is no deadlock.
+    /// Prepares a batch for splitting and reserves the memory that splitting needs. Returns `None` if the batch is sent
+    /// unchanged.
+    ///
+    /// The reservation cannot cause a deadlock, because its holder never waits for the delivery budget.
     async fn split_batch(
         &self,
         out: &ResponseStream<ResponseChunk>,
@@ -274,21 +290,22 @@ impl Subscription {
         batch: &LaneBatch,
         first: Offset,
     ) -> Result<Option<(BatchSplitter, BytePermit)>, CloseReason> {
-        let sends_whole = self.format.sends_whole_batch(batch);
-        if sends_whole && self.key_index.is_none() {
+        let sends_whole_batch = self.format.sends_whole_batch(batch);
+        if sends_whole_batch && self.key_index.is_none() {
             return Ok(None);
         }
         let (format, max_bytes, bytes) =
-            (self.format, self.format.split_memory_bound(batch), batch.batch.len());
-        let budget = self.split_budget();
+            (self.format, self.format.max_split_memory_bytes(batch), batch.batch.len());
+        let budget = self.batch_splitting_budget();
         let mut permit = tokio::select! {
             () = out.sender.closed() => return Err(CloseReason::Disconnected),
             permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
         let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
         let run_split = move || -> Result<BatchSplitter, ApiError> {
-            let mut parts =
-                format.split(lane, batch, first).map_err(|error| damaged_batch_error(lane, first, &error))?;
+            let mut parts = format
+                .split_batch(lane, batch, first)
+                .map_err(|error| damaged_batch_error(lane, first, &error))?;
             if let Some(newest_by_key) = newest_by_key {
                 parts.filter_superseded(&mut newest_by_key.lock())?;
             }
@@ -298,10 +315,10 @@ impl Subscription {
             run_split()?
         } else {
             // Decompress on a blocking thread.
-            let split = tokio::task::spawn_blocking(run_split).await;
-            split.map_err(|_| CloseReason::Error(self.gateway.not_ready_error()))??
+            let split_result = tokio::task::spawn_blocking(run_split).await;
+            split_result.map_err(|_| CloseReason::Error(self.gateway.not_ready_error()))??
         };
-        if sends_whole && parts.delivers_all() {
+        if sends_whole_batch && parts.delivers_all_events() {
             return Ok(None);
         }
         // Release the unused part of the permit.
@@ -309,8 +326,8 @@ impl Subscription {
         Ok(Some((parts, permit)))
     }
 
-    /// Reads the next batches of a lane, with their permit. Returns `None` if the lane must be read later or from
-    /// another source.
+    /// Reads the next batches of a lane, and returns them with the permit for their memory. Returns `None` if the lane
+    /// must be read later or from another source.
     async fn read_lane(
         &mut self,
         due_read: DueRead,
@@ -331,25 +348,25 @@ impl Subscription {
             holds_memory: false,
         };
         let mut gap = self.gaps.remove(&lane);
-        let read = self.with_keepalive(out, reader.read(&mut gap)).await?;
+        let read_result = self.with_keepalive(out, reader.read(&mut gap)).await?;
         self.gaps.extend(gap.map(|gap| (lane, gap)));
-        match (read, source) {
+        match (read_result, source) {
             (Ok(None), _) => {
                 self.plan.requeue(lane);
                 Ok(None)
             }
             (Ok(Some((stored, end, permit))), _) => {
-                self.repairs.clear(lane);
-                self.plan.update_blocked(lane, &stored);
-                let (batches, end) = committed_view((stored, end));
+                self.pending_repairs.clear(lane);
+                self.plan.update_blocking_transaction(lane, &stored);
+                let (batches, end) = to_read_committed_view((stored, end));
                 Ok(Some((batches, end, permit)))
             }
             (Err(PeerError::Rejected(error)), _) if error.reason == Reason::Damaged => {
-                if !self.repairs.record_damage(lane, Instant::now()) {
+                if !self.pending_repairs.record_damage(lane, Instant::now()) {
                     return Err(error.into());
                 }
                 tracing::debug!(%lane, %error, "a subscription is waiting for damaged events to be repaired");
-                self.plan.mark_behind(lane);
+                self.plan.mark_lane_lagging(lane);
                 Ok(None)
             }
             (Err(PeerError::Rejected(error)), _) => Err(error.into()),
@@ -359,7 +376,7 @@ impl Subscription {
                     if let Some(watch) = self.peer_watches.get(&node) {
                         watch.remove_shard(shard);
                     }
-                    self.plan.on_not_served(shard, node);
+                    self.plan.on_shard_not_served(shard, node);
                 }
                 self.update_sources();
                 Ok(None)
@@ -393,7 +410,8 @@ impl Subscription {
         }
     }
 
-    /// Deleted streams and latest-by-key reads use only the events stored in this region.
+    /// Returns whether events may be read from other regions. Subscriptions to deleted streams, and latest-by-key
+    /// reads, use only the events stored in this region.
     fn can_read_remote(&self) -> bool {
         !self.is_deleted && self.key_index.is_none()
     }
@@ -440,7 +458,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Waits until the reader's connection has taken what is queued.
+    /// Waits until the queue of responses to the reader has room again.
     pub(super) async fn wait_for_drain(
         &self,
         out: &ResponseStream<ResponseChunk>,

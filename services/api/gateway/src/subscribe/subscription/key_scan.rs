@@ -1,5 +1,5 @@
-//! Builds the key index of a latest-by-key subscription. It scans all unread events first, and some already read events
-//! when lanes arrive late.
+//! Builds the key index of a subscription that delivers only the latest event of each key. All unread events are
+//! scanned first. When a lane's events arrive late, some events that were already read are scanned too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::response_packer::ResponseChunk;
 use meridian_reads::extents::Extent;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, read_with_permit};
+use meridian_reads::lane_read::{LaneBatch, LaneRead, read_with_permit, to_read_committed_view};
 use meridian_reads::routed_read::read_in_region;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
@@ -30,23 +30,24 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The index of event keys, and the scan progress, of a latest-by-key subscription.
 pub(super) struct KeyIndex {
     newest_by_key: Arc<Mutex<NewestByKey>>,
-    /// For each lane, the events before the start cursor that are not indexed yet.
+    /// For each lane, the events before the subscription's start cursor whose keys have not been indexed yet.
     unindexed_ranges: Vec<UnindexedRange>,
     /// The scan that must finish before more events are delivered.
-    pending_scan: Option<KeyScan>,
+    pending_scan: Option<KeyScanRange>,
 }
 
-/// The events `[start, indexed_from)` of a lane, which the reader has read but which are not indexed.
+/// The events `[start, indexed_from)` of a lane, which the reader has already read but whose keys are not yet in the
+/// [`KeyIndex`].
 struct UnindexedRange {
     lane: Lane,
-    start: Offset,
+    start_offset: Offset,
     indexed_from: Offset,
 }
 
-enum KeyScan {
+enum KeyScanRange {
     /// Scans the events after the reader's cursor.
     Unread,
-    /// Scans the already read events that were stored at or after this HLC.
+    /// Scans the events that the subscription has already read and that were stored at or after this HLC.
     Since(Hlc),
 }
 
@@ -55,7 +56,7 @@ impl KeyIndex {
         Self {
             newest_by_key: Arc::new(Mutex::new(newest)),
             unindexed_ranges: Vec::new(),
-            pending_scan: Some(KeyScan::Unread),
+            pending_scan: Some(KeyScanRange::Unread),
         }
     }
 
@@ -67,12 +68,13 @@ impl KeyIndex {
         self.pending_scan.is_some()
     }
 
-    /// Schedules a scan if one is needed before `batches` can be delivered, and returns whether it did.
+    /// Schedules a scan of earlier events' keys, if the key index must reach further back before `batches` can be
+    /// delivered. Returns whether a scan was scheduled.
     pub fn schedule_scan_for(&mut self, batches: &[LaneBatch]) -> bool {
         let first_batch = batches.iter().find(|batch| batch.event_count > 0);
         let lookback_hlc = first_batch
             .and_then(|first_batch| self.newest_by_key.lock().required_lookback(Hlc(first_batch.hlc)));
-        self.pending_scan = lookback_hlc.map(KeyScan::Since);
+        self.pending_scan = lookback_hlc.map(KeyScanRange::Since);
         self.needs_scan()
     }
 }
@@ -83,15 +85,15 @@ impl Subscription {
         let Some(key_index) = &mut self.key_index else { return Ok(()) };
         let Some(scan) = key_index.pending_scan.take() else { return Ok(()) };
         let scanner = KeyScanner { gateway: self.gateway.clone(), newest_by_key: key_index.newest_by_key() };
-        let (unindexed, cursor) =
+        let (unindexed_ranges, cursor) =
             (std::mem::take(&mut key_index.unindexed_ranges), self.plan.cursor().clone());
         let mut scan_future = Box::pin(async move {
             match scan {
-                KeyScan::Unread => scanner.scan_unread(cursor).await,
-                KeyScan::Since(since) => scanner.scan_since(since, unindexed).await,
+                KeyScanRange::Unread => scanner.scan_unread(cursor).await,
+                KeyScanRange::Since(since) => scanner.index_events_since(since, unindexed_ranges).await,
             }
         });
-        let unindexed = loop {
+        let unindexed_ranges = loop {
             tokio::select! {
                 result = &mut scan_future => break result?,
                 () = out.sender.closed() => return Err(CloseReason::Disconnected),
@@ -102,7 +104,7 @@ impl Subscription {
             }
         };
         if let Some(key_index) = &mut self.key_index {
-            key_index.unindexed_ranges = unindexed;
+            key_index.unindexed_ranges = unindexed_ranges;
         }
         Ok(())
     }
@@ -114,32 +116,34 @@ struct KeyScanner {
 }
 
 impl KeyScanner {
-    /// Indexes all events from `cursor` up to any open transaction. Events beyond that are treated as future events.
-    /// Returns the ranges before the cursor.
+    /// Indexes the events of each lane from `cursor` up to the lane's first open transaction, or else to its end. Later
+    /// events are treated as not yet published. Returns the ranges before `cursor`, which remain unindexed.
     async fn scan_unread(self, cursor: Cursor) -> Result<Vec<UnindexedRange>, ApiError> {
-        let mut unindexed = Vec::new();
+        let mut unindexed_ranges = Vec::new();
         for extent in self.extents_covering(&cursor).await? {
             let Extent { lane, start_offset, end_offset, .. } = extent;
             let indexed_from = cursor.next(lane.origin, lane.partition).max(start_offset);
             self.index_range(
                 lane,
                 indexed_from,
-                self.gateway.reads().blocked_at(&extent).unwrap_or(end_offset),
+                self.gateway.reads().transaction_blocking_offset(&extent).unwrap_or(end_offset),
             )
             .await?;
-            unindexed.push(UnindexedRange { lane, start: start_offset, indexed_from });
+            unindexed_ranges.push(UnindexedRange { lane, start_offset, indexed_from });
         }
-        Ok(unindexed)
+        Ok(unindexed_ranges)
     }
 
-    /// Indexes the already read events that were stored at or after `since`.
-    async fn scan_since(
+    /// Extends the key index back to `since`, by indexing the events in `unindexed` that were stored at or after that
+    /// time. Returns the ranges that remain unindexed.
+    async fn index_events_since(
         self,
         since: Hlc,
         mut unindexed: Vec<UnindexedRange>,
     ) -> Result<Vec<UnindexedRange>, ApiError> {
-        for UnindexedRange { lane, start, indexed_from } in &mut unindexed {
-            let first_offset = self.first_offset_since(since, *lane, *start, *indexed_from).await?;
+        for UnindexedRange { lane, start_offset, indexed_from } in &mut unindexed {
+            let first_offset =
+                self.first_offset_since_hlc(since, *lane, *start_offset, *indexed_from).await?;
             self.index_range(*lane, first_offset, *indexed_from).await?;
             *indexed_from = first_offset;
         }
@@ -147,8 +151,8 @@ impl KeyScanner {
         Ok(unindexed)
     }
 
-    /// Returns the stream's extents once this region has every event before `cursor`. Otherwise the reader could be
-    /// sent an event older than one it already has.
+    /// Waits until this region has every event before `cursor`, then returns the stored offset range of each lane.
+    /// Without the wait, the reader could be sent an event older than one it has already received.
     async fn extents_covering(&self, cursor: &Cursor) -> Result<Vec<Extent>, ApiError> {
         let mut wait_started_at = Instant::now();
         loop {
@@ -165,9 +169,12 @@ impl KeyScanner {
             };
             let ends: BTreeMap<Lane, Offset> =
                 extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
-            let is_stored = |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
-            let missing_position =
-                cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).find(|read| !is_stored(read));
+            let is_within_lane_end =
+                |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
+            let missing_position = cursor
+                .lanes()
+                .filter(|(_, next)| *next > Offset::ZERO)
+                .find(|read| !is_within_lane_end(read));
             let Some((lane, next)) = missing_position else { return Ok(extents) };
             if wait_started_at.elapsed() >= CATCH_UP_TIMEOUT {
                 let message = format!(
@@ -183,7 +190,7 @@ impl KeyScanner {
 
     /// Returns the first offset in `[start, end)` stored at or after `since`, or `end`. HLCs never decrease within a
     /// lane.
-    async fn first_offset_since(
+    async fn first_offset_since_hlc(
         &self,
         since: Hlc,
         lane: Lane,
@@ -191,7 +198,8 @@ impl KeyScanner {
         end: Offset,
     ) -> Result<Offset, ApiError> {
         let (mut start, mut end) = (start, end);
-        // Probe the last offset first, because usually no event is that recent.
+        // Start the binary search at the last offset, because usually no event is as recent as `since`, and one read
+        // then ends the search.
         let mut probe_offset = end.0.saturating_sub(1);
         while start < end {
             let (batches, _permit) = self.read(lane, Offset(probe_offset)).await?;
@@ -205,19 +213,20 @@ impl KeyScanner {
         Ok(end)
     }
 
-    /// Indexes the batches that contain the offsets `[next, end)`.
+    /// Adds the keys of the batches that cover the offsets `[next, end)` to the `newest_by_key` index.
     async fn index_range(&self, lane: Lane, mut next: Offset, end: Offset) -> Result<(), ApiError> {
         while next < end {
             let (batches, _permit) = self.read(lane, next).await?;
             next = batches.last().map_or(end, LaneBatch::next_offset);
             // Batches are decompressed one at a time, so one batch's worth of memory is enough.
             let _decompress_permit =
-                self.gateway.budgets().unpacked_batches.acquire(BATCH_BYTES as u64).await;
+                self.gateway.budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
             let key_index = self.newest_by_key.clone();
             let task = tokio::task::spawn_blocking(move || {
                 let mut key_index = key_index.lock();
-                let mut events =
-                    batches.into_iter().filter(|batch| batch.event_count > 0 && !batch.is_hidden());
+                let mut events = batches
+                    .into_iter()
+                    .filter(|batch| batch.event_count > 0 && !batch.is_marker_or_aborted());
                 events.try_for_each(|batch| key_index.index_batch(lane, batch))
             });
             task.await.map_err(|_| self.gateway.not_ready_error())??;
@@ -231,7 +240,8 @@ impl KeyScanner {
         loop {
             match self.try_read(lane, from).await {
                 Ok((batches, _, permit)) if !batches.is_empty() => return Ok((batches, permit)),
-                // The read went to a slightly lagging replica, or a transaction is still open there.
+                // Retry shortly, because the replica that served the read lags slightly or still has an open
+                // transaction.
                 Ok(_) => tokio::time::sleep(RETRY_INTERVAL).await,
                 Err(error) if error.reason == Reason::ShardUnreachable => {}
                 Err(error)
@@ -247,7 +257,8 @@ impl KeyScanner {
     async fn try_read(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
         let gateway = &self.gateway;
         let max_bytes = gateway.config().subscriber_buffer_bytes;
-        let read = || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(committed_view);
-        read_with_permit(&gateway.budgets().delivery, max_bytes, read).await
+        let read_committed_batches =
+            || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_read_committed_view);
+        read_with_permit(&gateway.budgets().delivery_memory, max_bytes, read_committed_batches).await
     }
 }

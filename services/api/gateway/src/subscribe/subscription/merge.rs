@@ -1,7 +1,8 @@
-//! Applies [`LaneMerge`] to a subscription's reads, and buffers the batches that it holds back.
+//! Applies [`LaneMerge`] to a subscription's reads, and buffers the batches that the merge holds back.
 //!
-//! Shards are mirrored independently, so a mirrored lane may continue beyond its end in this region. After a partition
-//! increase, a batch therefore also waits for the events that the origin reports in the other lanes of its family.
+//! Shards are mirrored independently, so a lane may have events at its origin that this region lacks. After a partition
+//! increase, a batch therefore also waits for the events that the origin reports in the other lanes of its *family*:
+//! the lanes between which a key can move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,26 +22,28 @@ use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginEnds, SharedOriginEnds};
 use meridian_transport::byte_budget::BytePermit;
 
-/// Read size shared by a lane family (the lanes that may hold the same keys) while its lanes wait for each other.
-const FAMILY_READ_BYTES: usize = 256 * 1024;
+/// Total bytes to read for one lane family (the lanes that may hold the same keys). The family's lanes share this
+/// amount while the merge makes them wait for each other.
+const LANE_FAMILY_READ_BYTES: usize = 256 * 1024;
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
 const MAX_LANE_BUFFER_BYTES: usize = 128 * 1024;
-/// How often to look up the time of a partition increase while it is unknown.
+/// Interval between lookups of the time at which a stream's partition count was increased. Lookups repeat until that
+/// time is known.
 const INCREASE_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The lane merge and its buffers for one subscription.
+/// One subscription's state for merging lanes into delivery order, including the batches that are held back.
 pub(super) struct MergeState {
     lane_merge: LaneMerge,
     buffers: BTreeMap<Lane, HeldBackBatches>,
-    /// When the time of the partition increase was last looked up for each origin.
+    /// For each origin, the time of the last lookup of when the stream's partition count increased.
     increase_looked_up_at: BTreeMap<Origin, Instant>,
-    unread_bounds: UnreadBounds,
+    unread_bounds: UndeliveredHlcBounds,
 }
 
 impl MergeState {
     pub fn new(order: DeliveryOrder) -> Self {
-        let unread_bounds = UnreadBounds { order, mirrors: BTreeMap::new() };
+        let unread_bounds = UndeliveredHlcBounds { order, mirrors: BTreeMap::new() };
         Self {
             lane_merge: LaneMerge::default(),
             buffers: BTreeMap::new(),
@@ -51,34 +54,34 @@ impl MergeState {
 }
 
 /// Computes a lower bound for the HLC of each lane's undelivered batches.
-struct UnreadBounds {
+struct UndeliveredHlcBounds {
     order: DeliveryOrder,
     /// The other regions that write to the stream. Empty if no partitions were ever added.
     mirrors: BTreeMap<Origin, MirrorEnds>,
 }
 
 struct MirrorEnds {
-    shared_ends: Arc<SharedOriginEnds>,
+    shared_origin_ends: Arc<SharedOriginEnds>,
     /// The snapshot of the origin's end offsets that the merge currently uses.
-    ends: Arc<OriginEnds>,
+    origin_ends: Arc<OriginEnds>,
 }
 
 /// Consecutive batches that were held back, and the lane's end when they were read.
 struct HeldBackBatches {
     batches: Vec<LaneBatch>,
-    end: Offset,
+    end_offset: Offset,
     _permit: BytePermit,
 }
 
 impl Subscription {
-    /// Adds new lanes to the merge. Also retries held-back lanes, because a transaction that blocks them may now be
-    /// reported as stalled.
+    /// Adds new lanes to the merge. Also retries held-back lanes, because the transaction that blocks such a lane may
+    /// now be reported as stalled.
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
-        let Some(merge) = &mut self.merge else { return };
+        let Some(merge) = &mut self.merge_state else { return };
         let (gateway, local_region) = (&self.gateway, self.gateway.host().local_origin().region);
-        let is_mirrored =
+        let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
-        let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(is_mirrored).collect();
+        let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(needs_origin_ends).collect();
         let merged_origins = if merge.unread_bounds.order == DeliveryOrder::ByKey {
             origins
         } else {
@@ -95,51 +98,59 @@ impl Subscription {
                 merge.unread_bounds.mirrors.remove(&origin);
                 continue;
             }
-            let shared_ends = gateway.reads().origin_ends().get(row.id, origin);
+            let shared_origin_ends = gateway.reads().origin_ends().get(row.id, origin);
             merge
                 .unread_bounds
                 .mirrors
-                .insert(origin, MirrorEnds { ends: shared_ends.latest(), shared_ends });
+                .insert(origin, MirrorEnds { origin_ends: shared_origin_ends.latest(), shared_origin_ends });
         }
-        self.retry_held_back();
+        self.retry_held_back_lanes();
     }
 
-    /// Applies the end offsets that origins have reported.
+    /// Updates the merge with the latest lane end offsets that the origin regions have reported. If any offsets
+    /// changed, retries the lanes that are held back.
     pub(super) fn refresh_origin_ends(&mut self) {
-        let Some(merge) = &mut self.merge else { return };
+        let Some(merge) = &mut self.merge_state else { return };
         let mut has_changed = false;
         for mirror in merge.unread_bounds.mirrors.values_mut() {
-            let latest = mirror.shared_ends.latest();
-            has_changed |= !Arc::ptr_eq(&latest, &mirror.ends);
-            mirror.ends = latest;
+            let latest_ends = mirror.shared_origin_ends.latest();
+            has_changed |= !Arc::ptr_eq(&latest_ends, &mirror.origin_ends);
+            mirror.origin_ends = latest_ends;
         }
         if has_changed {
-            self.retry_held_back();
+            self.retry_held_back_lanes();
         }
     }
 
-    fn retry_held_back(&mut self) {
-        let Some(merge) = &self.merge else { return };
+    fn retry_held_back_lanes(&mut self) {
+        let Some(merge) = &self.merge_state else { return };
         for lane in merge.lane_merge.held_back_lanes() {
             self.plan.requeue(lane);
             self.request_origin_ends(lane);
         }
     }
 
-    /// Asks the origin region for its end offsets, for a mirrored lane that is held back.
+    /// Asks a mirrored lane's origin region for its end offsets, if the merge is holding back the lane's next batch.
     fn request_origin_ends(&self, lane: Lane) {
-        if let Some(merge) = &self.merge
-            && let Some(MirrorEnds { shared_ends, ends }) = merge.unread_bounds.mirrors.get(&lane.origin)
+        if let Some(merge) = &self.merge_state
+            && let Some(MirrorEnds { shared_origin_ends, origin_ends }) =
+                merge.unread_bounds.mirrors.get(&lane.origin)
             && let Some(hlc) = merge.lane_merge.held_back_hlc(lane)
-            && shared_ends.request_refresh(ends, hlc, &self.notify, Instant::now())
+            && shared_origin_ends.request_refresh(
+                origin_ends,
+                hlc,
+                &self.remote_update_notify,
+                Instant::now(),
+            )
         {
-            self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared_ends.clone());
+            self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared_origin_ends.clone());
         }
     }
 
-    /// Whether a lane's next batch is known, and waits for another lane.
-    pub(super) fn must_wait(&self, lane: Lane) -> bool {
-        self.merge.as_ref().is_some_and(|merge| {
+    /// Returns whether the lane's next batch is known, but must be held back until another lane's earlier batches are
+    /// delivered.
+    pub(super) fn waits_for_other_lane(&self, lane: Lane) -> bool {
+        self.merge_state.as_ref().is_some_and(|merge| {
             merge.lane_merge.must_wait(
                 lane,
                 merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
@@ -147,15 +158,16 @@ impl Subscription {
         })
     }
 
-    /// Reduces a read's byte limit if some of its batches may have to wait for other lanes.
+    /// Returns the byte limit for a read of `lane`. The result is lower than `limit` if the merge may have to hold back
+    /// some of the batches until other lanes catch up.
     pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
-        let Some(merge) = &self.merge else { return limit };
+        let Some(merge) = &self.merge_state else { return limit };
         let lanes = &merge.lane_merge;
-        match lanes.barrier(
+        match lanes.delivery_barrier(
             lane,
             merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
         ) {
-            Some(_) => limit.min((FAMILY_READ_BYTES / lanes.family_size(lane)).max(MIN_READ_BYTES)),
+            Some(_) => limit.min((LANE_FAMILY_READ_BYTES / lanes.lane_family_size(lane)).max(MIN_READ_BYTES)),
             None => limit,
         }
     }
@@ -163,14 +175,14 @@ impl Subscription {
     /// Takes the buffered batches that may be delivered now, with the lane's end offset. Returns `None` if the lane
     /// must be read.
     pub(super) fn take_buffered(&mut self, due: DueRead) -> Option<(Vec<LaneBatch>, Offset)> {
-        let mut buffer = self.merge.as_mut()?.buffers.remove(&due.lane)?;
+        let mut buffer = self.merge_state.as_mut()?.buffers.remove(&due.lane)?;
         if buffer.batches.first()?.base_offset > due.from_offset {
-            // Events are missing before the buffered batches. Read the lane again, because a gap is reported only
-            // after other regions were asked for those events.
+            // Events are missing before the buffered batches. Read the lane again instead of reporting a gap now,
+            // because other regions must first be asked for the missing events.
             return None;
         }
-        let (limit, end) = (self.read_budget().1, buffer.end);
-        let merge = self.merge.as_mut()?;
+        let (limit, end) = (self.read_budget().1, buffer.end_offset);
+        let merge = self.merge_state.as_mut()?;
         let released_count = merge.lane_merge.release(
             due.lane,
             &buffer.batches,
@@ -187,19 +199,25 @@ impl Subscription {
         Some((batches, end))
     }
 
-    /// Removes from a fresh read the batches that must wait for other lanes. Returns `false` if the lane's source was
-    /// lost and the read must be discarded.
-    pub(super) async fn hold_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) -> bool {
-        let Some(partitions) = self.merge.as_ref().map(|merge| merge.lane_merge.partition_count()) else {
+    /// Removes from `batches`, which were just read, those that must wait for earlier events in other lanes. Returns
+    /// `false` if the lane's source was lost and the whole read must be discarded.
+    pub(super) async fn hold_back_batches(
+        &mut self,
+        lane: Lane,
+        batches: &mut Vec<LaneBatch>,
+        end: Offset,
+    ) -> bool {
+        let Some(partitions) = self.merge_state.as_ref().map(|merge| merge.lane_merge.partition_count())
+        else {
             return true;
         };
-        // Check for new partitions and appends after the read, so that the merge knows of every event stored before
-        // these batches.
+        // Check for new partitions and appends only after the read, so that the merge knows of every event that was
+        // stored before the batches just read.
         let row = self.gateway.readable_stream(self.stream, self.is_deleted);
         if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(&row);
         }
-        if self.merge.as_ref().is_some_and(|merge| merge.lane_merge.family_size(lane) > 0) {
+        if self.merge_state.as_ref().is_some_and(|merge| merge.lane_merge.lane_family_size(lane) > 0) {
             if !batches.is_empty() {
                 self.look_up_increase_time(lane).await;
             }
@@ -210,8 +228,8 @@ impl Subscription {
         self.plan.is_served(lane)
     }
 
-    fn buffer_held_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) {
-        let Some(merge) = &mut self.merge else { return };
+    fn buffer_held_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end_offset: Offset) {
+        let Some(merge) = &mut self.merge_state else { return };
         if !self.plan.is_served(lane) {
             return;
         }
@@ -221,26 +239,30 @@ impl Subscription {
             usize::MAX,
             merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
         );
-        let held_back = batches.split_off(released_count);
-        let bytes: usize = held_back.iter().map(|batch| batch.batch.len()).sum();
-        // Avoid the delivery budget: lanes that hold part of it while waiting for other lanes' reads could deadlock.
-        let budget = &self.gateway.budgets().cursors;
-        if (1..=MAX_LANE_BUFFER_BYTES).contains(&bytes)
-            && budget.used_bytes() < budget.capacity() / 2
-            && let Some(permit) = budget.try_acquire(bytes as u64)
+        let held_back_batches = batches.split_off(released_count);
+        let held_back_bytes: usize = held_back_batches.iter().map(|batch| batch.batch.len()).sum();
+        // Charge held-back batches to the cursor budget. If they used the delivery budget, they could starve the reads
+        // of the other lanes that they are waiting for, and deadlock.
+        let cursor_budget = &self.gateway.budgets().cursor_budget;
+        if (1..=MAX_LANE_BUFFER_BYTES).contains(&held_back_bytes)
+            && cursor_budget.used_bytes() < cursor_budget.capacity_bytes() / 2
+            && let Some(permit) = cursor_budget.try_acquire(held_back_bytes as u64)
         {
-            merge.buffers.insert(lane, HeldBackBatches { batches: held_back, end, _permit: permit });
+            merge
+                .buffers
+                .insert(lane, HeldBackBatches { batches: held_back_batches, end_offset, _permit: permit });
         }
     }
 
-    /// Queues the lane that can proceed after a read of `lane` was applied.
+    /// After a read of `lane` was applied, queues the first held-back lane for another read. If `lane` itself is held
+    /// back, also requests its origin's end offsets.
     pub(super) fn advance_merge(&mut self, lane: Lane) {
-        let Some(merge) = &self.merge else { return };
+        let Some(merge) = &self.merge_state else { return };
         if merge.lane_merge.held_back_hlc(lane).is_some() {
-            self.plan.mark_behind(lane);
+            self.plan.mark_lane_lagging(lane);
             self.request_origin_ends(lane);
         }
-        if let Some(next_lane) = merge.lane_merge.first_held_back(lane) {
+        if let Some(next_lane) = merge.lane_merge.first_held_back_lane(lane) {
             self.plan.requeue(next_lane);
         }
     }
@@ -248,14 +270,14 @@ impl Subscription {
     /// Looks up when an origin first wrote to the stream's highest partition, which dates the last partition increase.
     /// A reader that starts long after that time need not merge lanes.
     async fn look_up_increase_time(&mut self, lane: Lane) {
-        let Some(merge) = &mut self.merge else { return };
+        let Some(merge) = &mut self.merge_state else { return };
         let last_partition_lane =
             Lane { partition: Partition(merge.lane_merge.partition_count().saturating_sub(1)), ..lane };
-        let is_outdated = |at: &Instant| {
+        let is_lookup_outdated = |at: &Instant| {
             !merge.lane_merge.has_merge_end(lane.origin) && at.elapsed() >= INCREASE_LOOKUP_INTERVAL
         };
         if !merge.lane_merge.is_added_partition(last_partition_lane)
-            || !merge.increase_looked_up_at.get(&lane.origin).is_none_or(is_outdated)
+            || !merge.increase_looked_up_at.get(&lane.origin).is_none_or(is_lookup_outdated)
         {
             return;
         }
@@ -270,14 +292,15 @@ impl Subscription {
 async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
     let extents = gateway.reads().extents(lane.stream, [shard], None).await.ok()?;
-    let start = extents.iter().find(|extent| extent.lane == lane)?.start_offset;
-    let (_, hlc) = gateway.find_frame(lane, start).await.ok()??;
+    let start_offset = extents.iter().find(|extent| extent.lane == lane)?.start_offset;
+    let (_, hlc) = gateway.find_frame(lane, start_offset).await.ok()??;
     Some(hlc)
 }
 
-impl UnreadBounds {
-    /// Returns the `unread` callback for [`LaneMerge`]. The merge does not wait for transactions of an origin that was
-    /// reported to the reader as stalled.
+impl UndeliveredHlcBounds {
+    /// Returns the `unread` callback for [`LaneMerge`], which gives a lower bound on the HLC of a lane's unread
+    /// batches. If the reader was told that one of an origin's transactions is stalled, the merge does not wait for
+    /// that origin's transactions.
     fn unread_hlc_bound(
         &self,
         plan: &ReadPlan,
@@ -296,8 +319,9 @@ impl UnreadBounds {
                 // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
                 let shard_hlc = appends.next_hlc(plan.shard(lane)?);
                 let blocked_event_count = u64::from(plan.blocked_since(lane).is_some());
-                let next = plan.cursor().next(lane.origin, lane.partition).plus(blocked_event_count);
-                Some(mirror.ends.lower_bound(lane, next).max(shard_hlc))
+                let next_unread_offset =
+                    plan.cursor().next(lane.origin, lane.partition).plus(blocked_event_count);
+                Some(mirror.origin_ends.hlc_lower_bound(lane, next_unread_offset).max(shard_hlc))
             });
             open_transaction_hlc.into_iter().chain(unmirrored_hlc).min()
         }

@@ -10,13 +10,13 @@ use crate::gateway::quota_table::account::{CallerQuotas, ThrottleStatus};
 use crate::gateway::quota_table::limit::LimitKind;
 use meridian_transport::byte_budget::ByteBudget;
 
-/// One read uses at most the per-second egress quota divided by this number, so that the tenant's other readers get a
-/// share.
-const READ_QUOTA_DIVISOR: u64 = 4;
+/// Limits a single read to a fraction of the per-second egress quota (the quota divided by this number), so that the
+/// tenant's other readers get a share.
+const MIN_READS_PER_QUOTA: u64 = 4;
 
 impl Subscription {
     pub(super) fn caller_quotas(&self) -> CallerQuotas {
-        self.gateway.caller_quotas(self.row.tenant)
+        self.gateway.caller_quotas(self.stream_row.tenant)
     }
 
     /// Returns when to check the quota again, or `None` if the subscription may read now.
@@ -36,20 +36,26 @@ impl Subscription {
     /// Returns the memory budget for reads and the maximum bytes of one read.
     pub(super) fn read_budget(&self) -> (Arc<ByteBudget>, usize) {
         let quotas = self.caller_quotas();
-        let budget =
-            quotas.reader_budgets().map_or(&self.gateway.budgets().delivery, |budgets| &budgets.delivery);
-        let quota_bytes =
-            quotas.limit(LimitKind::Egress).map_or(u64::MAX, |limit| limit / READ_QUOTA_DIVISOR);
-        let max_bytes = self.credit_bytes.max(0).unsigned_abs().min(budget.capacity()).min(quota_bytes);
+        let budget = quotas
+            .reader_budgets()
+            .map_or(&self.gateway.budgets().delivery_memory, |budgets| &budgets.delivery_budget);
+        let egress_quota_share_bytes =
+            quotas.limit(LimitKind::Egress).map_or(u64::MAX, |limit| limit / MIN_READS_PER_QUOTA);
+        let max_bytes = self
+            .credit_bytes
+            .max(0)
+            .unsigned_abs()
+            .min(budget.capacity_bytes())
+            .min(egress_quota_share_bytes);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         (budget.clone(), self.gateway.config().subscriber_buffer_bytes.min(max_bytes).max(1))
     }
 
     /// Returns the memory budget for decompressing and splitting batches.
-    pub(super) fn split_budget(&self) -> Arc<ByteBudget> {
+    pub(super) fn batch_splitting_budget(&self) -> Arc<ByteBudget> {
         self.caller_quotas()
             .reader_budgets()
-            .map_or(&self.gateway.budgets().unpacked_batches, |budgets| &budgets.unpacked)
+            .map_or(&self.gateway.budgets().unpacking_memory, |budgets| &budgets.unpacked_batches)
             .clone()
     }
 }

@@ -1,4 +1,5 @@
-//! Tells a reader which stalled transactions it waits for, and resumes reading once they are skipped.
+//! Reports to a subscriber the stalled transactions that block its subscription, and resumes reading once those
+//! transactions are skipped.
 
 use meridian_types::Lane;
 use meridian_wire::v1;
@@ -16,28 +17,28 @@ impl Subscription {
     /// The transactions that block this reader and whose origin is unreachable.
     pub(super) fn stalled_transactions(&self) -> Vec<v1::StalledTransaction> {
         let (gateway, overview_state) = (&self.gateway, self.gateway.reads().overview_state());
-        let stalled = self.plan.blocked_lanes().filter(|(lane, offset, hlc)| {
+        let stalled_lanes = self.plan.blocked_lanes().filter(|(lane, offset, hlc)| {
             // Ignore recent transactions, which may still complete through a relay. Use `abs_diff`, because the
             // origin's clock may be ahead.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
-            let is_unreachable =
+            let is_origin_unreachable =
                 overview_state.stalls.lock().is_unreachable(lane.origin.region, overview_state.now());
-            is_unreachable
+            is_origin_unreachable
                 && u128::from(age_ms) >= STALL_THRESHOLD.as_millis()
-                && *offset >= gateway.reads().skipped_before(*lane)
+                && *offset >= gateway.reads().skippable_before(*lane)
         });
-        let rows =
-            stalled.map(|(lane, offset, _)| describe_transaction(gateway, lane, offset, State::Stalled));
+        let rows = stalled_lanes
+            .map(|(lane, offset, _)| describe_transaction(gateway, lane, offset, State::Stalled));
         rows.take(MAX_REPORTED_STALLED_TRANSACTIONS).collect()
     }
 
-    /// Requeues lanes whose blocking transaction was skipped. A skip appends nothing, so nothing else wakes their
-    /// readers.
+    /// Requeues the lanes that were blocked by a transaction that has since been skipped. Skipping appends nothing to a
+    /// lane, so no other event would wake the lane's readers.
     pub(super) fn resume_skipped_lanes(&mut self) {
         let skipped_lanes = self
             .plan
             .blocked_lanes()
-            .filter(|(lane, offset, _)| *offset < self.gateway.reads().skipped_before(*lane));
+            .filter(|(lane, offset, _)| *offset < self.gateway.reads().skippable_before(*lane));
         let lanes: Vec<Lane> = skipped_lanes.map(|(lane, ..)| lane).collect();
         for lane in lanes {
             self.plan.requeue(lane);
@@ -45,11 +46,11 @@ impl Subscription {
     }
 }
 
-/// Builds the report entry for a transaction, including what its state means for readers.
+/// Describes an open transaction for a stall report, including what the transaction's state means for readers.
 pub fn describe_transaction(
     gateway: &Gateway,
     lane: Lane,
-    first: Offset,
+    first_offset: Offset,
     state: State,
 ) -> v1::StalledTransaction {
     let catalog = gateway.catalog().state();
@@ -61,7 +62,7 @@ pub fn describe_transaction(
     let (name, home) =
         (stream.as_ref().map_or("?", |stream_ref| stream_ref.stream.as_str()), &gateway.local_node().region);
     let tenant = stream.as_ref().map_or("?", |stream_ref| stream_ref.tenant.as_str());
-    let effect = match state {
+    let consequence_text = match state {
         State::Stalled | State::Unspecified => format!(
             "is open and region {origin} is unreachable. Readers cannot receive the partition's \
                  later events from {origin}. Wait until the region is back, or run `meridian transaction \
@@ -75,7 +76,7 @@ pub fn describe_transaction(
         }
     };
     let message = format!(
-        "stream {name}, partition {} from {origin}: the transaction at offset {first} {effect}",
+        "stream {name}, partition {} from {origin}: the transaction at offset {first_offset} {consequence_text}",
         lane.partition
     );
     v1::StalledTransaction {
@@ -83,7 +84,7 @@ pub fn describe_transaction(
         stream,
         origin_region: origin,
         state: state.into(),
-        first: first.0,
+        first: first_offset.0,
         message,
         ..v1::StalledTransaction::default()
     }

@@ -1,7 +1,8 @@
-//! Tracks the members of share groups. It does no I/O; the caller passes in the time.
+//! Tracks the members of share groups. This module does no I/O, and the caller passes in the time.
 //!
-//! Every member is assigned all partitions of its topics, because the work queue delivers each event to one of them. So
-//! there are no rebalances, and a failed coordinator loses nothing: the members join the next one.
+//! Every member is assigned all partitions of its topics, because the work queue delivers each event to only one
+//! member. So there are no rebalances, and nothing is lost if a coordinator fails: the members join the next
+//! coordinator.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -25,17 +26,18 @@ const TOPIC_OVERHEAD_BYTES: usize = 100;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberProfile {
     pub client: Arc<str>,
-    pub host: Arc<str>,
+    pub client_host: Arc<str>,
     pub rack: Option<Arc<str>>,
     /// Topics that the member subscribes to.
     pub topic_names: Vec<Arc<str>>,
     /// Partition count of each assigned topic.
-    pub assignment: BTreeMap<Uuid, i32>,
+    pub assigned_partition_counts: BTreeMap<Uuid, i32>,
 }
 
 impl MemberProfile {
     fn memory_bytes(&self) -> usize {
-        let strings = [&self.client, &self.host].into_iter().chain(&self.rack).chain(&self.topic_names);
+        let strings =
+            [&self.client, &self.client_host].into_iter().chain(&self.rack).chain(&self.topic_names);
         MEMBER_OVERHEAD_BYTES + strings.map(|text| text.len() + TOPIC_OVERHEAD_BYTES).sum::<usize>()
     }
 }
@@ -54,14 +56,14 @@ pub(crate) type GroupMembers = BTreeMap<Arc<str>, Member>;
 
 /// The members of all share groups that this node coordinates.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(crate) struct ShareGroupMembers {
     budget: MemoryBudget,
     /// The members of each share group. Empty groups are removed.
     groups: HashMap<GroupName, GroupMembers>,
     last_expiry_scan: Option<Instant>,
 }
 
-impl Members {
+impl ShareGroupMembers {
     pub fn new(budget: MemoryBudget) -> Self {
         Self { budget, groups: HashMap::new(), last_expiry_scan: None }
     }
@@ -79,10 +81,11 @@ impl Members {
         &self.groups
     }
 
-    /// Applies a heartbeat and returns the member's epoch. A `known_epoch` of 0 joins the group.
+    /// Applies a heartbeat and returns the member's epoch. A heartbeat with a `known_epoch` of 0 adds the member to the
+    /// group.
     ///
     /// # Errors
-    /// The member must rejoin, or the group or the memory budget is full.
+    /// Fails if the member must rejoin, if the group is full, or if the memory budget is exhausted.
     pub fn handle_heartbeat(
         &mut self,
         group: &GroupName,
@@ -91,26 +94,28 @@ impl Members {
         now: Instant,
     ) -> Result<i32, ResponseError> {
         let member_count = self.live_groups(now).get(group).map_or(0, GroupMembers::len);
-        let bytes = profile.memory_bytes() + id.len();
+        let member_bytes = profile.memory_bytes() + id.len();
         let Some(member) = self.groups.get_mut(group).and_then(|members| members.get_mut(id)) else {
             if known_epoch != 0 {
                 return Err(ResponseError::UnknownMemberId);
             }
-            let reservation = self.budget.reserve(bytes).filter(|_| member_count < MAX_MEMBERS);
+            let reservation = self.budget.reserve(member_bytes).filter(|_| member_count < MAX_MEMBERS);
             let reservation = reservation.ok_or(ResponseError::GroupMaxSizeReached)?;
             let member = Member { profile, epoch: 1, last_heartbeat: now, reservation };
             self.groups.entry(group.clone()).or_default().insert(id.into(), member);
             return Ok(1);
         };
-        // A lower epoch is accepted, because the member may have missed a response.
+        // Fence only an epoch that is too high. A lower epoch is accepted, because the member may have missed a
+        // response.
         if known_epoch > member.epoch {
             return Err(ResponseError::FencedMemberEpoch);
         }
-        if !member.reservation.resize(bytes) {
+        if !member.reservation.resize(member_bytes) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        member.epoch =
-            member.epoch.saturating_add(i32::from(profile.assignment != member.profile.assignment));
+        member.epoch = member.epoch.saturating_add(i32::from(
+            profile.assigned_partition_counts != member.profile.assigned_partition_counts,
+        ));
         (member.profile, member.last_heartbeat) = (profile, now);
         Ok(member.epoch)
     }
@@ -134,29 +139,41 @@ mod tests {
         GroupName { tenant: TenantName::default(), name: StreamName::new("mails").unwrap() }
     }
 
-    fn profile_with(partitions: i32) -> MemberProfile {
-        MemberProfile { assignment: [(Uuid::max(), partitions)].into(), ..MemberProfile::default() }
+    fn profile_with_partitions(partitions: i32) -> MemberProfile {
+        MemberProfile {
+            assigned_partition_counts: [(Uuid::max(), partitions)].into(),
+            ..MemberProfile::default()
+        }
     }
 
     #[test]
     fn epoch_increases_when_assignment_changes() {
-        let (mut members, now) = (Members::new(MemoryBudget::new(Arc::default(), 1 << 20)), Instant::now());
-        let mut heartbeat = |known_epoch, partitions| {
-            members.handle_heartbeat(&test_group(), ("a", known_epoch), profile_with(partitions), now)
+        let (mut members, now) =
+            (ShareGroupMembers::new(MemoryBudget::new(Arc::default(), 1 << 20)), Instant::now());
+        let mut send_heartbeat = |known_epoch, partitions| {
+            members.handle_heartbeat(
+                &test_group(),
+                ("a", known_epoch),
+                profile_with_partitions(partitions),
+                now,
+            )
         };
-        assert_eq!(heartbeat(1, 2), Err(ResponseError::UnknownMemberId));
+        assert_eq!(send_heartbeat(1, 2), Err(ResponseError::UnknownMemberId));
         assert_eq!(
-            [heartbeat(0, 2), heartbeat(1, 2), heartbeat(1, 3), heartbeat(1, 3)],
+            [send_heartbeat(0, 2), send_heartbeat(1, 2), send_heartbeat(1, 3), send_heartbeat(1, 3)],
             [Ok(1), Ok(1), Ok(2), Ok(2)]
         );
-        assert_eq!(heartbeat(3, 3), Err(ResponseError::FencedMemberEpoch));
+        assert_eq!(send_heartbeat(3, 3), Err(ResponseError::FencedMemberEpoch));
     }
 
     #[test]
     fn expired_member_frees_memory() {
-        let (mut members, now) =
-            (Members::new(MemoryBudget::new(Arc::default(), 2 * MEMBER_OVERHEAD_BYTES)), Instant::now());
-        let mut join = |id, now| members.handle_heartbeat(&test_group(), (id, 0), profile_with(1), now);
+        let (mut members, now) = (
+            ShareGroupMembers::new(MemoryBudget::new(Arc::default(), 2 * MEMBER_OVERHEAD_BYTES)),
+            Instant::now(),
+        );
+        let mut join =
+            |id, now| members.handle_heartbeat(&test_group(), (id, 0), profile_with_partitions(1), now);
         assert_eq!([join("a", now), join("b", now)], [Ok(1), Err(ResponseError::GroupMaxSizeReached)]);
         assert_eq!(join("b", now + SESSION_TIMEOUT), Ok(1));
         members.leave(&test_group(), "b");

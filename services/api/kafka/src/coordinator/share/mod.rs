@@ -1,8 +1,8 @@
 //! Per-node state of share groups (KIP-932): the members of the groups that this node coordinates, and the sessions of
-//! clients that fetch here. Leases and progress are stored by the backend, in the work queue of the same name on each
-//! stream.
+//! clients that fetch from this node. The backend stores a group's leases and progress in a work queue on each stream,
+//! named after the group.
 //!
-//! Leases are released when their session or connection ends, so that none is left that no client can settle.
+//! Leases are released when their session or connection ends, because no client could settle those leases afterwards.
 
 pub(crate) mod budget;
 pub(crate) mod members;
@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 
 use crate::backend::Caller;
 use budget::MemoryBudget;
-use members::Members;
+use members::ShareGroupMembers;
 use session::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.
 pub(crate) struct ShareGroups<C: Caller> {
     pub budget: MemoryBudget,
-    pub members: Mutex<Members>,
+    pub members: Mutex<ShareGroupMembers>,
     /// Each member's share session. Sessions are per node, because some clients fetch on one connection and acknowledge
     /// on another.
     sessions: Mutex<HashMap<ShareMemberId, Arc<ShareSession<C>>>>,
@@ -31,11 +31,15 @@ pub(crate) struct ShareGroups<C: Caller> {
 
 impl<C: Caller> ShareGroups<C> {
     pub fn new(budget: MemoryBudget) -> Self {
-        Self { members: Mutex::new(Members::new(budget.clone())), budget, sessions: Mutex::default() }
+        Self {
+            members: Mutex::new(ShareGroupMembers::new(budget.clone())),
+            budget,
+            sessions: Mutex::default(),
+        }
     }
 
     /// Returns a member's session.
-    pub fn find(&self, member: &ShareMemberId) -> Option<Arc<ShareSession<C>>> {
+    pub fn find_session(&self, member: &ShareMemberId) -> Option<Arc<ShareSession<C>>> {
         self.sessions.lock().get(member).cloned()
     }
 

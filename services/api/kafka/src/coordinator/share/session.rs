@@ -34,8 +34,9 @@ pub(crate) struct ShareSession<C: Caller> {
     pub state: Mutex<SessionState>,
     /// Number of stream polls so far, used to rotate between streams.
     pub poll_count: AtomicUsize,
-    /// Duration of the latest leases. Clients expect it even in a response without events.
-    pub lease_ms: AtomicI32,
+    /// Duration of the most recently granted leases, in milliseconds. Kafka clients expect this value even in a
+    /// response without events.
+    pub lease_duration_ms: AtomicI32,
     /// The client that opened the session.
     caller: C,
 }
@@ -47,12 +48,18 @@ impl<C: Caller> ShareSession<C> {
         budget: &MemoryBudget,
     ) -> Result<Self, ResponseError> {
         let state = Mutex::new(SessionState::new(budget).ok_or(ResponseError::ShareSessionLimitReached)?);
-        Ok(Self { member, state, poll_count: AtomicUsize::new(0), lease_ms: DEFAULT_LEASE_MS.into(), caller })
+        Ok(Self {
+            member,
+            state,
+            poll_count: AtomicUsize::new(0),
+            lease_duration_ms: DEFAULT_LEASE_MS.into(),
+            caller,
+        })
     }
 
     /// Sets the lease duration that responses report.
     pub fn set_lease_duration(&self, duration: Duration) {
-        self.lease_ms.store(i32::try_from(duration.as_millis().max(1)).unwrap_or(i32::MAX), Relaxed);
+        self.lease_duration_ms.store(i32::try_from(duration.as_millis().max(1)).unwrap_or(i32::MAX), Relaxed);
     }
 
     /// Releases all leases. This counts as a delivery attempt, as in Kafka, because the event may have crashed the
@@ -119,7 +126,7 @@ pub(crate) async fn settle<C: Caller>(
                 settlements: settlements.collect(),
                 ..v1::SettleRequest::default()
             };
-            match caller.call(request).await {
+            match caller.call_rpc(request).await {
                 Ok(response) => {
                     chunk
                         .iter()

@@ -11,12 +11,12 @@ use meridian_coordination::kafka::assignors::TopicPartition;
 
 use super::budget::{MemoryBudget, Reservation};
 
-/// Per-session limits on partitions and outstanding leases.
-const MAX_PARTITIONS: usize = 5_000;
-const MAX_LEASES: usize = 10_000;
-/// Memory charged per session, per partition and per lease.
-const BYTES_PER_SESSION: usize = 2 << 10;
-const BYTES_PER_PARTITION: usize = 48;
+/// The maximum number of partitions in one share session.
+const MAX_SESSION_PARTITIONS: usize = 5_000;
+const MAX_LEASES_PER_SESSION: usize = 10_000;
+/// The memory charged for a session, excluding its partitions and leases.
+const MEMORY_BYTES_PER_SESSION: usize = 2 << 10;
+const MEMORY_BYTES_PER_PARTITION: usize = 48;
 const BYTES_PER_LEASE: usize = 200;
 
 /// The partition and offset by which Kafka clients identify an event.
@@ -41,7 +41,7 @@ pub(crate) enum AckType {
     Accept,
     Release,
     Reject,
-    /// The client needs more time.
+    /// Extends the event's lease, because the client needs more time to process the event.
     Renew,
 }
 
@@ -89,11 +89,11 @@ pub(crate) struct SessionState {
 impl SessionState {
     /// Creates an empty session. Returns `None` if the memory budget is exhausted.
     pub fn new(budget: &MemoryBudget) -> Option<Self> {
-        let reservation = budget.reserve(BYTES_PER_SESSION)?;
+        let reservation = budget.reserve(MEMORY_BYTES_PER_SESSION)?;
         Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), reservation })
     }
 
-    /// Increments the session epoch and returns `true` if `epoch` is the expected one.
+    /// Returns whether `epoch` is the session's expected epoch. If so, also increments the session's epoch.
     pub fn advance_epoch(&mut self, epoch: i32) -> bool {
         let is_expected_epoch = epoch == self.epoch;
         if is_expected_epoch {
@@ -115,42 +115,44 @@ impl SessionState {
         for partition in forgotten {
             self.partitions.remove(&partition);
         }
-        if self.partitions.len() > MAX_PARTITIONS || !self.reserve(0) {
+        if self.partitions.len() > MAX_SESSION_PARTITIONS || !self.try_resize_reservation(0) {
             self.partitions.clear();
             return Err(ResponseError::ShareSessionLimitReached);
         }
         Ok(self.partitions.iter().copied().collect())
     }
 
-    /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
-    /// backend accepts a late acknowledgement until the event is redelivered.
-    pub fn lease_capacity(&mut self, requested_leases: usize, now: Instant) -> usize {
+    /// Returns how many of `requested_leases` the session has room for. Expired leases are dropped only if room is
+    /// short, because the backend accepts a late acknowledgement until the event is redelivered.
+    pub fn reserve_lease_capacity(&mut self, requested_leases: usize, now: Instant) -> usize {
         let try_reserve_leases = |state: &mut Self| {
-            state.leases.len() + requested_leases <= MAX_LEASES && state.reserve(requested_leases)
+            state.leases.len() + requested_leases <= MAX_LEASES_PER_SESSION
+                && state.try_resize_reservation(requested_leases)
         };
         if !try_reserve_leases(self) {
             self.leases.retain(|_, lease| now < lease.expires_at);
         }
-        let max_new_leases = requested_leases.min(MAX_LEASES.saturating_sub(self.leases.len()));
-        let has_capacity = self.reserve(max_new_leases);
+        let max_new_leases = requested_leases.min(MAX_LEASES_PER_SESSION.saturating_sub(self.leases.len()));
+        let has_capacity = self.try_resize_reservation(max_new_leases);
         // Release the reservation, so that a waiting fetch does not block other sessions.
-        self.reserve(0);
+        self.try_resize_reservation(0);
         if has_capacity { max_new_leases } else { 0 }
     }
 
     /// Stores leases. Returns `false` if the memory budget is exhausted.
     pub fn insert_leases(&mut self, leases: &[(RecordPosition, Lease)]) -> bool {
-        let has_capacity = self.reserve(leases.len());
+        let has_capacity = self.try_resize_reservation(leases.len());
         if has_capacity {
             self.leases.extend(leases.iter().cloned());
         }
         has_capacity
     }
 
-    /// Matches acknowledgements to leases. The leases remain until [`Self::on_settled`], so the client can retry.
+    /// Finds the lease for each acknowledged offset. The leases are kept until [`Self::remove_settled_lease`] is called, so that
+    /// the client can retry the acknowledgements.
     ///
     /// # Errors
-    /// Offsets are not ascending, or an acknowledge type is unknown or missing.
+    /// Fails if the offsets are not ascending, or if an acknowledge type is unknown or missing.
     pub fn resolve_acks(
         &self,
         partition: TopicPartition,
@@ -180,10 +182,10 @@ impl SessionState {
     }
 
     /// Removes a lease that the backend has settled.
-    pub fn on_settled(&mut self, position: &RecordPosition, lease: &Lease) {
+    pub fn remove_settled_lease(&mut self, position: &RecordPosition, lease: &Lease) {
         if self.leases.get(position).is_some_and(|stored_lease| stored_lease.token == lease.token) {
             self.leases.remove(position);
-            self.reserve(0);
+            self.try_resize_reservation(0);
         }
     }
 
@@ -202,9 +204,11 @@ impl SessionState {
     }
 
     /// Resizes the memory reservation to the current usage plus `extra_leases`. Returns whether that fits.
-    fn reserve(&mut self, extra_leases: usize) -> bool {
-        let leases = (self.leases.len() + extra_leases) * BYTES_PER_LEASE;
-        self.reservation.resize(BYTES_PER_SESSION + self.partitions.len() * BYTES_PER_PARTITION + leases)
+    fn try_resize_reservation(&mut self, extra_leases: usize) -> bool {
+        let lease_bytes = (self.leases.len() + extra_leases) * BYTES_PER_LEASE;
+        self.reservation.resize(
+            MEMORY_BYTES_PER_SESSION + self.partitions.len() * MEMORY_BYTES_PER_PARTITION + lease_bytes,
+        )
     }
 }
 
@@ -236,11 +240,13 @@ mod tests {
                 last_offset,
                 ack_types: ack_types.into(),
             };
-            let resolved =
+            let resolved_acks =
                 state.resolve_acks(PARTITION, &batches.iter().map(batch).collect::<Vec<_>>()).ok()?;
-            let ack_types =
-                resolved.leases.iter().map(|(position, _, ack_type)| format!("{} {ack_type:?}", position.1));
-            Some((ack_types.collect::<Vec<_>>().join(", "), resolved.has_unknown_offsets))
+            let ack_types = resolved_acks
+                .leases
+                .iter()
+                .map(|(position, _, ack_type)| format!("{} {ack_type:?}", position.1));
+            Some((ack_types.collect::<Vec<_>>().join(", "), resolved_acks.has_unknown_offsets))
         };
         assert_eq!(
             resolve_acks(&[(3, 6, &[1, 2, 0, 3])]),
@@ -263,20 +269,21 @@ mod tests {
     fn evicts_expired_leases_when_memory_is_needed() {
         let now = Instant::now();
         let expires_at = now + LEASE_DURATION;
-        let mut state = state_with_leases(BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], expires_at);
-        assert_eq!([state.lease_capacity(1, now), state.lease_capacity(2, now)], [1, 0]);
-        assert_eq!((state.lease_capacity(1, expires_at), state.leases.len()), (1, 2));
-        assert_eq!((state.lease_capacity(3, expires_at), state.leases.len()), (3, 0));
+        let mut state =
+            state_with_leases(MEMORY_BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], expires_at);
+        assert_eq!([state.reserve_lease_capacity(1, now), state.reserve_lease_capacity(2, now)], [1, 0]);
+        assert_eq!((state.reserve_lease_capacity(1, expires_at), state.leases.len()), (1, 2));
+        assert_eq!((state.reserve_lease_capacity(3, expires_at), state.leases.len()), (3, 0));
     }
 
     #[test]
     fn renewed_lease_is_not_evicted() {
         let now = Instant::now();
-        let mut state = state_with_leases(BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], now);
+        let mut state = state_with_leases(MEMORY_BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], now);
         let lease = state.leases[&(PARTITION, 1)].clone();
         state.on_renewed(&(PARTITION, 1), &lease, now);
-        assert_eq!((state.lease_capacity(2, now), state.leases.len()), (2, 1));
-        state.on_settled(&(PARTITION, 1), &lease);
+        assert_eq!((state.reserve_lease_capacity(2, now), state.leases.len()), (2, 1));
+        state.remove_settled_lease(&(PARTITION, 1), &lease);
         assert!(state.leases.is_empty());
     }
 }

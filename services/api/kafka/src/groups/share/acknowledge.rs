@@ -20,11 +20,11 @@ use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::session::{ShareMemberId, ShareSession, settle};
 use crate::coordinator::share::session_state::{AckBatch, AckType};
-use crate::groups::{group_by_topic, owned_str};
+use crate::groups::{copy_to_arc_str, group_by_topic};
 use crate::session::Session;
 use crate::topic::find;
 
-/// Session epochs that open and close a share session.
+/// The session epoch that opens a share session. `FINAL_EPOCH` closes the session.
 pub(super) const INITIAL_EPOCH: i32 = 0;
 pub(super) const FINAL_EPOCH: i32 = -1;
 /// Maximum length of a member id. Kafka clients use ids of 22 or 36 bytes.
@@ -35,8 +35,8 @@ pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<AckBatch>>;
 /// Result of the acknowledgements for each partition.
 pub(super) type AckResults = BTreeMap<TopicPartition, Result<(), ShareError>>;
 
-/// Collects a request's partitions and their acknowledgements. This is a macro because the two requests have the same
-/// fields in different types.
+/// Collects a request's acknowledgements by partition. This is a macro because `ShareFetch` and `ShareAcknowledge`
+/// requests have the same fields in different types.
 macro_rules! collect_acks {
     ($topics:expr) => {{
         let mut all = Acknowledgements::new();
@@ -56,19 +56,22 @@ macro_rules! collect_acks {
 }
 pub(super) use collect_acks;
 
-/// Returns the key of a request's session. Any node can hold a session, not only the group's coordinator.
+/// Returns the group and member ID that identify the request's share session. Any node can hold a share session, not
+/// only the group's coordinator.
 pub(super) fn share_member_id<C: Caller>(
     caller: &C,
     group: Option<&GroupId>,
     member: Option<&StrBytes>,
 ) -> Result<ShareMemberId, ShareError> {
-    let name =
-        group.and_then(|group| crate::group_ids::name_of(group).ok()).ok_or(ResponseError::InvalidGroupId)?;
+    let name = group
+        .and_then(|group| crate::group_ids::parse_group_name(group).ok())
+        .ok_or(ResponseError::InvalidGroupId)?;
     let member = member.filter(|member| (1..=MAX_MEMBER_ID_BYTES).contains(&member.len()));
-    let invalid_id = || ShareError::new(ResponseError::InvalidRequest, "the request has no valid member id");
+    let invalid_id_error =
+        || ShareError::new(ResponseError::InvalidRequest, "the request has no valid member id");
     Ok(ShareMemberId {
         group: GroupName { tenant: caller.tenant()?, name },
-        member: owned_str(member.ok_or_else(invalid_id)?),
+        member: copy_to_arc_str(member.ok_or_else(invalid_id_error)?),
     })
 }
 
@@ -79,15 +82,15 @@ pub(super) fn resume_session<C: Caller>(
     epoch: i32,
 ) -> Result<Arc<ShareSession<C>>, ShareError> {
     let share_session =
-        session.groups().share_groups.find(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
+        session.groups().share_groups.find_session(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
     if epoch != FINAL_EPOCH && !share_session.state.lock().advance_epoch(epoch) {
         return Err(ResponseError::InvalidShareSessionEpoch.into());
     }
     Ok(share_session)
 }
 
-/// Closes a share session and releases its leases, so that other members can get those events before the client has its
-/// response.
+/// Closes a share session and releases its leases. Other members can then receive the released events even before the
+/// closing client gets its response.
 pub(super) async fn close_session<C: Caller>(session: &Session<C>, share_session: &Arc<ShareSession<C>>) {
     session.groups().share_groups.close(share_session);
     share_session.release_all().await;
@@ -100,7 +103,7 @@ pub(super) async fn acknowledge<C: Caller>(
     acks: &Acknowledgements,
 ) -> AckResults {
     let lease_lost_error = |partition: TopicPartition| -> Result<(), ShareError> {
-        find::by_id(caller, partition.topic).ok_or(ResponseError::UnknownTopicId)?;
+        find::topic_by_id(caller, partition.topic).ok_or(ResponseError::UnknownTopicId)?;
         let message = "cannot acknowledge an event: this member's lease (acquisition lock) on the event has expired; \
          consider raising share.record.lock.duration.ms for the share group";
         Err(ShareError::new(ResponseError::InvalidRecordState, message))
@@ -129,7 +132,7 @@ pub(super) async fn acknowledge<C: Caller>(
         if matches!((&settle_result, outcome), (Ok(true), Outcome::ExtendMs(_))) {
             state.on_renewed(position, lease, now);
         } else if settle_result.is_ok() {
-            state.on_settled(position, lease);
+            state.remove_settled_lease(position, lease);
         }
         let ack_error = match settle_result {
             Ok(true) => continue,
@@ -153,13 +156,14 @@ fn ack_to_outcome(ack_type: AckType, lease_duration: Duration) -> Outcome {
         AckType::Release => release_with_reason("released by the Kafka client"),
         AckType::Reject => Outcome::Reject("rejected by the Kafka client".to_owned()),
         AckType::Renew => Outcome::ExtendMs(lease_duration.as_millis() as u64),
-        // A gap acknowledgement claims that the offset has no event. Every delivered offset has one, so release it for
-        // redelivery.
+        // A gap acknowledgement claims that the offset has no event. Every delivered offset does have an event, so
+        // release the event for redelivery.
         AckType::Gap => release_with_reason("the Kafka client did not find the event in the fetch response"),
     }
 }
 
-/// Handles ShareAcknowledge. Also returns the lease duration in milliseconds, for which the response type has no field.
+/// Handles ShareAcknowledge. Returns the response and the lease duration in milliseconds. The duration is separate
+/// because `ShareAcknowledgeResponse` has no field for it.
 pub(crate) async fn share_acknowledge<C: Caller>(
     session: &Session<C>,
     request: ShareAcknowledgeRequest,
@@ -194,5 +198,5 @@ async fn handle_acknowledge<C: Caller>(
     if request.share_session_epoch == FINAL_EPOCH {
         close_session(session, &share_session).await;
     }
-    Ok((results, share_session.lease_ms.load(Relaxed)))
+    Ok((results, share_session.lease_duration_ms.load(Relaxed)))
 }

@@ -37,8 +37,8 @@ const MAX_FETCH_WAIT: Duration = Duration::from_secs(5);
 const STREAM_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// Clients retry immediately after any response, so a fetch that cannot be served is delayed by this long.
 const EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(500);
-/// Shortest lease renewal that the backend accepts. The remaining lease time that the backend reports may be slightly
-/// shorter.
+/// The shortest lease renewal that the backend accepts. Renewals are based on the remaining lease time that the backend
+/// reported, which may be slightly shorter, so they are raised to this minimum.
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum length of the client id within a worker name.
 const MAX_CLIENT_ID_BYTES: usize = 200;
@@ -74,11 +74,12 @@ async fn handle_fetch<C: Caller>(
                 "a request that opens a share session must not contain acknowledgements",
             ));
         }
-        // Check the consume permission, or any client that knows a member's id could replace that member's session.
+        // Check the consume permission. Without this check, any client that knows a member's id could replace that
+        // member's session.
         let topics = group_by_topic(acks.keys().map(|partition| (*partition, ()))).into_keys();
         let streams: Vec<_> =
-            topics.filter_map(|id| Some(find::by_id(caller, id)?.stream().name.clone())).collect();
-        permissions::check_consume(caller, &member_id.group, &streams).await?;
+            topics.filter_map(|id| Some(find::topic_by_id(caller, id)?.stream().name.clone())).collect();
+        permissions::check_consume_permission(caller, &member_id.group, &streams).await?;
         session.share_sessions().open(caller.clone(), member_id)?
     } else {
         resume_session(session, &member_id, epoch)?
@@ -112,7 +113,7 @@ async fn handle_fetch<C: Caller>(
         ShareFetchableTopicResponse::default().with_topic_id(id).with_partitions(partitions)
     });
     let response = ShareFetchResponse::default().with_responses(topics.collect());
-    Ok(response.with_acquisition_lock_timeout_ms(share_session.lease_ms.load(Relaxed)))
+    Ok(response.with_acquisition_lock_timeout_ms(share_session.lease_duration_ms.load(Relaxed)))
 }
 
 /// Builds a ShareFetch response.
@@ -137,11 +138,11 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             (share_error.error.code(), share_error.message);
     }
 
-    /// Resolves partitions to lanes by stream, and sets an error on unknown ones.
+    /// Resolves `partitions` to lanes, grouped by stream. Sets an error in the response for each unknown partition.
     fn resolve_streams(&mut self, partitions: &[TopicPartition]) -> Vec<(StreamName, SessionLanes)> {
         let mut streams: BTreeMap<StreamName, SessionLanes> = BTreeMap::new();
         for (id, partitions) in group_by_topic(partitions.iter().map(|partition| (*partition, *partition))) {
-            let topic = find::by_id(self.session.caller(), id);
+            let topic = find::topic_by_id(self.session.caller(), id);
             for partition in partitions {
                 match topic.as_ref().map(|topic| (topic, topic.lane(partition.partition))) {
                     Some((topic, Some(lane))) => {
@@ -168,19 +169,19 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             .share_session
             .state
             .lock()
-            .lease_capacity(max_events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
+            .reserve_lease_capacity(max_events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
         let mut unpolled_streams = streams.len();
         while max_events > 0 && !streams.is_empty() {
             let time_left = self.deadline.saturating_duration_since(Instant::now());
-            let wait = match streams.len() {
+            let lease_wait = match streams.len() {
                 1 => time_left,
                 _ if unpolled_streams > 0 => Duration::ZERO,
                 _ => time_left.min(STREAM_POLL_TIMEOUT),
             };
             let stream_index = self.share_session.poll_count.fetch_add(1, Relaxed) % streams.len();
             let (stream, lanes) = &streams[stream_index];
-            let wake_at = Instant::now() + wait;
-            match self.lease_events(stream, lanes, max_events, wait).await {
+            let wake_at = Instant::now() + lease_wait;
+            match self.lease_events(stream, lanes, max_events, lease_wait).await {
                 Ok(leased) if leased.is_empty() => sleep_unless_elapsed(wake_at).await,
                 Ok(leased) => return self.add_events(stream, lanes, leased, max_bytes).await,
                 Err(error) => {
@@ -221,7 +222,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             lanes: lanes.keys().map(|lane| (*lane).into()).collect(),
             ..v1::ReceiveRequest::default()
         };
-        let response = self.session.caller().call(request).await;
+        let response = self.session.caller().call_rpc(request).await;
         match response {
             Ok(v1::ReceiveResponse { events: max_events, .. }) => Ok(max_events),
             // The queue was deleted during the wait. The next call recreates it.
@@ -255,13 +256,16 @@ impl<C: Caller> ResponseBuilder<'_, C> {
                 expires_at: now + lease_duration,
                 duration: lease_duration.max(MIN_LEASE_DURATION),
             };
-            // A node on the previous release ignores the lane filter.
+            // The lease may be for a lane that was not requested, because a node that runs the previous release
+            // ignores the request's lane filter.
             let partition_and_epoch = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
             let partition_record =
                 partition_and_epoch.zip(leased.event.map(|event| LeasedRecord::new(event, leased.tries)));
-            // Count events that do not fit as well, so that smaller ones cannot overtake them.
+            // Add an event's size even if the event does not fit, so that no later, smaller event is delivered ahead
+            // of it.
             bytes += partition_record.as_ref().map_or(0, |(_, record)| record.max_encoded_bytes());
-            // As in Kafka, the first event may exceed the limit, or it could never be delivered.
+            // As in Kafka, the first event may exceed the byte limit, because an oversized event could otherwise never
+            // be delivered.
             match partition_record.filter(|_| leases.is_empty() || bytes <= max_bytes) {
                 Some((partition_and_epoch, record)) => {
                     leases.push(((partition_and_epoch.0, record.offset), lease));
@@ -274,8 +278,8 @@ impl<C: Caller> ResponseBuilder<'_, C> {
         for ((partition, epoch), records) in records {
             match encode_batches(records, epoch) {
                 Ok(batches) => encoded_partitions.push((partition, batches)),
-                // Keep the leases of events that cannot be encoded, so that each delivery counts as an attempt and
-                // they are eventually dead-lettered.
+                // Do not release the leases of events that cannot be encoded. Each lease then counts as a delivery
+                // attempt, and the events are eventually dead-lettered.
                 Err(error) => {
                     self.set_error(partition, ShareError::new(ResponseError::CorruptMessage, error))
                 }
@@ -301,12 +305,13 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             drop(encoded_partitions);
             leases_to_release.extend(leases.into_iter().map(|(_, lease)| lease));
         }
-        let untried_release = v1::GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
+        let release_without_attempt =
+            v1::GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
         release_leases(
             self.session.caller(),
             &self.share_session.member.group,
             leases_to_release,
-            untried_release,
+            release_without_attempt,
         )
         .await;
         is_added

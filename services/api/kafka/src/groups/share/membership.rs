@@ -19,27 +19,28 @@ use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::members::{Member, MemberProfile};
 use crate::groups::native_groups::{get_group_or_queue, list_queues};
-use crate::groups::{owned_str, permissions, str_bytes};
+use crate::groups::{copy_to_arc_str, permissions, str_bytes};
 use crate::session::Session;
 use crate::topic::{find, names};
 
 /// The epoch that a member sends to leave the group.
-const LEAVE_EPOCH: i32 = -1;
-/// Bounds how long a member takes to discover new topics and partitions.
+const LEAVE_GROUP_MEMBER_EPOCH: i32 = -1;
+/// Time between a member's heartbeats. A member discovers new topics and partitions through heartbeats, so this
+/// interval also limits that delay.
 const HEARTBEAT_INTERVAL_MS: i32 = 3_000;
 
 /// Whether the client may see this member. A member whose topics are all hidden belongs to another team that uses the
 /// same group id.
-fn is_visible<C: Caller>(caller: &C, member: &Member) -> bool {
-    let topics = &member.profile.assignment;
-    topics.is_empty() || topics.keys().any(|id| find::by_id(caller, *id).is_some())
+fn is_member_visible<C: Caller>(caller: &C, member: &Member) -> bool {
+    let assigned_topics = &member.profile.assigned_partition_counts;
+    assigned_topics.is_empty() || assigned_topics.keys().any(|id| find::topic_by_id(caller, *id).is_some())
 }
 
 /// Whether a share group has Kafka members that the client may see.
 pub(in crate::groups) fn has_members<C: Caller>(session: &Session<C>, name: &GroupName) -> bool {
     let mut groups = session.groups().share_groups.members.lock();
     let mut members = groups.live_groups(Instant::now()).get(name).into_iter().flatten();
-    members.any(|(_, member)| is_visible(session.caller(), member))
+    members.any(|(_, member)| is_member_visible(session.caller(), member))
 }
 
 /// Handles ShareGroupHeartbeat.
@@ -53,10 +54,11 @@ pub(crate) async fn share_group_heartbeat<C: Caller>(
     let response = ShareGroupHeartbeatResponse::default().with_error_code(error).with_error_message(message);
     let Ok((epoch, assigned_topics)) = result else { return response.with_assignment(None) };
     let assignment = assigned_topics.map(|assigned_topics| {
-        let all_partitions = |(id, partition_count)| {
+        let list_all_partitions = |(id, partition_count)| {
             TopicPartitions::default().with_topic_id(id).with_partitions((0..partition_count).collect())
         };
-        Assignment::default().with_topic_partitions(assigned_topics.into_iter().map(all_partitions).collect())
+        Assignment::default()
+            .with_topic_partitions(assigned_topics.into_iter().map(list_all_partitions).collect())
     });
     response
         .with_member_id(Some(request.member_id))
@@ -74,16 +76,16 @@ async fn handle_heartbeat<C: Caller>(
     let name = GroupName::resolve(caller, &request.group_id)?;
     let (id, known_epoch) = (request.member_id.as_str(), request.member_epoch);
     if id.is_empty()
-        || known_epoch < LEAVE_EPOCH
+        || known_epoch < LEAVE_GROUP_MEMBER_EPOCH
         || known_epoch == 0 && request.subscribed_topic_names.is_none()
     {
         let message = "invalid heartbeat: a member must send a client-generated id, and must join with epoch 0 and its \
          subscribed topics";
         return Err(ShareError::new(ResponseError::InvalidRequest, message));
     }
-    if known_epoch == LEAVE_EPOCH {
+    if known_epoch == LEAVE_GROUP_MEMBER_EPOCH {
         members.lock().leave(&name, id);
-        return Ok((LEAVE_EPOCH, None));
+        return Ok((LEAVE_GROUP_MEMBER_EPOCH, None));
     }
     let existing_profile = members
         .lock()
@@ -95,7 +97,7 @@ async fn handle_heartbeat<C: Caller>(
         .ok_or(ResponseError::UnknownMemberId)?;
     let requested_topics = request.subscribed_topic_names.as_ref();
     let subscription = requested_topics.map_or(previous_profile.topic_names, |requested_topics| {
-        requested_topics.iter().map(|name| owned_str(name)).collect()
+        requested_topics.iter().map(|name| copy_to_arc_str(name)).collect()
     });
     let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
@@ -107,27 +109,27 @@ async fn handle_heartbeat<C: Caller>(
         };
         let is_new_topic =
             assigned_topics.insert(topic.id(), topic.stream().partition_count.cast_signed()).is_none();
-        if is_new_topic && !previous_profile.assignment.contains_key(&topic.id()) {
+        if is_new_topic && !previous_profile.assigned_partition_counts.contains_key(&topic.id()) {
             prepare_queue(caller, &topic.stream().name, &name).await?;
         }
     }
-    let rack_id = request.rack_id.as_deref().map(owned_str).or(previous_profile.rack);
+    let rack_id = request.rack_id.as_deref().map(copy_to_arc_str).or(previous_profile.rack);
     let profile = MemberProfile {
-        client: owned_str(session.client_id()),
-        host: context.host,
+        client: copy_to_arc_str(session.client_id()),
+        client_host: context.client_host,
         rack: rack_id,
         topic_names: subscription,
-        assignment: assigned_topics.clone(),
+        assigned_partition_counts: assigned_topics.clone(),
     };
     let epoch = members.lock().handle_heartbeat(&name, (id, known_epoch), profile, Instant::now())?;
     Ok((epoch, (epoch != known_epoch || requested_topics.is_some()).then_some(assigned_topics)))
 }
 
-/// Creates a stream's queue if the group has preset settings, because the first fetch would create it with the
-/// defaults.
+/// Creates the share group's queue on a stream if the group has preset settings. Otherwise the first fetch would create
+/// the queue with the default settings.
 ///
-/// Also rejects the name of a consumer group. Clients show the error message of a heartbeat, but only the code of a
-/// failed fetch.
+/// Fails if a consumer group already has the name. This is checked during the heartbeat because clients show a
+/// heartbeat's error message, but only the error code of a failed fetch.
 async fn prepare_queue<C: Caller>(
     caller: &C,
     stream: &StreamName,
@@ -158,7 +160,7 @@ pub(crate) async fn share_group_describe<C: Caller>(
 ) -> ShareGroupDescribeResponse {
     let mut groups = Vec::with_capacity(request.group_ids.len());
     for id in request.group_ids {
-        let description = describe(session, &id).await;
+        let description = describe_share_group(session, &id).await;
         let (error, message) = error_fields(&description);
         groups.push(
             description
@@ -171,7 +173,10 @@ pub(crate) async fn share_group_describe<C: Caller>(
     ShareGroupDescribeResponse::default().with_groups(groups)
 }
 
-async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ShareError> {
+async fn describe_share_group<C: Caller>(
+    session: &Session<C>,
+    id: &str,
+) -> Result<DescribedGroup, ShareError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
     // A client that can see one of the group's queues can see the group.
@@ -182,11 +187,11 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
                 format!("share group {id} does not exist"),
             ));
         }
-        permissions::check_view(caller, &name, &[]).await?;
+        permissions::check_view_permission(caller, &name, &[]).await?;
     }
     let mut groups = session.groups().share_groups.members.lock();
     let members = groups.live_groups(Instant::now()).get(&name).into_iter().flatten();
-    let members = members.filter(|(_, member)| is_visible(caller, member));
+    let members = members.filter(|(_, member)| is_member_visible(caller, member));
     let members: Vec<_> = members.map(|(id, member)| describe_member(caller, id, member)).collect();
     let epoch = members.iter().map(|member| member.member_epoch).max().unwrap_or(0);
     Ok(DescribedGroup::default()
@@ -199,8 +204,8 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
 
 fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::Member {
     let profile = &member.profile;
-    let assigned_topics = profile.assignment.iter().filter_map(|(id, partition_count)| {
-        let name = TopicName(str_bytes(find::by_id(caller, *id)?.name()));
+    let assigned_topics = profile.assigned_partition_counts.iter().filter_map(|(id, partition_count)| {
+        let name = TopicName(str_bytes(find::topic_by_id(caller, *id)?.name()));
         let topic = shown::TopicPartitions::default().with_topic_id(*id).with_topic_name(name);
         Some(topic.with_partitions((0..*partition_count).collect()))
     });
@@ -209,7 +214,7 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::M
         .with_rack_id(profile.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
         .with_client_id(str_bytes(&profile.client))
-        .with_client_host(str_bytes(&profile.host))
+        .with_client_host(str_bytes(&profile.client_host))
         .with_subscribed_topic_names(
             profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )

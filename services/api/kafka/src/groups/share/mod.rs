@@ -20,7 +20,7 @@ pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
 pub(crate) use settings::{
-    list_queue_settings, prepare_preset_queue, put_queue_settings, store_preset, stored_preset,
+    list_queue_settings, prepare_preset_queue, put_queue_settings, store_share_group_settings, stored_preset,
 };
 
 use kafka_protocol::ResponseError;
@@ -57,11 +57,11 @@ impl From<ResponseError> for ShareError {
 /// Converts a backend error to a group-level error.
 impl From<ApiError> for ShareError {
     fn from(error: ApiError) -> Self {
-        Self::new(error_codes::group_error(&error), error.message)
+        Self::new(error_codes::to_kafka_group_error(&error), error.message)
     }
 }
 
-/// Returns the error code and message fields of a response.
+/// Converts `result` to the error code and error message of a Kafka response. Success gives code 0 and no message.
 fn error_fields<T>(result: &Result<T, ShareError>) -> (i16, Option<StrBytes>) {
     result.as_ref().err().map_or((0, None), |failure| (failure.error.code(), failure.message.clone()))
 }

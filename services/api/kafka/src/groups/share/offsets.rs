@@ -1,7 +1,8 @@
 //! Handles DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets.
 //!
-//! A partition's start offset is the first unsettled offset of its lane. A queue is reset as a whole: lanes that the
-//! request does not name also restart at their start offset, so events settled after it are redelivered.
+//! A partition's start offset is the first unsettled offset of its lane. A reset applies to the whole work queue: lanes
+//! that the request does not name also restart at their start offset, so settled events beyond that offset are
+//! redelivered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,10 +51,10 @@ async fn queue_cursor<C: Caller>(
 }
 
 async fn find_topic<C: Caller>(caller: &C, name: &str) -> Result<Topic, ShareError> {
-    find::by_name(caller, name).await.map_err(|error| ShareError::for_partition(&error))
+    find::topic_by_name(caller, name).await.map_err(|error| ShareError::for_partition(&error))
 }
 
-fn topic_id(topic: &Result<Topic, ShareError>) -> Uuid {
+fn topic_id_or_nil(topic: &Result<Topic, ShareError>) -> Uuid {
     topic.as_ref().map_or(Uuid::nil(), Topic::id)
 }
 
@@ -153,11 +154,11 @@ async fn set_start_offsets<C: Caller>(
         let settings = preset_settings(caller, &name.name).await?;
         let request =
             v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
-        caller.call(request).await?;
+        caller.call_rpc(request).await?;
     } else {
         let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor)) });
         let request = v1::ResetGroupRequest { stream, group, to: reset_target, dry_run: false };
-        caller.call(request).await?;
+        caller.call_rpc(request).await?;
     }
     Ok(())
 }
@@ -168,11 +169,11 @@ pub(crate) async fn alter_share_group_offsets<C: Caller>(
     _version: i16,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
-    let topics = alter_offsets(session, request).await;
-    let (error, message) = error_fields(&topics);
+    let topic_results = alter_offsets(session, request).await;
+    let (error, message) = error_fields(&topic_results);
     let response =
         AlterShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
-    response.with_responses(topics.unwrap_or_default())
+    response.with_responses(topic_results.unwrap_or_default())
 }
 
 async fn alter_offsets<C: Caller>(
@@ -203,7 +204,7 @@ async fn alter_offsets<C: Caller>(
         }
         let response =
             AlterShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
-        topics.push(response.with_topic_id(topic_id(&topic)).with_partitions(partitions));
+        topics.push(response.with_topic_id(topic_id_or_nil(&topic)).with_partitions(partitions));
     }
     Ok(topics)
 }
@@ -230,7 +231,7 @@ async fn delete_offsets<C: Caller>(
     if queues.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
-    let is_consumed =
+    let has_queue =
         |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
     let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Uuid, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
@@ -240,12 +241,15 @@ async fn delete_offsets<C: Caller>(
         };
         let topic = find_topic(caller, &requested_topic.topic_name)
             .await
-            .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed_error));
+            .and_then(|topic| Some(topic).filter(has_queue).ok_or_else(not_consumed_error));
         let (error, message) = error_fields(&topic);
         let response =
             DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
         topics.push(
-            response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message),
+            response
+                .with_topic_id(topic_id_or_nil(&topic))
+                .with_error_code(error)
+                .with_error_message(message),
         );
         if let Ok(topic) = topic {
             let stream_entry =
@@ -258,7 +262,8 @@ async fn delete_offsets<C: Caller>(
             delete_group(caller, stream.name.as_str(), &name.name).await?;
             continue;
         }
-        // Keep the queue, because other regions' topics still use it, and only reset the requested topics to offset 0.
+        // Do not delete the queue, because the topics for the stream's other regions still use it. Instead, reset the
+        // requested topics to offset 0.
         let mut lanes = Vec::new();
         for topic in stream_topics.values() {
             lanes.extend(

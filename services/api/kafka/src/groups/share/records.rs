@@ -1,7 +1,7 @@
 //! Encodes leased events as Kafka record batches with delivery counts.
 //!
-//! The batches are rebuilt from the leased events only. A stored batch could carry a thousand events for one that the
-//! client has leased.
+//! The batches are rebuilt from the leased events only, because a stored batch may hold a thousand events of which the
+//! client has leased just one.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
@@ -9,7 +9,8 @@ use meridian_batch::{BatchBuilder, BatchError, Codec, Event, HEADER_BYTES, Heade
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::v1;
 
-/// Maximum encoding overhead per event and per header: lengths, and deltas from the first event of the batch.
+/// Maximum bytes that the batch encoding adds to each event and to each header. The overhead consists of length fields,
+/// and of deltas from the first event of the batch.
 const EVENT_OVERHEAD_BYTES: usize = 36;
 const HEADER_OVERHEAD_BYTES: usize = 10;
 
@@ -37,15 +38,16 @@ impl LeasedRecord {
     pub fn max_encoded_bytes(&self) -> usize {
         HEADER_BYTES
             + EVENT_OVERHEAD_BYTES
-            + self.event.bytes()
+            + self.event.payload_bytes()
             + HEADER_OVERHEAD_BYTES * self.event.headers.len()
     }
 }
 
-/// Encodes one partition's events, given in any order, as batches and acquired ranges.
+/// Encodes one partition's events, given in any order, as record batches. Also returns the offset ranges that the
+/// client has acquired.
 ///
 /// # Errors
-/// An event exceeds the limits that it was published under.
+/// Fails if an event exceeds the limits for stored events.
 pub(super) fn encode_batches(
     mut records: Vec<LeasedRecord>,
     epoch: i32,
@@ -55,7 +57,7 @@ pub(super) fn encode_batches(
     for consecutive_records in records.chunk_by(|previous, next| {
         previous.offset + 1 == next.offset && previous.delivery_count == next.delivery_count
     }) {
-        let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
+        let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::FOR_STORED_BATCHES);
         consecutive_records.iter().try_for_each(|record| batch.push(&record.event))?;
         let (first_record, last_record) =
             (&consecutive_records[0], &consecutive_records[consecutive_records.len() - 1]);
@@ -81,7 +83,7 @@ mod tests {
         let (batch, _) =
             encode_batches(vec![LeasedRecord { offset: 3, delivery_count: 1, event: event.clone() }], 0)
                 .unwrap();
-        let decoded = decode(batch, &Limits::STORED).unwrap().next().unwrap();
+        let decoded = decode(batch, &Limits::FOR_STORED_BATCHES).unwrap().next().unwrap();
         assert!(decoded.offset == Offset(3) && decoded.event == event);
     }
 }

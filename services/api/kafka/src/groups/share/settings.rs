@@ -1,8 +1,9 @@
 //! Reads and updates the settings of a share group's queues.
 //!
-//! A queue belongs to a stream, but a group's configuration names none. Settings that are made before the group has a queue are therefore
-//! stored in the catalog as its *preset*, with which its new queues start. Below feature level 13 the preset is a placeholder queue of
-//! [`SHARE_STATE_STREAM`]. Such a queue is still read and updated after an upgrade.
+//! Each queue belongs to a stream, but a share group's configuration names no stream. Settings made before the group
+//! has a queue are therefore stored in the catalog as the group's *preset*: the initial settings of its new queues.
+//! Below feature level 13, the preset is stored as a placeholder queue on [`SHARE_STATE_STREAM`] instead. An existing
+//! placeholder queue is still read and updated after an upgrade.
 
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
@@ -46,7 +47,7 @@ pub(crate) async fn put_queue_settings<C: Caller>(
     for (stream, settings) in entries {
         let (stream, group, settings) = (Some(stream_ref(&stream)), name.to_owned(), Some(settings));
         let request = v1::PutQueueRequest { stream, group, settings, ..Default::default() };
-        caller.call(request).await?;
+        caller.call_rpc(request).await?;
     }
     Ok(())
 }
@@ -60,7 +61,7 @@ pub(crate) async fn stored_preset<C: Caller>(
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
     let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: name.to_string() };
-    let catalog_preset = caller.call(request).await?.settings.pop();
+    let catalog_preset = caller.call_rpc(request).await?.settings.pop();
     Ok(catalog_preset.map(|row| v1::QueueSettings {
         lease_ms: row.lease_ms,
         max_tries: row.max_tries,
@@ -68,25 +69,26 @@ pub(crate) async fn stored_preset<C: Caller>(
     }))
 }
 
-/// Replaces the group's preset in the catalog.
+/// Replaces the share group's preset in the catalog. The preset holds the settings with which the group's new queues
+/// start.
 ///
 /// # Errors
 /// The errors of `PutShareGroupSettings`.
-pub(crate) async fn store_preset<C: Caller>(
+pub(crate) async fn store_share_group_settings<C: Caller>(
     caller: &C,
     name: &StreamName,
     preset: v1::QueueSettings,
 ) -> Result<(), ApiError> {
     let v1::QueueSettings { lease_ms, max_tries, .. } = preset;
     let settings = Some(v1::ShareGroupSettings { group: name.to_string(), lease_ms, max_tries });
-    caller.call(v1::PutShareGroupSettingsRequest { tenant: String::new(), settings }).await.map(drop)
+    caller.call_rpc(v1::PutShareGroupSettingsRequest { tenant: String::new(), settings }).await.map(drop)
 }
 
-/// Returns the stream and default settings to pass to [`put_queue_settings`] for a group without queues. Creates the
-/// presets stream if necessary.
+/// Returns the stream and default settings to pass to [`put_queue_settings`] for a share group that has no queues yet.
+/// The stream is `SHARE_STATE_STREAM`, which is created if necessary.
 ///
 /// # Errors
-/// `CreateStream` fails.
+/// Fails if `CreateStream` fails.
 pub(crate) async fn prepare_preset_queue<C: Caller>(
     caller: &C,
 ) -> Result<(String, v1::QueueSettings), ApiError> {
@@ -97,12 +99,13 @@ pub(crate) async fn prepare_preset_queue<C: Caller>(
             settings,
             timeout_ms: CREATE_STREAM_TIMEOUT_MS,
         };
-        caller.call(request).await?;
+        caller.call_rpc(request).await?;
     }
     Ok((SHARE_STATE_STREAM.to_owned(), v1::QueueSettings::default()))
 }
 
-/// Returns the initial settings of a group's new queues, or `None` if the client can see no preset.
+/// Returns the preset settings with which a share group's new queues are created, or `None` if the group has no preset
+/// that the client can see.
 ///
 /// # Errors
 /// The backend is temporarily unavailable.

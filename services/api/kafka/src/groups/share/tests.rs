@@ -29,7 +29,7 @@ use crate::groups::{delete_groups, list_groups};
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
 
-/// Stands in for all queues named `mails`. An event's lease token is its value.
+/// A fake that serves the queue `mails` of every stream. Each event's value is also its lease token.
 #[derive(Default)]
 struct FakeQueue {
     ready_events: Vec<v1::LeasedEvent>,
@@ -50,22 +50,23 @@ fn group_id() -> GroupId {
 }
 
 impl Fixture {
-    /// Clients have all permissions for the share group `mails` and the consumer group `billing`.
+    /// Creates a fixture whose clients have all permissions for the share group `mails` and the consumer group
+    /// `billing`.
     fn new() -> Self {
         let (backend, shared_queue) = (FakeBackend::default(), Arc::<Mutex<FakeQueue>>::default());
         shared_queue.lock().cursor = Cursor::start(backend.create_stream("orders", 2).id).to_bytes().into();
-        backend.on(|request: v1::CheckAccessRequest| {
+        backend.on_rpc(|request: v1::CheckAccessRequest| {
             if request.resource.contains('^') {
                 return Err(ApiError::new(Reason::InvalidArgument, "no stream can be called so"));
             }
             let allowed = ["@mails", "@billing"].iter().any(|name| request.resource.ends_with(name));
             Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
         });
-        backend.on(|_: v1::HeartbeatRequest| {
+        backend.on_rpc(|_: v1::HeartbeatRequest| {
             Err::<v1::HeartbeatResponse, _>(ApiError::new(Reason::PermissionDenied, "only denials are sent"))
         });
         let queue = shared_queue.clone();
-        backend.on(move |request: v1::ReceiveRequest| {
+        backend.on_rpc(move |request: v1::ReceiveRequest| {
             let mut queue = queue.lock();
             let matching_events = queue
                 .ready_events
@@ -74,7 +75,7 @@ impl Fixture {
             Ok(v1::ReceiveResponse { events, ..Default::default() })
         });
         let queue = shared_queue.clone();
-        backend.on(move |request: v1::SettleRequest| {
+        backend.on_rpc(move |request: v1::SettleRequest| {
             let mut queue = queue.lock();
             if let Some(reason) = queue.next_error.take() {
                 return Err(ApiError::new(reason, "not now"));
@@ -91,34 +92,35 @@ impl Fixture {
                 queue
                     .settlements
                     .push(format!("{} {outcome_label}", String::from_utf8_lossy(&settlement.lease)));
-                let is_lost = settlement.lease == "late";
-                v1::SettledLease { error: is_lost.then(|| ApiError::new(Reason::LeaseLost, "").into()) }
+                let is_lease_lost = settlement.lease == "late";
+                v1::SettledLease { error: is_lease_lost.then(|| ApiError::new(Reason::LeaseLost, "").into()) }
             });
             Ok(v1::SettleResponse { leases: leases.collect() })
         });
         let queue = shared_queue.clone();
-        backend.on(move |request: v1::GetGroupRequest| {
+        backend.on_rpc(move |request: v1::GetGroupRequest| {
             let settings = (request.group == "mails").then(v1::QueueSettings::default);
             let group =
                 v1::Group { queue: settings, cursor: queue.lock().cursor.clone(), ..Default::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })
         });
-        backend.on(|_: v1::ListGroupsRequest| {
+        backend.on_rpc(|_: v1::ListGroupsRequest| {
             let stream = Some(v1::StreamRef { stream: "orders".into(), ..Default::default() });
             let queue =
                 v1::GroupSummary { stream, group: "mails".into(), is_queue: true, ..Default::default() };
             Ok(v1::ListGroupsResponse { groups: vec![queue], ..Default::default() })
         });
         let queue = shared_queue.clone();
-        backend.on(move |request: v1::ResetGroupRequest| {
+        backend.on_rpc(move |request: v1::ResetGroupRequest| {
             let Some(v1::group_start::From::Cursor(cursor)) = request.to.unwrap().from else {
                 panic!("no cursor")
             };
             queue.lock().cursor = cursor;
             Ok(v1::ResetGroupResponse::default())
         });
-        backend.on(|_: v1::ListShareGroupSettingsRequest| Ok(v1::ListShareGroupSettingsResponse::default()));
-        backend.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
+        backend
+            .on_rpc(|_: v1::ListShareGroupSettingsRequest| Ok(v1::ListShareGroupSettingsResponse::default()));
+        backend.on_rpc(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
         Self { backend, groups: Arc::default(), queue: shared_queue }
     }
 
@@ -131,7 +133,7 @@ impl Fixture {
     }
 
     /// Queues events in a topic's first partition, each given as offset, attempt count and value.
-    fn enqueue(&self, topic: &str, events: &[(u64, u32, &'static str)]) {
+    fn enqueue_events(&self, topic: &str, events: &[(u64, u32, &'static str)]) {
         let lane = Some(self.topic(topic).lane(0).unwrap().into());
         self.queue.lock().ready_events.extend(events.iter().map(|&(offset, tries, value)| {
             let event = Some(v1::StoredEvent { offset, value: Some(value.into()), ..Default::default() });
@@ -159,7 +161,7 @@ impl Fixture {
             .with_topics(topics.collect())
     }
 
-    fn take_settled(&self) -> Vec<String> {
+    fn take_settlements(&self) -> Vec<String> {
         std::mem::take(&mut self.queue.lock().settlements)
     }
 }
@@ -194,15 +196,15 @@ fn ack_error_code(response: &ShareFetchResponse) -> i16 {
 async fn session_fetches_own_partitions_and_settles_each_event() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    fixture.enqueue("eu.orders", &[(0, 1, "far")]);
-    fixture.enqueue("orders", &[(7, 1, "c"), (8, 1, "d"), (2, 3, "a"), (6, 2, "b")]);
+    fixture.enqueue_events("eu.orders", &[(0, 1, "far")]);
+    fixture.enqueue_events("orders", &[(7, 1, "c"), (8, 1, "d"), (2, 3, "a"), (6, 2, "b")]);
     let response = fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     assert_eq!(delivered_events(&response), ["a 2/3", "b 6/2", "c 7/1", "d 8/1"]);
     assert_eq!(response.acquisition_lock_timeout_ms, 9_000);
     let response =
         fetch(&session, fixture.fetch_request(1, &["orders"], &[(2, 1), (6, 2), (7, 3), (8, 0)])).await;
     assert_eq!((ack_error_code(&response), delivered_events(&response)), (0, vec![]));
-    assert_eq!(fixture.take_settled(), ["a done", "b again", "c dead", "d again"]);
+    assert_eq!(fixture.take_settlements(), ["a done", "b again", "c dead", "d again"]);
     let response = fetch(&session, fixture.fetch_request(2, &["orders"], &[(2, 1)])).await;
     assert_eq!(ack_error_code(&response), ResponseError::InvalidRecordState.code());
     assert_eq!(
@@ -215,7 +217,7 @@ async fn session_fetches_own_partitions_and_settles_each_event() {
 async fn failed_ack_can_be_retried_and_lost_lease_is_reported() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "late")]);
+    fixture.enqueue_events("orders", &[(0, 1, "a"), (1, 1, "late")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     fixture.queue.lock().next_error = Some(Reason::NotLeader);
     let mut error_codes = Vec::new();
@@ -244,7 +246,7 @@ async fn rejects_ack_for_deleted_topic() {
 async fn renewed_lease_stays_with_member() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "late")]);
+    fixture.enqueue_events("orders", &[(0, 1, "a"), (1, 1, "late")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     let mut error_codes = Vec::new();
     for (epoch, acks) in (1..).zip([(0, 4), (0, 4), (0, 1), (1, 4), (1, 1)]) {
@@ -253,7 +255,7 @@ async fn renewed_lease_stays_with_member() {
     }
     let lease_lost_code = ResponseError::InvalidRecordState.code();
     assert_eq!(error_codes, [0, 0, 0, lease_lost_code, lease_lost_code]);
-    assert_eq!(fixture.take_settled(), ["a longer", "a longer", "a done", "late longer"]);
+    assert_eq!(fixture.take_settlements(), ["a longer", "a longer", "a done", "late longer"]);
     let ack_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
     assert_eq!(share_acknowledge(&session, ack_request.with_share_session_epoch(6)).await.1, 9_000);
@@ -263,23 +265,23 @@ async fn renewed_lease_stays_with_member() {
 async fn releases_leases_when_session_or_connection_closes() {
     let fixture = Fixture::new();
     let (session, other_session) = (fixture.connect(), fixture.connect());
-    fixture.enqueue("orders", &[(0, 1, "a")]);
+    fixture.enqueue_events("orders", &[(0, 1, "a")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     let close_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
     let (close_response, _) =
         share_acknowledge(&other_session, close_request.with_share_session_epoch(-1)).await;
-    assert_eq!((close_response.error_code, fixture.take_settled()), (0, vec!["a again".to_owned()]));
-    fixture.enqueue("orders", &[(1, 1, "b")]);
+    assert_eq!((close_response.error_code, fixture.take_settlements()), (0, vec!["a again".to_owned()]));
+    fixture.enqueue_events("orders", &[(1, 1, "b")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
-    fixture.enqueue("orders", &[(2, 1, "c")]);
+    fixture.enqueue_events("orders", &[(2, 1, "c")]);
     fetch(&other_session, fixture.fetch_request(0, &["orders"], &[])).await;
     drop(session);
     tokio::task::yield_now().await;
-    assert_eq!(fixture.take_settled(), ["b again"], "the replacement session continues");
+    assert_eq!(fixture.take_settlements(), ["b again"], "the replacement session continues");
     drop(other_session);
     tokio::task::yield_now().await;
-    assert_eq!(fixture.take_settled(), ["c again"]);
+    assert_eq!(fixture.take_settlements(), ["c again"]);
 }
 
 #[tokio::test]
@@ -303,12 +305,12 @@ async fn rejects_out_of_order_and_unauthorized_requests() {
 async fn releases_events_that_do_not_fit_without_counting_attempt() {
     let fixture = Fixture::new();
     let session = fixture.connect();
-    fixture.enqueue("orders", &[(0, 1, "large"), (1, 1, "b"), (2, 1, "c")]);
+    fixture.enqueue_events("orders", &[(0, 1, "large"), (1, 1, "b"), (2, 1, "c")]);
     let response =
         fetch(&session, fixture.fetch_request(0, &["orders"], &[]).with_max_records(2).with_max_bytes(1))
             .await;
     assert_eq!(
-        (delivered_events(&response), fixture.take_settled()),
+        (delivered_events(&response), fixture.take_settlements()),
         (vec!["large 0/1".to_owned()], vec!["b untried".to_owned()])
     );
     let mut reservation = fixture.groups.share_groups.budget.reserve(0).unwrap();
@@ -325,14 +327,14 @@ async fn only_first_event_may_exceed_max_bytes() {
     let session = fixture.connect();
     let large_value: &'static str = "x".repeat(1000).leak();
     for (epoch, max_bytes, events) in [(0, 1500, 1), (1, 2100, 1), (2, 2500, 2)] {
-        fixture.enqueue(
+        fixture.enqueue_events(
             "orders",
             &[(0, 1, large_value), (2, 1, large_value), (4, 1, large_value), (5, 1, "small")],
         );
         let response =
             fetch(&session, fixture.fetch_request(epoch, &["orders"], &[]).with_max_bytes(max_bytes)).await;
         assert_eq!(
-            (delivered_events(&response).len(), fixture.take_settled().len()),
+            (delivered_events(&response).len(), fixture.take_settlements().len()),
             (events, 4 - events),
             "{max_bytes}"
         );
@@ -346,8 +348,8 @@ async fn polls_streams_round_robin() {
     let fixture = Fixture::new();
     fixture.backend.create_stream("parcels", 1);
     let session = fixture.connect();
-    fixture.enqueue("orders", &[(0, 1, "a"), (1, 1, "b"), (2, 1, "c")]);
-    fixture.enqueue("parcels", &[(0, 1, "p")]);
+    fixture.enqueue_events("orders", &[(0, 1, "a"), (1, 1, "b"), (2, 1, "c")]);
+    fixture.enqueue_events("parcels", &[(0, 1, "p")]);
     let mut events = Vec::new();
     for epoch in 0..5 {
         let request = fixture.fetch_request(epoch, &["orders", "parcels"], &[]).with_max_records(1);
@@ -412,10 +414,10 @@ async fn member_gets_all_partitions_and_blocks_group_deletion() {
     let group_summary = async || {
         let listed_group = list_groups(&session, 5, ListGroupsRequest::default()).await.groups.remove(0);
         let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id()]);
-        let members = share_group_describe(&session, 1, request).await.groups[0].members.len();
+        let member_count = share_group_describe(&session, 1, request).await.groups[0].members.len();
         let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id()]);
-        let delete_code = delete_groups(&session, 2, request).await.results[0].error_code;
-        format!("{} {} {members} {delete_code}", listed_group.group_type, listed_group.group_state)
+        let delete_error_code = delete_groups(&session, 2, request).await.results[0].error_code;
+        format!("{} {} {member_count} {delete_error_code}", listed_group.group_type, listed_group.group_state)
     };
     assert_eq!(group_summary().await, "share Stable 1 68");
     heartbeat(&session, "mails", -1).await;
@@ -428,17 +430,17 @@ async fn new_queue_uses_preset_settings() {
     let fixture = Fixture::new();
     let queues = Arc::<Mutex<std::collections::BTreeMap<String, v1::QueueSettings>>>::default();
     let backend = fixture.backend.clone();
-    fixture.backend.on(move |request: v1::CreateStreamRequest| {
+    fixture.backend.on_rpc(move |request: v1::CreateStreamRequest| {
         backend.create_stream(&request.stream.unwrap().stream, 1);
         Ok(v1::CreateStreamResponse::default())
     });
     let shared_queue = queues.clone();
-    fixture.backend.on(move |request: v1::PutQueueRequest| {
+    fixture.backend.on_rpc(move |request: v1::PutQueueRequest| {
         shared_queue.lock().insert(request.stream.unwrap().stream, request.settings.unwrap());
         Ok(v1::PutQueueResponse::default())
     });
     let shared_queue = queues.clone();
-    fixture.backend.on(move |request: v1::GetGroupRequest| {
+    fixture.backend.on_rpc(move |request: v1::GetGroupRequest| {
         let queue = shared_queue.lock().get(&request.stream.unwrap().stream).cloned();
         let group = queue.map(|queue| v1::Group { queue: Some(queue), ..Default::default() });
         Ok(v1::GetGroupResponse { group })
@@ -450,8 +452,8 @@ async fn new_queue_uses_preset_settings() {
     assert_eq!(heartbeat(&fixture.connect(), "mails", 0).await.error_code, 0);
     assert_eq!(queues.lock()["orders"], v1::QueueSettings { lease_ms: 15_000, ..Default::default() });
 
-    // A preset in the catalog takes precedence over the placeholder queue.
-    fixture.backend.on(|request: v1::ListShareGroupSettingsRequest| {
+    // Share group settings in the catalog take precedence over those stored in the queue on the hidden stream.
+    fixture.backend.on_rpc(|request: v1::ListShareGroupSettingsRequest| {
         let settings = vec![v1::ShareGroupSettings { group: request.group, lease_ms: 0, max_tries: 3 }];
         Ok(v1::ListShareGroupSettingsResponse { settings })
     });

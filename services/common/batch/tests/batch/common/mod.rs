@@ -1,7 +1,7 @@
 //! Shared test helpers: event generators and builders for malformed batches.
 
 use bytes::{BufMut, Bytes};
-use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, HEADER_BYTES, MAGIC};
+use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, HEADER_BYTES, MAGIC};
 use meridian_batch::{BatchBuilder, Codec, Event, Header, MAX_TIMESTAMP, Producer, Sequence};
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 use proptest::collection::vec;
@@ -19,11 +19,11 @@ fn compressible_bytes() -> impl Strategy<Value = Bytes> {
         .prop_map(|(pattern, repeats)| Bytes::from(pattern.repeat(repeats)))
 }
 
-fn header() -> impl Strategy<Value = Header> {
+fn header_strategy() -> impl Strategy<Value = Header> {
     ("[a-zé-]{0,12}", option::of(compressible_bytes())).prop_map(|(key, value)| Header { key, value })
 }
 
-fn timestamp() -> impl Strategy<Value = Timestamp> {
+fn any_timestamp() -> impl Strategy<Value = Timestamp> {
     let max_timestamp = MAX_TIMESTAMP as u64;
     prop_oneof![Just(0), Just(max_timestamp), 0..=max_timestamp, 1_700_000_000_000..1_700_000_100_000u64]
         .prop_map(Timestamp)
@@ -33,8 +33,8 @@ pub fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = (
         option::of(compressible_bytes()),
         option::of(compressible_bytes()),
-        vec(header(), 0..4),
-        timestamp(),
+        vec(header_strategy(), 0..4),
+        any_timestamp(),
     )
         .prop_map(|(key, value, headers, timestamp)| Event { key, value, headers, timestamp });
     vec(event, 1..20)
@@ -81,7 +81,7 @@ pub fn sample_batch(codec: Codec) -> Bytes {
 /// Corrects the length, magic and CRC, so that a malformed batch passes those checks.
 pub fn repair_header(batch: &mut [u8]) {
     let batch_length = (batch.len() - 12) as i32;
-    batch[BATCH_LENGTH..BATCH_LENGTH + 4].copy_from_slice(&batch_length.to_be_bytes());
+    batch[BATCH_LENGTH_OFFSET..BATCH_LENGTH_OFFSET + 4].copy_from_slice(&batch_length.to_be_bytes());
     batch[MAGIC] = 2;
     let crc = crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());

@@ -117,7 +117,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                 (!is_index_flushed, is_index_flushed),
                 "seed {seed}"
             );
-            assert_eq!(shard.quarantine_counts(), (u64::from(is_index_flushed), 0), "seed {seed}");
+            assert_eq!(shard.damaged_and_repaired_counts(), (u64::from(is_index_flushed), 0), "seed {seed}");
             let response = fixture.publish(process, damaged_shard).await;
             if is_index_flushed {
                 // The damaged frame was already applied, so the log end is known and appends continue.
@@ -143,7 +143,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             wait_for_location(process, local_shard(healthy_shard as u16), ack.seq).await;
             let digest = digest_of_lane(&reader, lane(healthy_shard)).expect("an index");
             let events = 2 * DamageFixture::BATCHES_PER_SHARD as u64 + 2;
-            assert_eq!((digest.events, digest.damaged), (events, None), "seed {seed}");
+            assert_eq!((digest.events, digest.first_damage), (events, None), "seed {seed}");
 
             let damaged_offset = fixture.acks[damaged_shard][damaged_batch_index].base_offset;
             let chain_hash = reader
@@ -160,7 +160,11 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             let digest = digest_of_lane(&reader, lane(damaged_shard)).expect("an index");
             let read_result = reader.lane_frames(lane(damaged_shard), damaged_offset, 1 << 20);
             if is_index_flushed {
-                assert_eq!(digest.damaged.map(|(offset, _)| offset), Some(damaged_offset), "seed {seed}");
+                assert_eq!(
+                    digest.first_damage.map(|(offset, _)| offset),
+                    Some(damaged_offset),
+                    "seed {seed}"
+                );
                 assert_eq!(digest.events, damaged_offset.0, "seed {seed}: the digest covers what is before");
                 assert!(read_result.is_err(), "seed {seed}: what is damaged is never served");
                 if damaged_offset > Offset::ZERO {
@@ -182,10 +186,10 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                     "seed {seed}: and what is after it"
                 );
             } else {
-                // The index was empty after the restart. Recovery may reapply only intact frames, and only as far as
-                // the volume records them as applied.
+                // The index was empty after the restart, so recovery rebuilt it from the volume. Recovery may reapply
+                // only the intact frames that the volume records as applied.
                 assert!(
-                    digest.events <= damaged_offset.0 && digest.damaged.is_none(),
+                    digest.events <= damaged_offset.0 && digest.first_damage.is_none(),
                     "seed {seed}: {}",
                     digest.events
                 );
@@ -202,7 +206,11 @@ fn shard_rejects_publish_after_losing_last_write() {
         // Zero the disk block with shard 0's last acknowledged frame. A later write of shard 1 stays intact.
         let location = *fixture.locations[0].last().expect("some");
         let block_start_offset = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
-        fixture.node.disk.zero(&file_name(location.file_number), block_start_offset, BLOCK_BYTES as u64);
+        fixture.node.disk.zero_range(
+            &file_name(location.file_number),
+            block_start_offset,
+            BLOCK_BYTES as u64,
+        );
 
         fixture.reopen(async |fixture, process| {
             assert!(process.recovery.has_hidden_entries, "seed {seed}: {:?}", process.recovery.damage);
@@ -255,8 +263,8 @@ fn shards_stay_writable_after_losing_applied_write() {
     for seed in 1..5 {
         let mut fixture = DamageFixture::new(seed, true);
         let lost_location = *fixture.locations[0].last().expect("some");
-        let rt = runtime();
-        let process = rt.block_on(async {
+        let tokio_runtime = runtime();
+        let process = tokio_runtime.block_on(async {
             let process = fixture.node.start().expect("the disk should work");
             assert!(process.wait_ready().await);
             for shard_no in 0..2 {
@@ -266,11 +274,11 @@ fn shards_stay_writable_after_losing_applied_write() {
             process.host.flush_index().await;
             process
         });
-        drop(rt);
+        drop(tokio_runtime);
         fixture.shut_down(process);
         // The zeroed write predates an epoch change, so it could have contained a truncation record. The shards stay
         // writable anyway, because all frames were applied.
-        fixture.node.disk.zero(
+        fixture.node.disk.zero_range(
             &file_name(lost_location.file_number),
             lost_location.byte_offset - lost_location.byte_offset % BLOCK_BYTES as u64,
             BLOCK_BYTES as u64,
@@ -285,7 +293,7 @@ fn shards_stay_writable_after_losing_applied_write() {
                     .unwrap_or_else(|e| panic!("seed {seed}: shard {shard_no}: {e}"));
             }
             let shard = process.host.get(local_shard(0)).expect("a shard");
-            assert!(!shard.progress().is_damaged && shard.quarantine_counts().0 > 0, "seed {seed}");
+            assert!(!shard.progress().is_damaged && shard.damaged_and_repaired_counts().0 > 0, "seed {seed}");
         });
     }
 }
@@ -298,8 +306,8 @@ fn rejects_publishes_when_damage_hides_whole_shard() {
         locations: [Vec::new(), Vec::new()],
         next_sequence: [0, 0],
     };
-    let rt = runtime();
-    let process = rt.block_on(async {
+    let tokio_runtime = runtime();
+    let process = tokio_runtime.block_on(async {
         let process = fixture.node.start().expect("the disk should work");
         assert!(process.wait_ready().await);
         fixture.publish(&process, 0).await.expect("an acknowledgement");
@@ -310,11 +318,11 @@ fn rejects_publishes_when_damage_hides_whole_shard() {
             }
         }
     });
-    drop(rt);
+    drop(tokio_runtime);
     fixture.shut_down(process);
     // Zero the first volume file, which has all data of shard 0. Recovery detects the loss because a second file
     // exists.
-    fixture.node.disk.zero(&file_name(1), BLOCK_BYTES as u64, u64::from(u32::MAX));
+    fixture.node.disk.zero_range(&file_name(1), BLOCK_BYTES as u64, u64::from(u32::MAX));
 
     fixture.reopen(async |fixture, process| {
         assert!(
@@ -332,23 +340,26 @@ fn mirror_refetches_lost_log_end() {
     for zero_round in [true, false] {
         let mut node = SimNode::new(9);
         let frames = origin_frames(20);
-        let rt = runtime();
-        let (process, location) = rt.block_on(async {
+        let tokio_runtime = runtime();
+        let (process, location) = tokio_runtime.block_on(async {
             let process = node.start().expect("the disk should work");
             assert!(process.wait_ready().await);
-            let mirror = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
-            mirror.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
+            let mirror_shard = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
+            mirror_shard.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
             for part in [&frames[..6], &frames[6..7], &frames[7..9]] {
                 assert!(
-                    mirror
+                    mirror_shard
                         .append_mirrored(
-                            mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
+                            mirror_shard
+                                .progress()
+                                .leader_epoch
+                                .expect("a ready shard should have a leader epoch"),
                             part.to_vec()
                         )
                         .await
                 );
                 let last_seq = part.last().expect("some").header.seq;
-                mirror
+                mirror_shard
                     .watch_progress()
                     .wait_for(|progress| progress.applied >= last_seq)
                     .await
@@ -357,12 +368,12 @@ fn mirror_refetches_lost_log_end() {
             let location = process.index.location(MIRROR_SHARD, Seq(7)).expect("an index").expect("a place");
             (process, location)
         });
-        drop(rt);
+        drop(tokio_runtime);
         node.shut_down(process);
         node.disk.kill();
         if zero_round {
             let block_start_offset = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
-            node.disk.zero(&file_name(location.file_number), block_start_offset, BLOCK_BYTES as u64);
+            node.disk.zero_range(&file_name(location.file_number), block_start_offset, BLOCK_BYTES as u64);
         } else {
             node.disk.flip_bits(
                 &file_name(location.file_number),
@@ -371,50 +382,57 @@ fn mirror_refetches_lost_log_end() {
             );
         }
 
-        let rt = runtime();
-        let process = rt.block_on(async {
+        let tokio_runtime = runtime();
+        let process = tokio_runtime.block_on(async {
             let process = node.start().expect("the disk should work");
             assert!(process.recovery.has_hidden_entries == zero_round && !process.recovery.damage.is_empty());
-            let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
-            mirror.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
+            let mirror_shard = process.host.get(MIRROR_SHARD).expect("a copy");
+            mirror_shard.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
             // The mirror must refetch from frame 7 in a new leader epoch, so that refetched frames are not confused
             // with the lost ones.
-            assert!(mirror.progress().appended == Seq(6), "{:?}", mirror.progress());
+            assert!(mirror_shard.progress().appended_seq == Seq(6), "{:?}", mirror_shard.progress());
             assert!(
-                !mirror.progress().is_damaged
-                    && mirror.progress().leader_epoch > Some(meridian_types::LeaderEpoch(1))
+                !mirror_shard.progress().is_damaged
+                    && mirror_shard.progress().leader_epoch > Some(meridian_types::LeaderEpoch(1))
             );
             assert!(
-                mirror
+                mirror_shard
                     .append_mirrored(
-                        mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
+                        mirror_shard
+                            .progress()
+                            .leader_epoch
+                            .expect("a ready shard should have a leader epoch"),
                         frames[6..].to_vec()
                     )
                     .await
             );
-            mirror.watch_progress().wait_for(|progress| progress.applied == Seq(20)).await.expect("a task");
+            mirror_shard
+                .watch_progress()
+                .wait_for(|progress| progress.applied == Seq(20))
+                .await
+                .expect("a task");
             assert!(read_log(&process.host.reader(), MIRROR_SHARD).expect("frames") == frames);
             process
         });
-        drop(rt);
+        drop(tokio_runtime);
         node.kill(process);
         node.disk.kill();
 
-        let rt = runtime();
-        let process = rt.block_on(async {
+        let tokio_runtime = runtime();
+        let process = tokio_runtime.block_on(async {
             let process = node.start().expect("the disk should work");
             let recovered_shard = &process.recovery.shards[&MIRROR_SHARD];
             assert!(
                 recovered_shard.doubt_from.is_none()
-                    && recovered_shard.unsure_from.is_none()
+                    && recovered_shard.in_doubt_from.is_none()
                     && recovered_shard.missing_seqs.is_empty(),
                 "{recovered_shard:?}"
             );
-            let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
-            assert!(!mirror.progress().is_damaged && mirror.progress().appended == Seq(20));
+            let mirror_shard = process.host.get(MIRROR_SHARD).expect("a copy");
+            assert!(!mirror_shard.progress().is_damaged && mirror_shard.progress().appended_seq == Seq(20));
             process
         });
-        drop(rt);
+        drop(tokio_runtime);
         node.kill(process);
     }
 }

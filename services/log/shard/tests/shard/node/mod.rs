@@ -9,7 +9,7 @@ use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
 use meridian_shard::{HostConfig, NoPeers, Placement, Publish, RequestId, ShardHost, SingleNodePlacement};
 use meridian_storage::index::{Index, MemoryKeyValue};
 use meridian_storage::{
-    ChainHash, DiskIdentity, Frame, FrameHeader, FrameKind, Recovered, SimDisk, Volume, VolumeConfig,
+    ChainHash, DiskIdentity, Frame, FrameHeader, FrameKind, RecoveredVolume, SimDisk, Volume, VolumeConfig,
     VolumeError, VolumeWriter, WriterConfig, WriterHandle,
 };
 use meridian_types::{
@@ -33,11 +33,11 @@ pub struct SimNode {
     pub disk: SimDisk,
     pub kv: Arc<MemoryKeyValue>,
     pub boot_count: u64,
-    /// The origin that the node's region writes as.
+    /// The current origin (region id and incarnation) of the node's region.
     pub local_origin: Origin,
     /// Creates the shard placement policy each time the node starts.
     pub placement: fn(SingleNodePlacement) -> Arc<dyn Placement>,
-    /// Idle time after which the applied mark is written to the volume.
+    /// Idle time after which the seq of the last applied frame is written to the volume.
     pub applied_mark_delay: Duration,
     /// Idle time after which the writer appends an empty write round, as proof that the previous write was synced.
     pub writer_idle_delay: Duration,
@@ -49,7 +49,7 @@ pub struct SimNode {
 pub struct NodeProcess {
     pub host: Arc<ShardHost>,
     pub index: Arc<Index>,
-    pub recovery: Recovered,
+    pub recovery: RecoveredVolume,
     writer: WriterHandle,
     writer_thread: JoinHandle<()>,
     /// Becomes true when the disk has failed.
@@ -61,8 +61,14 @@ pub struct NodeProcess {
 impl SimNode {
     pub fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
-        DiskIdentity::format_with(&disk, ClusterUuid::default(), LOCAL_NODE, DiskUuid::default(), [7; 16])
-            .expect("an empty disk should be formattable");
+        DiskIdentity::format_with_secret(
+            &disk,
+            ClusterUuid::default(),
+            LOCAL_NODE,
+            DiskUuid::default(),
+            [7; 16],
+        )
+        .expect("an empty disk should be formattable");
         Self {
             disk,
             kv: Arc::new(MemoryKeyValue::new()),
@@ -89,7 +95,7 @@ impl SimNode {
         };
         let reader = volume.reader();
         let (failed_tx, disk_failed) = watch::channel(false);
-        let config = WriterConfig { idle_delay: self.writer_idle_delay, ..WriterConfig::default() };
+        let config = WriterConfig { empty_round_delay: self.writer_idle_delay, ..WriterConfig::default() };
         let on_fatal = Box::new(move |_| {
             failed_tx.send_replace(true);
         });
@@ -103,7 +109,7 @@ impl SimNode {
                 local_origin: self.local_origin,
                 shard_count: SHARD_COUNT,
                 tail_cache_bytes: 2_000,
-                producer_cache_size: 4,
+                max_cached_producers: 4,
                 flush_interval: Duration::from_secs(3600),
                 applied_mark_delay: self.applied_mark_delay,
             },
@@ -150,7 +156,7 @@ impl SimNode {
     /// already be dropped, and the caller then decides whether the disk loses power.
     pub fn kill(&mut self, process: NodeProcess) {
         if !self.disk.crashed() {
-            self.disk.crash_at(self.disk.op_count() + 1);
+            self.disk.crash_at_operation(self.disk.op_count() + 1);
         }
         self.shut_down(process);
     }
@@ -244,8 +250,8 @@ pub fn origin_frames(count: u64) -> Vec<Frame> {
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
-        let previous_chain = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
-        frames.push(Frame::build(header_fields, previous_chain, Bytes::from(vec![seq as u8; 200])));
+        let previous_chain_hash = frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
+        frames.push(Frame::build(header_fields, previous_chain_hash, Bytes::from(vec![seq as u8; 200])));
     }
     frames
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_storage::{
     ChainHash, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise,
-    Recovered, SimDisk, VolumeReader,
+    RecoveredVolume, SimDisk, VolumeReader,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo,
@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 pub const VOLUME_SECRET: [u8; 16] = *b"0123456789abcdef";
 
-/// Returns the seeds to run: `base` of them, multiplied by `MERIDIAN_SEEDS`.
-pub fn seeds(base_count: u64) -> std::ops::Range<u64> {
+/// Returns the seeds to run. Their number is `base_count` multiplied by the environment variable `MERIDIAN_SEEDS`.
+pub fn seeds_to_run(base_count: u64) -> std::ops::Range<u64> {
     let seed_multiplier =
         std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
     // `MERIDIAN_SEED=n` reruns a single seed.
@@ -38,7 +38,7 @@ pub fn shard(no: u16) -> ShardId {
 
 pub fn formatted_disk(seed: u64) -> Arc<SimDisk> {
     let disk = SimDisk::new(seed);
-    DiskIdentity::format_with(
+    DiskIdentity::format_with_secret(
         &disk,
         ClusterUuid(Uuid::from_u128(1)),
         NodeId(1),
@@ -73,7 +73,7 @@ pub fn frame(shard: ShardId, seq: Seq, epoch: LogEpoch, prev: ChainHash, payload
 }
 
 /// Copies a simulated disk's files into a real directory.
-pub fn export_files(disk: &SimDisk, dir: &Path) {
+pub fn copy_files_to_dir(disk: &SimDisk, dir: &Path) {
     for name in disk.list().expect("list simulated disk") {
         let bytes = disk.contents(&name).expect("read simulated file");
         std::fs::write(dir.join(&name), bytes).expect("write file");
@@ -131,7 +131,7 @@ impl VolumeModel {
     /// Returns the first difference from the recovered volume, or `None` if it matches and is undamaged.
     pub fn first_difference(
         &self,
-        recovered: &Recovered,
+        recovered: &RecoveredVolume,
         reader: &VolumeReader,
         applied_seq_of: &dyn Fn(ShardId) -> Seq,
     ) -> Option<String> {
@@ -146,10 +146,10 @@ impl VolumeModel {
         }
         for (id, log) in &self.shards {
             let recovered_shard = recovered.shards.get(id).cloned().unwrap_or_default();
-            if !recovered_shard.missing_seqs.is_empty() || recovered_shard.unsure_from.is_some() {
+            if !recovered_shard.missing_seqs.is_empty() || recovered_shard.in_doubt_from.is_some() {
                 return Some(format!(
                     "{id}: missing {:?}, unsure {:?}",
-                    recovered_shard.missing_seqs, recovered_shard.unsure_from
+                    recovered_shard.missing_seqs, recovered_shard.in_doubt_from
                 ));
             }
             if recovered_shard.last_header != log.last().map(|(frame, _)| frame.header) {
@@ -170,7 +170,7 @@ impl VolumeModel {
             for ((seq, location), (frame, acked_location)) in
                 recovered_shard.frames.iter().zip(expected_frames)
             {
-                let read_result = reader.read_expecting(*location, *id, *seq);
+                let read_result = reader.read_expected_frame(*location, *id, *seq);
                 if read_result.as_ref().ok() != Some(frame) || *seq != frame.header.seq {
                     return Some(format!("{id}:{seq} reads {read_result:?}"));
                 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use meridian_storage::index::{
     AppliedMark, FrameEffects, Index, IndexedFrame, LaneState, MAX_RECENT_BATCHES, ProducerBatch,
-    ProducerState, RecentBatch, Usage,
+    ProducerState, RecentBatch, UsageRow,
 };
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
@@ -174,7 +174,7 @@ impl Workload {
         let applied_marks: BTreeMap<ShardId, AppliedMark> =
             index.applied_marks().expect("marks").into_iter().collect();
         let mut lanes = Vec::new();
-        let mut usage: BTreeMap<StreamId, Usage> = BTreeMap::new();
+        let mut usage: BTreeMap<StreamId, UsageRow> = BTreeMap::new();
         for shard in shards() {
             let applied_frame_count = applied_marks.get(&shard).map_or(0, |mark| mark.seq.0 as usize);
             let frames = self.frames(shard, Seq(1), applied_frame_count).to_vec();
@@ -195,7 +195,7 @@ impl Workload {
                 if let Some(lane_state) = lane_state {
                     let usage = usage.entry(lane.stream).or_default();
                     usage.events += lane_state.total_events;
-                    usage.bytes += lane_state.total_bytes;
+                    usage.payload_bytes += lane_state.total_bytes;
                     lanes.push((lane, lane_state));
                 }
             }
@@ -236,7 +236,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
     let state = frames.last().map(|last_frame| LaneState {
         shard: last_frame.header.shard_id(),
         tenant: TENANT,
-        start: Offset::ZERO,
+        start_offset: Offset::ZERO,
         end: last_frame.header.next_offset(),
         last_hlc: last_frame.header.hlc,
         last_timestamp: last_frame.max_timestamp,
@@ -249,12 +249,16 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
     let indexed_frames: Vec<IndexedFrame> = frames.iter().map(indexed_frame).collect();
     assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == indexed_frames, "{context}");
 
-    let end = state.map_or(0, |state| state.end.0);
-    for offset in (0..end + 2).step_by(1 + end as usize / 40).map(Offset) {
+    let end_offset = state.map_or(0, |state| state.end.0);
+    for offset in (0..end_offset + 2).step_by(1 + end_offset as usize / 40).map(Offset) {
         let contains_offset =
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
-        let expected = indexed_frames.iter().find(contains_offset).copied();
-        assert_eq!(index.find_frame(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
+        let expected_offset = indexed_frames.iter().find(contains_offset).copied();
+        assert_eq!(
+            index.find_frame(lane, offset).expect("a frame"),
+            expected_offset,
+            "{context}, offset {offset}"
+        );
         let following_frames: Vec<IndexedFrame> = indexed_frames
             .iter()
             .filter(|candidate| candidate.next_offset() > offset)
@@ -276,10 +280,10 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         .collect();
     for time in lookup_timestamps.into_iter().map(Timestamp) {
         let first_match = frames.iter().find(|frame| frame.max_timestamp >= time);
-        let expected = first_match.map(|frame| frame.header.base_offset);
+        let expected_offset = first_match.map(|frame| frame.header.base_offset);
         assert_eq!(
             index.offset_at_time(lane, time).expect("an offset"),
-            expected,
+            expected_offset,
             "{context}, time {}",
             time.0
         );
@@ -295,11 +299,12 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
 
 /// Computes each producer's most recent batches in its highest epoch.
 fn expected_producers(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> {
-    let batches = || frames.iter().filter_map(|frame| Some((frame, frame.producer?)));
-    let producer_ids: BTreeSet<ProducerId> = batches().map(|(_, batch)| batch.id).collect();
-    let state = |id| {
-        let epoch = batches().filter(|(_, batch)| batch.id == id).map(|(_, batch)| batch.epoch).max()?;
-        let mut batches: Vec<RecentBatch> = batches()
+    let producer_frames = || frames.iter().filter_map(|frame| Some((frame, frame.producer?)));
+    let producer_ids: BTreeSet<ProducerId> = producer_frames().map(|(_, batch)| batch.id).collect();
+    let producer_state_of = |id| {
+        let epoch =
+            producer_frames().filter(|(_, batch)| batch.id == id).map(|(_, batch)| batch.epoch).max()?;
+        let mut batches: Vec<RecentBatch> = producer_frames()
             .filter(|(_, batch)| batch.id == id && batch.epoch == epoch)
             .map(|(frame, batch)| RecentBatch {
                 first_sequence: batch.first_sequence,
@@ -312,5 +317,5 @@ fn expected_producers(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState
         batches.drain(..batches.len().saturating_sub(MAX_RECENT_BATCHES));
         Some((id, ProducerState { epoch, batches }))
     };
-    producer_ids.into_iter().filter_map(state).collect()
+    producer_ids.into_iter().filter_map(producer_state_of).collect()
 }

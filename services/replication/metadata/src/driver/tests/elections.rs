@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a harness with nodes 1 to 3, in which an election for shard 0 has just started.
-fn started_election() -> Harness {
+fn harness_in_election() -> Harness {
     let mut harness = Harness::with_shard(3, &[1, 2, 3]);
     harness.heartbeat_all();
     assert_eq!((harness.epochs_begun(), harness.shard_row().latest_epoch), (1, LeaderEpoch(1)));
@@ -19,7 +19,7 @@ fn sort_by_leader_rank(nodes: &[u32]) -> Vec<u32> {
 
 #[test]
 fn elects_first_leader() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     assert_eq!((1..=3).map(|node| harness.fence_request_count(node)).collect::<Vec<_>>(), [1, 1, 1]);
     for node in 1..=3 {
         harness.promise_with_intact_log(node, log_end(0, 0));
@@ -31,7 +31,7 @@ fn elects_first_leader() {
 
 #[test]
 fn compares_logs_by_epoch_then_length() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.promise_with_intact_log(1, log_end(1, 90));
     assert_eq!(harness.leader(), None, "one of three is no majority");
     harness.promise_with_intact_log(2, log_end(2, 5));
@@ -41,7 +41,7 @@ fn compares_logs_by_epoch_then_length() {
 
 #[test]
 fn waits_briefly_for_preferred_node() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     let ranked_nodes = sort_by_leader_rank(&[1, 2, 3]);
     harness.promise_with_intact_log(ranked_nodes[1], log_end(1, 5));
     harness.promise_with_intact_log(ranked_nodes[2], log_end(1, 5));
@@ -51,7 +51,7 @@ fn waits_briefly_for_preferred_node() {
     harness.promise_with_intact_log(ranked_nodes[0], log_end(1, 5));
     assert_eq!(harness.leader().unwrap().node, NodeId(ranked_nodes[0]));
 
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.promise_with_intact_log(ranked_nodes[1], log_end(1, 5));
     harness.promise_with_intact_log(ranked_nodes[2], log_end(1, 5));
     harness.run_for_ms(60, &[]);
@@ -60,7 +60,7 @@ fn waits_briefly_for_preferred_node() {
 
 #[test]
 fn damaged_replica_supports_no_candidate() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.promise(1, log_end(1, 9), Some(4));
     harness.promise_with_intact_log(2, log_end(1, 9));
     harness.run_for_ms(5_000, &[1, 2]);
@@ -74,7 +74,7 @@ fn damaged_replica_supports_no_candidate() {
 #[test]
 fn mirror_elects_longest_damaged_log_after_all_respond() {
     for (home, expects_leader) in [(RegionId(1), false), (RegionId(2), true)] {
-        let mut harness = started_election();
+        let mut harness = harness_in_election();
         let config = Config { home_origin: Some(Origin::first(home)), ..Config::default() };
         harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
         harness.heartbeat_all();
@@ -90,8 +90,8 @@ fn mirror_elects_longest_damaged_log_after_all_respond() {
 }
 
 /// Returns a harness in the first election of a mirrored shard, with heartbeats received from all nodes.
-fn started_mirror_election() -> Harness {
-    let mut harness = started_election();
+fn harness_in_mirror_election() -> Harness {
+    let mut harness = harness_in_election();
     let config = Config { home_origin: Some(Origin::first(RegionId(2))), ..Config::default() };
     harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
     harness.heartbeat_all();
@@ -102,7 +102,7 @@ fn started_mirror_election() -> Harness {
 #[test]
 fn first_past_shard_election_waits_for_live_replicas() {
     for slow_node in 1..=3 {
-        let mut harness = started_mirror_election();
+        let mut harness = harness_in_mirror_election();
         for node in (1..=3).filter(|node| *node != slow_node) {
             harness.promise_with_intact_log(node, log_end(0, 0));
         }
@@ -111,7 +111,7 @@ fn first_past_shard_election_waits_for_live_replicas() {
         harness.promise_with_intact_log(slow_node, log_end(1, 9));
         assert_eq!(harness.leader().map(|leader| leader.node), Some(NodeId(slow_node)), "at once");
 
-        let mut harness = started_mirror_election();
+        let mut harness = harness_in_mirror_election();
         for node in (1..=3).filter(|node| *node != slow_node) {
             harness.promise_with_intact_log(node, log_end(0, 0));
         }
@@ -119,7 +119,7 @@ fn first_past_shard_election_waits_for_live_replicas() {
         harness.run_for_ms(1_500, &live_nodes);
         assert!(harness.leader().is_some(), "the election does not wait for an unreachable node");
 
-        let mut harness = started_mirror_election();
+        let mut harness = harness_in_mirror_election();
         for node in &live_nodes {
             harness.promise_with_intact_log(*node, log_end(0, 0));
         }
@@ -130,15 +130,15 @@ fn first_past_shard_election_waits_for_live_replicas() {
 
 #[test]
 fn draining_node_leads_past_shard_until_others_catch_up() {
-    let mut harness = started_mirror_election();
+    let mut harness = harness_in_mirror_election();
     harness.apply(PlacementChange::JoinNode(join_request(4)));
     harness.apply(PlacementChange::Drain { node: NodeId(3) });
     for epoch in 1..=2 {
         harness.promise_with_intact_log(1, log_end(0, 0));
         harness.promise_with_intact_log(2, log_end(0, 0));
         harness.promise_with_intact_log(3, log_end(1, 9));
-        let elected = ElectedLeader { epoch: LeaderEpoch(epoch), node: NodeId(3), boot: Boot(1) };
-        assert_eq!(harness.shard_row().last_elected, Some(elected), "even when it is to give way");
+        let elected_leader = ElectedLeader { epoch: LeaderEpoch(epoch), node: NodeId(3), boot: Boot(1) };
+        assert_eq!(harness.shard_row().last_elected, Some(elected_leader), "even when it is to give way");
     }
     harness.run_for_ms(6_000, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 3, "the leadership transfer is retried");
@@ -148,10 +148,11 @@ fn draining_node_leads_past_shard_until_others_catch_up() {
     assert!(harness.leader().is_some_and(|leader| leader.node != NodeId(3)), "others have as much by now");
 }
 
-/// A node that was elected but failed to lead is passed over, even if it has the longest log.
+/// If the winner of a mirror's election fails to start leading, the next election chooses another node, even if the
+/// first winner has the longest log.
 #[test]
 fn mirror_skips_longest_log_that_failed_to_lead() {
-    let mut harness = started_mirror_election();
+    let mut harness = harness_in_mirror_election();
     harness.non_leading_nodes = vec![3];
     for node in 1..=2 {
         harness.promise_with_intact_log(node, log_end(1, 4));
@@ -178,10 +179,10 @@ fn longer_damaged_log_does_not_block_election() {
 
 #[test]
 fn discards_promise_after_restart() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.promise_with_intact_log(1, log_end(1, 9));
     harness.boot_numbers.insert(1, 2);
-    harness.heartbeat(1);
+    harness.send_heartbeat(1);
     assert_eq!(harness.fence_request_count(1), 2, "the fence is resent immediately");
     harness.promise_with_intact_log(2, log_end(1, 5));
     harness.run_for_ms(100, &[1, 2, 3]);
@@ -196,7 +197,7 @@ fn discards_promise_after_restart() {
 
 #[test]
 fn does_not_elect_dead_candidate() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.promise_with_intact_log(1, log_end(1, 9));
     harness.run_for_ms(1_500, &[2, 3]);
     harness.promise_with_intact_log(2, log_end(1, 7));
@@ -210,7 +211,7 @@ fn does_not_elect_dead_candidate() {
 
 #[test]
 fn backs_off_fencing_without_new_epoch() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.run_for_ms(10_000, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 1, "no storm of epochs");
     assert!((10..25).contains(&harness.fence_request_count(1)), "{}", harness.fence_request_count(1));
@@ -218,7 +219,7 @@ fn backs_off_fencing_without_new_epoch() {
 
 #[test]
 fn starts_epoch_above_higher_promise() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.respond_to_fence(2, FenceOutcome::Rejected { promised_epoch: LeaderEpoch(7) });
     assert_eq!(harness.shard_row().latest_epoch, LeaderEpoch(8));
     assert_eq!(harness.epochs_begun(), 2);
@@ -226,7 +227,7 @@ fn starts_epoch_above_higher_promise() {
 
 #[test]
 fn ignores_response_for_older_epoch() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     let promised_outcome = FenceOutcome::Promised { log_end: log_end(0, 0), damaged_from_seq: None };
     let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised_outcome }];
     harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
@@ -240,7 +241,7 @@ fn ignores_response_for_older_epoch() {
 
 #[test]
 fn new_driver_continues_started_epoch() {
-    let mut harness = started_election();
+    let mut harness = harness_in_election();
     harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
     harness.step(Input::Tick);
     assert_eq!(harness.fence_request_count(1), 2);
@@ -307,8 +308,9 @@ fn removed_member_is_fenced_and_cannot_win() {
     assert_eq!(harness.leader().unwrap().node, NodeId(3), "what node 1 alone has was never committed");
 }
 
-/// Found by the simulation: the set shrinks to one short log and one damaged log, and the only complete replica has
-/// just left. Only a leader could repair the damage, so no election could ever finish.
+/// Regression test for a bug that the simulation found. The only complete replica is removed from the replica set,
+/// leaving one short log and one damaged log. Only a leader could repair the damage, so no election can finish unless
+/// the removal is reverted.
 #[test]
 fn reverts_change_if_only_removed_member_can_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);

@@ -34,17 +34,17 @@ fn new_driver_uses_seeded_heartbeats() {
     harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
     for (node, heartbeat_age_ms) in [(1, 1200), (2, 90), (3, 10)] {
         let heartbeat =
-            Heartbeat { node: NodeId(node), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
+            Heartbeat { node: NodeId(node), boot: Boot(1), is_disk_full: false, led_shards: Vec::new() };
         harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - heartbeat_age_ms));
     }
     harness.step(Input::Tick);
     assert_eq!(harness.epochs_begun(), 1, "it has been silent for long enough");
 
-    // A node with a recent heartbeat gets its full timeout.
+    // A new driver measures a node's timeout from the heartbeat that the driver was seeded with.
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
     harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
-    let heartbeat = Heartbeat { node: NodeId(1), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
+    let heartbeat = Heartbeat { node: NodeId(1), boot: Boot(1), is_disk_full: false, led_shards: Vec::new() };
     harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - 300));
     harness.run_for_ms(600, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
@@ -71,7 +71,7 @@ fn heartbeat_clears_suspicion_after_broken_connection() {
 fn restarted_leader_needs_new_election() {
     let mut harness = Harness::with_leader(1, &[1], 1);
     harness.boot_numbers.insert(1, 2);
-    harness.heartbeat(1);
+    harness.send_heartbeat(1);
     assert_eq!((harness.epochs_begun(), harness.shard_row().latest_epoch), (1, LeaderEpoch(2)));
     harness.promise_with_intact_log(1, log_end(1, 4));
     assert_eq!(harness.leader().unwrap().boot, Boot(2), "in a region of one node too");
@@ -81,10 +81,10 @@ fn restarted_leader_needs_new_election() {
 fn ignores_heartbeat_of_older_boot() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.boot_numbers.insert(2, 5);
-    harness.heartbeat(2);
+    harness.send_heartbeat(2);
     harness.boot_numbers.insert(2, 4);
     harness.now_ms = 950;
-    harness.heartbeat(2);
+    harness.send_heartbeat(2);
     harness.now_ms = 1_100;
     assert!(!harness.driver.liveness().is_live(NodeId(2), Timestamp(1_100)));
 }
@@ -114,7 +114,7 @@ fn announces_election_to_node_that_is_reachable_again() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.run_for_ms(2_000, &[1, 2]);
     harness.announcements.clear();
-    harness.heartbeat(3);
+    harness.send_heartbeat(3);
     assert_eq!(harness.announcements.len(), 1);
     assert_eq!(harness.announcements[0].0, NodeId(3));
 }
@@ -213,7 +213,7 @@ fn leader_with_full_disk_stays_unless_majority_has_space() {
 }
 
 #[test]
-fn set_change_settles_after_leader_commits() {
+fn replica_set_change_completes_after_leader_commits() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
@@ -226,7 +226,7 @@ fn set_change_settles_after_leader_commits() {
         version,
         members: node_ids(&[1, 2, 3, 4]),
     });
-    harness.reports_committed = false;
+    harness.reports_commit_in_epoch = false;
     harness.step(Input::StateChanged);
     for node in 1..=4 {
         harness.promise_with_intact_log(node, log_end(1, 9));
@@ -235,7 +235,7 @@ fn set_change_settles_after_leader_commits() {
     harness.hold_proposals = true;
     harness.run_for_ms(500, &[1, 2, 3, 4]);
     assert!(harness.shard_row().previous_members.is_some());
-    harness.reports_committed = true;
+    harness.reports_commit_in_epoch = true;
     harness.run_for_ms(100, &[1, 2, 3, 4]);
     assert_eq!(
         harness.proposed_changes,
@@ -257,13 +257,13 @@ fn local_node_is_always_live() {
     let config = Config { local_node: Some(NodeId(1)), ..Config::default() };
     harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
     harness.run_for_ms(5_000, &[]);
-    harness.heartbeat(1);
+    harness.send_heartbeat(1);
     harness.run_for_ms(5_000, &[]);
     assert_eq!(harness.epochs_begun(), 0, "its heartbeats are late, but it runs the driver");
 
     harness.hold_proposals = true;
     harness.boot_numbers.insert(1, 2);
-    harness.heartbeat(1);
+    harness.send_heartbeat(1);
     assert_eq!(harness.epochs_begun(), 1);
     let reason = harness.driver.election_reason(
         &harness.placement,

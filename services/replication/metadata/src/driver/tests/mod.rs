@@ -1,4 +1,4 @@
-//! Unit tests of the driver, and a randomised simulation that searches for unexpected schedules.
+//! Unit tests of the driver, and a randomised simulation that explores event orders that the unit tests do not cover.
 
 mod elections;
 mod leaders;
@@ -15,7 +15,7 @@ use meridian_types::{
 
 use super::*;
 use crate::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
-use crate::testing::{CLUSTER, disk_uuid};
+use crate::testing::{TEST_CLUSTER_UUID, disk_uuid};
 
 pub(super) fn shard(shard_no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }
@@ -41,7 +41,7 @@ pub(super) fn bootstrapped_region(nodes: u32) -> Placement {
     let nodes = (1..=nodes).map(join_request).collect();
     state
         .apply_change(PlacementChange::Bootstrap(Bootstrap {
-            cluster: CLUSTER,
+            cluster: TEST_CLUSTER_UUID,
             region: RegionId(1),
             replication_factor: 3,
             nodes,
@@ -66,7 +66,7 @@ pub(super) struct Harness {
     pub announcements: Vec<(NodeId, ElectionResult)>,
     pub disk_full_nodes: Vec<u32>,
     /// Whether leaders report, in their heartbeats, that they have committed a frame in their epoch.
-    pub reports_committed: bool,
+    pub reports_commit_in_epoch: bool,
     pub reported_durable_seq: u64,
     pub caught_up_learner: Option<u32>,
     /// Nodes whose heartbeats omit the shards that they were elected to lead.
@@ -85,7 +85,7 @@ impl Harness {
             fence_requests: Vec::new(),
             announcements: Vec::new(),
             disk_full_nodes: Vec::new(),
-            reports_committed: true,
+            reports_commit_in_epoch: true,
             reported_durable_seq: 0,
             caught_up_learner: None,
             non_leading_nodes: Vec::new(),
@@ -149,7 +149,7 @@ impl Harness {
         }
     }
 
-    pub fn heartbeat(&mut self, node: u32) {
+    pub fn send_heartbeat(&mut self, node: u32) {
         let boot = Boot(self.boot_numbers[&node]);
         let led_shards = self
             .placement
@@ -160,18 +160,18 @@ impl Harness {
             .map(|(shard, leader)| LeaderReport {
                 shard,
                 epoch: leader.epoch,
-                committed_in_epoch: self.reports_committed,
+                committed_in_epoch: self.reports_commit_in_epoch,
                 durable_seq: Seq(self.reported_durable_seq),
                 caught_up_learner: self.caught_up_learner.map(NodeId),
             })
             .collect();
-        let disk_full = self.disk_full_nodes.contains(&node);
-        self.step(Input::Heartbeat(Heartbeat { node: NodeId(node), boot, disk_full, led_shards }));
+        let is_disk_full = self.disk_full_nodes.contains(&node);
+        self.step(Input::Heartbeat(Heartbeat { node: NodeId(node), boot, is_disk_full, led_shards }));
     }
 
     pub fn heartbeat_all(&mut self) {
         for node in self.boot_numbers.keys().copied().collect::<Vec<_>>() {
-            self.heartbeat(node);
+            self.send_heartbeat(node);
         }
     }
 
@@ -181,7 +181,7 @@ impl Harness {
             self.now_ms += 10;
             if self.now_ms.is_multiple_of(100) {
                 for node in live_nodes {
-                    self.heartbeat(*node);
+                    self.send_heartbeat(*node);
                 }
             }
             self.step(Input::Tick);
@@ -231,7 +231,8 @@ fn leader_ranking_spreads_shards_evenly_over_nodes() {
 fn default_timeouts_are_consistent() {
     let config = Config::default();
     assert!(
-        config.suspect_timeout < config.heartbeat_timeout && config.startup_grace < config.heartbeat_timeout
+        config.broken_connection_timeout < config.heartbeat_timeout
+            && config.startup_grace < config.heartbeat_timeout
     );
     assert!(
         config.fence_retry_interval < config.max_fence_retry_interval

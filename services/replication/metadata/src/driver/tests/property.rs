@@ -16,8 +16,8 @@ fn inject_fault(cluster: &mut SimCluster) {
     match cluster.rng.random_range(0..17) {
         0 | 1 => cluster.crash(node),
         2..=5 => {
-            let damage_logs = cluster.rng.random_ratio(1, 4);
-            cluster.restart(node, damage_logs);
+            let should_damage_logs = cluster.rng.random_ratio(1, 4);
+            cluster.restart(node, should_damage_logs);
         }
         6 => {
             cluster.cut_links.insert((node, other_node));
@@ -42,8 +42,9 @@ fn inject_fault(cluster: &mut SimCluster) {
                 cluster.placement.apply_change(PlacementChange::Move { shard, from: node, to: other_node });
         }
         15 => {
-            let replicas = cluster.rng.random_range(1..=3);
-            let _ = cluster.placement.apply_change(PlacementChange::SetReplication { replicas });
+            let replica_count = cluster.rng.random_range(1..=3);
+            let _ =
+                cluster.placement.apply_change(PlacementChange::SetReplication { replicas: replica_count });
         }
         _ => cluster.repair_logs(),
     }
@@ -80,25 +81,27 @@ fn run_seed(seed: u64) -> (usize, usize) {
     if let Err(reason) = cluster.check_leaders() {
         panic!("seed {seed}: {reason}");
     }
-    let epochs_begun = cluster.epochs_begun;
+    let epochs_begun = cluster.begun_epoch_count;
     for _ in 0..3_000 / STEP_MS {
         cluster.step();
     }
-    assert_eq!(cluster.epochs_begun, epochs_begun, "seed {seed}: epochs begin although nothing happens");
+    assert_eq!(cluster.begun_epoch_count, epochs_begun, "seed {seed}: epochs begin although nothing happens");
     (cluster.election_count, cluster.set_change_count)
 }
 
 #[test]
 fn elections_are_safe_and_live_under_faults() {
-    let mut elections_and_changes = (0, 0);
+    let mut election_and_change_counts = (0, 0);
     for seed in 0..SEED_COUNT {
         let run = std::panic::catch_unwind(|| run_seed(seed));
         let (elections, changes) = run.unwrap_or_else(|_| panic!("seed {seed} fails"));
-        elections_and_changes = (elections_and_changes.0 + elections, elections_and_changes.1 + changes);
+        election_and_change_counts =
+            (election_and_change_counts.0 + elections, election_and_change_counts.1 + changes);
     }
     assert!(
-        elections_and_changes.0 > 8 * SEED_COUNT as usize && elections_and_changes.1 > SEED_COUNT as usize,
-        "too little happened: {elections_and_changes:?}"
+        election_and_change_counts.0 > 8 * SEED_COUNT as usize
+            && election_and_change_counts.1 > SEED_COUNT as usize,
+        "too little happened: {election_and_change_counts:?}"
     );
 }
 
@@ -112,7 +115,7 @@ fn one_way_partition_causes_few_elections() {
         for _ in 0..2_000 / STEP_MS {
             cluster.step();
         }
-        let epochs_before = cluster.epochs_begun;
+        let epoch_count_before = cluster.begun_epoch_count;
         for other_node in [2, 3] {
             cluster.cut_links.insert((NodeId(1), NodeId(other_node)));
         }
@@ -120,9 +123,9 @@ fn one_way_partition_causes_few_elections() {
             cluster.step();
         }
         assert!(
-            cluster.epochs_begun - epochs_before <= 4,
+            cluster.begun_epoch_count - epoch_count_before <= 4,
             "seed {seed}: {} epochs in 30 s",
-            cluster.epochs_begun - epochs_before
+            cluster.begun_epoch_count - epoch_count_before
         );
     }
 }

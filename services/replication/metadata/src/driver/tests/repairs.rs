@@ -6,7 +6,7 @@ const DEAD_MEMBER_GRACE_MS: u64 = 300_000;
 
 impl Harness {
     /// Finishes an election of shard 0 by having every live replica report the same log.
-    fn promise_all(&mut self, live_nodes: &[u32]) {
+    fn promise_on_live_voters(&mut self, live_nodes: &[u32]) {
         for node in live_nodes {
             if self.leader().is_none() && self.shard_row().is_voter(NodeId(*node)) {
                 self.promise_with_intact_log(*node, log_end(1, 9));
@@ -19,7 +19,7 @@ impl Harness {
         for _ in 0..50 {
             self.caught_up_learner = self.shard_row().learner.map(|node| node.0);
             self.run_for_ms(100, live_nodes);
-            self.promise_all(live_nodes);
+            self.promise_on_live_voters(live_nodes);
         }
     }
 }
@@ -61,13 +61,14 @@ fn places_shards_even_if_all_nodes_are_draining() {
     assert_eq!(harness.placement.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
 }
 
-/// Returns a restored region of six nodes with replication factor 3. `holders` gives each node's seq in past shard 0.
-fn restored_region(holders: &[(u32, u64)]) -> Harness {
+/// Returns a restored region of six nodes with replication factor 3. `holders` lists the nodes that hold shard 0 of the
+/// past incarnation, as pairs of node ID and last seq.
+fn restored_region(seqs_by_holder: &[(u32, u64)]) -> Harness {
     let mut harness = Harness::new(6);
-    let holders = holders.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();
+    let seqs_by_holder = seqs_by_holder.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();
     let home_origin = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
     let config =
-        Config { home_origin, past_shard_holders: [(shard(0), holders)].into(), ..Config::default() };
+        Config { home_origin, past_shard_holders: [(shard(0), seqs_by_holder)].into(), ..Config::default() };
     harness.driver = PlacementDriver::new(config, Timestamp(0));
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards(vec![shard(0), shard(1)]));
@@ -91,21 +92,25 @@ fn past_shard_is_placed_on_nodes_that_store_it() {
     let mut nodes: Vec<u32> = (1..=6).collect();
     nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::Ranking::Replica, shard(0), NodeId(*node))));
     let (top_ranked, low_ranked) = (nodes[0], &nodes[3..]);
-    let sorted_set = |holders: &[u32]| {
-        let mut set = node_ids(holders);
-        set.sort_unstable();
-        Some(set)
+    let sorted_node_ids = |holders: &[u32]| {
+        let mut replica_set = node_ids(holders);
+        replica_set.sort_unstable();
+        Some(replica_set)
     };
-    // A node that stores part of the past shard is chosen even if its disk is full.
+    // A node that stores part of the previous incarnation's shard joins the new replica set even if the node's disk is
+    // full.
     let mut harness = restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7)]);
     harness.disk_full_nodes = vec![low_ranked[0]];
     harness.run_for_ms(1_000, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!(initial_replica_sets(&harness)[0], sorted_set(&[low_ranked[0], low_ranked[1], top_ranked]));
-    // More nodes store part of the past shard than the replica set has room for.
+    assert_eq!(
+        initial_replica_sets(&harness)[0],
+        sorted_node_ids(&[low_ranked[0], low_ranked[1], top_ranked])
+    );
+    // Four nodes store part of a past incarnation's shard, which is more than its replica set can hold.
     let mut harness =
         restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7), (top_ranked, 1), (low_ranked[2], 8)]);
     harness.run_for_ms(1_000, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!(initial_replica_sets(&harness)[0], sorted_set(low_ranked));
+    assert_eq!(initial_replica_sets(&harness)[0], sorted_node_ids(low_ranked));
 }
 
 #[test]
@@ -161,8 +166,8 @@ fn waits_for_node_with_equal_log_until_timeout() {
     harness.run_for_ms(9_000, &[1, 2, 3, 4, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], None, "the node may have more than it reported");
     harness.run_for_ms(2_000, &[1, 2, 3, 4, 6]);
-    let set = initial_replica_sets(&harness)[0].clone().unwrap();
-    assert!(set.contains(&NodeId(6)) && !set.contains(&NodeId(5)), "{set:?}");
+    let replica_set = initial_replica_sets(&harness)[0].clone().unwrap();
+    assert!(replica_set.contains(&NodeId(6)) && !replica_set.contains(&NodeId(5)), "{replica_set:?}");
 }
 
 #[test]
@@ -182,8 +187,9 @@ fn replaces_dead_member_after_grace() {
     assert_eq!(harness.epochs_begun(), 0, "each change has begun its own epoch");
 }
 
-/// A past incarnation's shard moves to the current shard's nodes, because the current leader reads it locally to
-/// deduplicate retries. An unreachable member is kept, because it may have the only copy.
+/// A past incarnation's shard moves to the nodes of the current incarnation's shard, because the current shard's leader
+/// reads the past shard locally to deduplicate retries. An unreachable member is kept, because it may have the only
+/// copy.
 #[test]
 fn past_shard_follows_current_shard() {
     for unreachable in [None, Some(1)] {
@@ -211,8 +217,8 @@ fn past_shard_follows_current_shard() {
     }
 }
 
-/// Returns a harness with a past incarnation's shard on nodes 1 to 3, led by node 2. Node 1 had ten of its frames at
-/// the restore. The current incarnation's shard is on `current_members`.
+/// Returns a harness with two shards. A past incarnation's shard is on nodes 1 to 3 and is led by node 2; node 1 stored
+/// ten of that shard's frames when the region was restored. The current incarnation's shard is on `current_members`.
 fn past_shard_harness(nodes: u32, current_members: &[u32]) -> Harness {
     harness_with_full_disks(nodes, current_members, vec![])
 }
@@ -237,7 +243,7 @@ fn keeps_replica_with_longest_log_until_majority_catches_up() {
     for (settled, durable, keeps_holder) in [(true, 9, true), (false, 10, true), (true, 10, false)] {
         let mut harness = past_shard_harness(3, &[2, 3]);
         harness.apply(PlacementChange::SetReplication { replicas: 2 });
-        (harness.reports_committed, harness.reported_durable_seq) = (settled, durable);
+        (harness.reports_commit_in_epoch, harness.reported_durable_seq) = (settled, durable);
         harness.run_for_ms(3_000, &[1, 2, 3]);
         let removed_member = harness
             .proposed_changes
@@ -266,15 +272,16 @@ fn removes_dead_replica_with_longest_log_only_if_drained() {
 }
 
 #[test]
-fn past_shard_removes_draining_member_first() {
+fn shard_of_past_incarnation_removes_draining_member_first() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]));
-    // Remove node 4 from the current shard's replica set.
+    // Remove node 4 from the replica set of the current incarnation's shard.
     let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
-    let current = ShardId { origin: home_origin, ..shard(0) };
-    let (version, members) = (harness.placement.shard(current).unwrap().version, node_ids(&[2, 3]));
-    harness.apply(PlacementChange::ChangeReplicaSet { shard: current, version, members });
+    let current_incarnation_shard = ShardId { origin: home_origin, ..shard(0) };
+    let (version, members) =
+        (harness.placement.shard(current_incarnation_shard).unwrap().version, node_ids(&[2, 3]));
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: current_incarnation_shard, version, members });
     harness.reported_durable_seq = 10;
     harness.apply(PlacementChange::Drain { node: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
@@ -282,7 +289,7 @@ fn past_shard_removes_draining_member_first() {
 }
 
 #[test]
-fn places_past_shard_elsewhere_while_nodes_are_full() {
+fn places_past_incarnation_shard_elsewhere_while_nodes_are_full() {
     let mut harness = harness_with_full_disks(5, &[2, 3, 4], vec![4]);
     harness.reported_durable_seq = 10;
     let all_nodes = [1, 2, 3, 4, 5];
@@ -296,8 +303,8 @@ fn places_past_shard_elsewhere_while_nodes_are_full() {
     assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 4]));
 }
 
-/// Node 1 is long dead but cannot be removed, because it has frames that a majority lacks. Node 4, which should get a
-/// replica, has a full disk.
+/// The driver must not keep changing a replica set whose member cannot be removed. Node 1 is long dead but must stay,
+/// because it has frames that a majority lacks. Node 4, which should get a replica, has a full disk.
 #[test]
 fn unremovable_member_causes_no_repeated_set_changes() {
     for is_drained in [false, true] {
@@ -329,13 +336,17 @@ fn cancels_move_of_past_shard() {
 }
 
 #[test]
-fn past_shard_leaves_node_after_current_shard() {
+fn drain_moves_current_shard_before_past_incarnation_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
     harness.reported_durable_seq = 10;
     harness.apply(PlacementChange::Drain { node: NodeId(1) });
     harness.run_for_ms(5_000, &[1, 2, 3, 4]);
-    let changes_past_shard = |change: &&PlacementChange| matches!(change, PlacementChange::SetLearner { shard: target, .. } | PlacementChange::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
-    assert_eq!(harness.proposed_changes.iter().find(changes_past_shard), None, "it would have to come back");
+    let is_past_shard_change = |change: &&PlacementChange| matches!(change, PlacementChange::SetLearner { shard: target, .. } | PlacementChange::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
+    assert_eq!(
+        harness.proposed_changes.iter().find(is_past_shard_change),
+        None,
+        "it would have to come back"
+    );
 }
 
 #[test]
@@ -405,17 +416,17 @@ fn new_set_needs_live_majority() {
     harness.run_for_ms(3_000, &[1, 2, 4]);
     assert_eq!(harness.shard_row().learner, Some(NodeId(4)));
     // Node 4 joins and then dies. Without node 2, only node 1 of {1, 3, 4} would be live.
-    (harness.caught_up_learner, harness.reports_committed) = (Some(4), false);
+    (harness.caught_up_learner, harness.reports_commit_in_epoch) = (Some(4), false);
     harness.run_for_ms(100, &[1, 2, 4]);
-    harness.promise_all(&[1, 2, 4]);
+    harness.promise_on_live_voters(&[1, 2, 4]);
     harness.run_for_ms(2_000, &[1, 2]);
-    harness.reports_committed = true;
+    harness.reports_commit_in_epoch = true;
     harness.run_until_stable(&[1, 2]);
     assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]));
 }
 
 #[test]
-fn limits_concurrent_set_changes() {
+fn limits_concurrent_replica_set_changes() {
     let mut harness = Harness::new(4);
     for no in 0..20 {
         harness.apply(PlacementChange::CreateShard { shard: shard(no), members: node_ids(&[1, 2, 3]) });
@@ -431,7 +442,7 @@ fn limits_concurrent_set_changes() {
 }
 
 #[test]
-fn sets_follow_replication_factor() {
+fn replica_sets_follow_replication_factor() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     let all_nodes = [1, 2, 3, 4, 5];
     for replicas in [5, 3, 1, 3] {

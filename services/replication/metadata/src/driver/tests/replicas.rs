@@ -8,24 +8,25 @@ use super::sim_cluster::SimCluster;
 use super::*;
 
 /// A simulated log, which stores only the epoch of each frame. Epoch and position together identify a frame.
-pub(super) type Log = Vec<u32>;
+pub(super) type SimLog = Vec<u32>;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {
     pub promised_epoch: u32,
-    pub log: Log,
+    pub log: SimLog,
     /// The epoch in which this replica leads. Cleared by a crash.
     pub leader_epoch: Option<u32>,
     pub members: Vec<NodeId>,
     pub learner: Option<NodeId>,
     /// Length of this leader's log that each node has acknowledged.
     pub acked_lens: BTreeMap<NodeId, usize>,
-    /// The leader's epoch, and the length of its log that this follower has matched.
+    /// The leader's epoch, and the number of log entries that this follower is known to have in common with that
+    /// leader.
     pub matched_epoch_and_len: (u32, usize),
     pub committed_len: usize,
     /// The full log before simulated damage truncated it. While this is set, the replica reports that it may have lost
     /// frames.
-    pub undamaged_log: Option<Log>,
+    pub undamaged_log: Option<SimLog>,
 }
 
 #[derive(Clone, Debug)]
@@ -33,7 +34,7 @@ pub(super) enum Message {
     ToDriver(usize, Input),
     Fence(usize, Vec<(ShardId, LeaderEpoch)>),
     Announce(Vec<ElectionResult>),
-    Append { shard: ShardId, epoch: u32, log: Log },
+    Append { shard: ShardId, epoch: u32, log: SimLog },
     Ack { shard: ShardId, epoch: u32, len: usize },
     Propose(usize, Vec<PlacementChange>),
 }
@@ -46,7 +47,7 @@ impl SimCluster {
             .iter()
             .filter_map(|(shard, replica)| {
                 let epoch = replica.leader_epoch?;
-                let committed_in_epoch =
+                let has_committed_in_epoch =
                     replica.committed_len > 0 && replica.log[replica.committed_len - 1] == epoch;
                 let caught_up_learner = replica.learner.filter(|node| {
                     replica.acked_lens.get(node).is_some_and(|len| len + 2 >= replica.log.len())
@@ -54,13 +55,13 @@ impl SimCluster {
                 Some(LeaderReport {
                     shard: *shard,
                     epoch: LeaderEpoch(epoch),
-                    committed_in_epoch,
+                    committed_in_epoch: has_committed_in_epoch,
                     durable_seq: Seq::ZERO,
                     caught_up_learner,
                 })
             })
             .collect();
-        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot_number), disk_full: false, led_shards };
+        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot_number), is_disk_full: false, led_shards };
         for (driver_id, driver_node) in self
             .drivers
             .iter()
@@ -72,20 +73,20 @@ impl SimCluster {
     }
 
     /// Has each leader on the node occasionally append a frame and then send its whole log to the other replicas.
-    pub(super) fn replicate(&mut self, id: NodeId) {
-        let appends_frame = self.rng.random_ratio(1, 3);
+    pub(super) fn append_and_replicate(&mut self, id: NodeId) {
+        let should_append_frame = self.rng.random_ratio(1, 3);
         let node = self.nodes.get_mut(&id).unwrap();
-        let mut appends = Vec::new();
+        let mut pending_appends = Vec::new();
         for (shard, replica) in &mut node.replicas {
             let Some(epoch) = replica.leader_epoch else { continue };
-            if appends_frame && replica.log.len() < 120 {
+            if should_append_frame && replica.log.len() < 120 {
                 replica.log.push(epoch);
             }
             replica.acked_lens.insert(id, replica.log.len());
             let followers = replica.members.iter().chain(replica.learner.iter()).filter(|to| **to != id);
-            appends.extend(followers.map(|to| (*to, *shard, epoch, replica.log.clone())));
+            pending_appends.extend(followers.map(|to| (*to, *shard, epoch, replica.log.clone())));
         }
-        for (to, shard, epoch, log) in appends {
+        for (to, shard, epoch, log) in pending_appends {
             self.send(id, to, Message::Append { shard, epoch, log });
         }
         for shard in self.nodes[&id].replicas.keys().copied().collect::<Vec<_>>() {
@@ -116,10 +117,11 @@ impl SimCluster {
                             replica.leader_epoch = None;
                         }
                         replica.promised_epoch = epoch.0;
-                        let end = log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
+                        let replica_log_end =
+                            log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
                         let damaged_from_seq =
                             replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
-                        FenceOutcome::Promised { log_end: end, damaged_from_seq }
+                        FenceOutcome::Promised { log_end: replica_log_end, damaged_from_seq }
                     };
                     responses.push(FenceResponse { shard, epoch, outcome });
                 }
@@ -182,16 +184,16 @@ impl SimCluster {
             return;
         };
         let Some(epoch) = replica.leader_epoch else { return };
-        let mut acked_lens: Vec<usize> =
+        let mut acked_log_lengths: Vec<usize> =
             replica.members.iter().map(|node| replica.acked_lens.get(node).copied().unwrap_or(0)).collect();
-        acked_lens.sort_unstable_by(|a, b| b.cmp(a));
-        let majority_len = acked_lens[replica.members.len() / 2];
-        if majority_len <= replica.committed_len || replica.log[majority_len - 1] != epoch {
+        acked_log_lengths.sort_unstable_by(|a, b| b.cmp(a));
+        let majority_acked_len = acked_log_lengths[replica.members.len() / 2];
+        if majority_acked_len <= replica.committed_len || replica.log[majority_acked_len - 1] != epoch {
             return;
         }
-        replica.committed_len = majority_len;
+        replica.committed_len = majority_acked_len;
         let committed_log = self.committed_logs.entry(shard).or_default();
-        let majority_prefix = &replica.log[..majority_len];
+        let majority_prefix = &replica.log[..majority_acked_len];
         let common_len = committed_log.len().min(majority_prefix.len());
         assert_eq!(
             committed_log[..common_len],

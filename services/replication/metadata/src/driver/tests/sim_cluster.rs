@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::replicas::{Log, Message, Replica};
+use super::replicas::{Message, Replica, SimLog};
 use super::*;
 
 pub(super) const STEP_MS: u64 = 10;
@@ -45,16 +45,16 @@ pub(super) struct SimCluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub drivers: BTreeMap<usize, DriverInstance>,
     next_driver_id: usize,
-    in_flight: Vec<Envelope>,
+    in_flight_messages: Vec<Envelope>,
     /// Links that drop all messages, as (from, to).
     pub cut_links: BTreeSet<(NodeId, NodeId)>,
     /// Percentage of messages that are dropped. The same percentage is duplicated.
     pub loss_percent: u32,
     pub max_delay_ms: u64,
     /// The longest log that any leader of each shard has committed.
-    pub(super) committed_logs: BTreeMap<ShardId, Log>,
+    pub(super) committed_logs: BTreeMap<ShardId, SimLog>,
     elected_leaders: BTreeMap<(ShardId, u32), (NodeId, Boot)>,
-    pub epochs_begun: usize,
+    pub begun_epoch_count: usize,
     pub set_change_count: usize,
     pub election_count: usize,
 }
@@ -74,20 +74,20 @@ impl SimCluster {
             now_ms: 0,
             config: Config {
                 dead_member_grace: Duration::from_millis(2_500),
-                dead_learner_grace: Duration::from_millis(1_500),
+                dead_learner_timeout: Duration::from_millis(1_500),
                 ..Config::default()
             },
             placement,
             nodes: (1..=nodes).map(|id| (NodeId(id), node.clone())).collect(),
             drivers: BTreeMap::new(),
             next_driver_id: 0,
-            in_flight: Vec::new(),
+            in_flight_messages: Vec::new(),
             cut_links: BTreeSet::new(),
             loss_percent: 0,
             max_delay_ms: 10,
             committed_logs: BTreeMap::new(),
             elected_leaders: BTreeMap::new(),
-            epochs_begun: 0,
+            begun_epoch_count: 0,
             set_change_count: 0,
             election_count: 0,
         }
@@ -169,7 +169,7 @@ impl SimCluster {
         for _ in 0..delivery_count {
             let deliver_at_ms = self.now_ms + STEP_MS + self.rng.random_range(0..=self.max_delay_ms);
             let receiver_boot = self.nodes[&to].boot_number;
-            self.in_flight.push(Envelope {
+            self.in_flight_messages.push(Envelope {
                 deliver_at_ms,
                 from,
                 to,
@@ -182,10 +182,10 @@ impl SimCluster {
     /// Advances the whole cluster by one step.
     pub fn step(&mut self) {
         self.now_ms += STEP_MS;
-        let (due, not_yet_due) = std::mem::take(&mut self.in_flight)
+        let (due, not_yet_due) = std::mem::take(&mut self.in_flight_messages)
             .into_iter()
             .partition(|envelope| envelope.deliver_at_ms <= self.now_ms);
-        self.in_flight = not_yet_due;
+        self.in_flight_messages = not_yet_due;
         for Envelope { from, to, receiver_boot, message, .. } in due {
             let needs_connection = matches!(message, Message::Append { .. } | Message::Ack { .. });
             if !needs_connection || receiver_boot == self.nodes[&to].boot_number {
@@ -208,7 +208,7 @@ impl SimCluster {
         }
         if self.now_ms.is_multiple_of(50) {
             for id in self.running_nodes() {
-                self.replicate(id);
+                self.append_and_replicate(id);
             }
         }
     }
@@ -240,11 +240,11 @@ impl SimCluster {
 
     /// Sends a proposal. Proposals of a deposed driver get an extra delay.
     fn propose(&mut self, driver_id: usize, driver_node: NodeId, changes: Vec<PlacementChange>) {
-        let first_new_index = self.in_flight.len();
+        let first_new_index = self.in_flight_messages.len();
         self.send(driver_node, driver_node, Message::Propose(driver_id, changes));
         if self.drivers.get(&driver_id).is_some_and(|driver_id| driver_id.is_deposed) {
             let extra_delay_ms = self.rng.random_range(0..800);
-            self.in_flight[first_new_index..]
+            self.in_flight_messages[first_new_index..]
                 .iter_mut()
                 .for_each(|envelope| envelope.deliver_at_ms += extra_delay_ms);
         }
@@ -260,7 +260,7 @@ impl SimCluster {
                 continue;
             }
             match change {
-                PlacementChange::BeginEpoch { .. } => self.epochs_begun += 1,
+                PlacementChange::BeginEpoch { .. } => self.begun_epoch_count += 1,
                 PlacementChange::ChangeReplicaSet { .. } => self.set_change_count += 1,
                 PlacementChange::Elect { shard, epoch, node, boot } => {
                     self.check_elected(shard, epoch, node, boot)

@@ -104,18 +104,23 @@ impl TestNetwork {
 
 pub struct NodeChannels {
     from: NodeId,
-    net: Arc<TestNetwork>,
+    network: Arc<TestNetwork>,
     cache: Mutex<BTreeMap<NodeId, Channel>>,
 }
 
 impl PeerChannels for NodeChannels {
     fn channel(&self, node: NodeId) -> Result<Channel, ConnectError> {
-        let connect_error = |reason: &str| ConnectError { node, reason: reason.into() };
-        if self.net.cut_links.lock().unwrap().contains(&(self.from, node)) {
-            return Err(connect_error("cut"));
+        let make_connect_error = |reason: &str| ConnectError { node, reason: reason.into() };
+        if self.network.cut_links.lock().unwrap().contains(&(self.from, node)) {
+            return Err(make_connect_error("cut"));
         }
-        let address =
-            *self.net.addresses.lock().unwrap().get(&node).ok_or_else(|| connect_error("unknown"))?;
+        let address = *self
+            .network
+            .addresses
+            .lock()
+            .unwrap()
+            .get(&node)
+            .ok_or_else(|| make_connect_error("unknown"))?;
         Ok(self
             .cache
             .lock()
@@ -140,7 +145,7 @@ pub struct TestNode {
     /// Reserves the node's port: the socket is bound but not listening, so the port is not reassigned while the node is
     /// down.
     _port: TcpSocket,
-    running: Option<RunningNode>,
+    running_node: Option<RunningNode>,
 }
 
 struct RunningNode {
@@ -162,19 +167,20 @@ impl TestNode {
         let dir = TempDir::new().unwrap();
         let mut config = config(id, dir.path().join("catalog"));
         configure(&mut config);
-        let port = TcpSocket::new_v4().unwrap();
-        port.set_reuseaddr(true).unwrap();
-        port.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let listener = TcpListener::bind(port.local_addr().unwrap()).unwrap();
+        let reserved_socket = TcpSocket::new_v4().unwrap();
+        reserved_socket.set_reuseaddr(true).unwrap();
+        reserved_socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = TcpListener::bind(reserved_socket.local_addr().unwrap()).unwrap();
         net.addresses.lock().unwrap().insert(NodeId(id), listener.local_addr().unwrap());
-        let mut node = Self { id, config, net: Arc::clone(net), _dir: dir, _port: port, running: None };
+        let mut node =
+            Self { id, config, net: Arc::clone(net), _dir: dir, _port: reserved_socket, running_node: None };
         node.run(listener).await;
         node
     }
 
     async fn run(&mut self, listener: TcpListener) {
         let channels =
-            NodeChannels { from: NodeId(self.id), net: Arc::clone(&self.net), cache: Mutex::default() };
+            NodeChannels { from: NodeId(self.id), network: Arc::clone(&self.net), cache: Mutex::default() };
         let group =
             CatalogGroup::start(self.config.clone(), Arc::new(channels), abort_on_fatal()).await.unwrap();
         let service = RaftRouter::new(group.server(), None).into_service();
@@ -184,16 +190,16 @@ impl TestNode {
             let incoming = TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).unwrap());
             Server::builder().add_service(service).serve_with_incoming(incoming).await.unwrap();
         });
-        self.running = Some(RunningNode { group, server_runtime });
+        self.running_node = Some(RunningNode { group, server_runtime });
     }
 
     pub fn handle(&self) -> CatalogHandle {
-        self.running.as_ref().expect("the node is down").group.handle()
+        self.running_node.as_ref().expect("the node is down").group.handle()
     }
 
     /// Stops the node without notifying the others.
     pub async fn stop(&mut self) {
-        if let Some(running) = self.running.take() {
+        if let Some(running) = self.running_node.take() {
             running.server_runtime.shutdown_background();
             running.group.close().await;
         }
@@ -213,11 +219,11 @@ impl TestNode {
     }
 
     pub fn is_up(&self) -> bool {
-        self.running.is_some()
+        self.running_node.is_some()
     }
 }
 
-pub fn genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
+pub fn make_genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
     Genesis {
         cluster: CLUSTER,
         feature_level: MAX_FEATURE_LEVEL,
@@ -263,7 +269,7 @@ pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<Te
 
 pub async fn bootstrap(net: &TestNetwork, nodes: &[TestNode]) {
     let ids: Vec<u32> = nodes.iter().map(|node| node.id).collect();
-    let command = command_at(1, Change::Genesis(genesis(net, &ids)));
+    let command = command_at(1, Change::Genesis(make_genesis(net, &ids)));
     nodes[0].handle().bootstrap(command, TEST_TIMEOUT).await.unwrap();
 }
 
@@ -285,7 +291,8 @@ pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) 
 pub async fn wait_for_leader(nodes: &[TestNode]) -> usize {
     let mut leader_index = None;
     wait_until("a leader", || {
-        // A restarted node may still consider itself leader in an older term.
+        // Choose the leader with the highest term, because a restarted node may still consider itself leader of an
+        // older term.
         leader_index = (0..nodes.len())
             .filter(|&i| nodes[i].is_up() && nodes[i].handle().status().role == Role::Leader)
             .max_by_key(|&i| nodes[i].handle().status().term);
@@ -297,13 +304,13 @@ pub async fn wait_for_leader(nodes: &[TestNode]) -> usize {
 
 /// Waits until all running nodes have the same state, and returns it.
 pub async fn wait_for_convergence(nodes: &[TestNode]) -> Arc<Catalog> {
-    let catalog_states = || -> Vec<Arc<Catalog>> {
+    let read_catalog_states = || -> Vec<Arc<Catalog>> {
         nodes.iter().filter(|node| node.is_up()).map(|node| node.handle().state()).collect()
     };
     wait_until("all have the same state", || {
-        let catalog_states = catalog_states();
+        let catalog_states = read_catalog_states();
         catalog_states.windows(2).all(|pair| pair[0].to_bytes() == pair[1].to_bytes())
     })
     .await;
-    catalog_states().remove(0)
+    read_catalog_states().remove(0)
 }

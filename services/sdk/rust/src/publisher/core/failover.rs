@@ -16,13 +16,14 @@ use super::super::receipt::Waiters;
 use super::PublisherCore;
 
 /// The errors of a region that has no majority or no leader yet.
-const OUT_OF_SERVICE_REASONS: [Reason; 4] =
+const REGION_UNAVAILABLE_REASONS: [Reason; 4] =
     [Reason::NotLeader, Reason::NotReady, Reason::ShardUnreachable, Reason::DeadlineExceeded];
 
 /// Tracks whether the current region is processing batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionHealth {
-    /// When the region last processed a batch, or an event was queued while none was pending.
+    /// The start of the current wait for the region: when the region last processed a batch, or when an event was
+    /// queued in an idle publisher.
     last_served_at: Instant,
     /// Whether the region has reported, after `last_served_at`, that it cannot process batches.
     is_out_of_service: bool,
@@ -37,7 +38,7 @@ impl RegionHealth {
     pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out_of_service = match &response.result {
             Some(BatchOutcome::Error(error)) => {
-                OUT_OF_SERVICE_REASONS.iter().any(|reason| error.reason == reason.as_str())
+                REGION_UNAVAILABLE_REASONS.iter().any(|reason| error.reason == reason.as_str())
             }
             _ => false,
         };
@@ -50,14 +51,15 @@ impl RegionHealth {
 }
 
 impl<W: Waiters> PublisherCore<W> {
-    /// Returns when the current region last processed a batch, or `None` if no events are pending.
+    /// Returns the time since which pending events have gone unserved, which is when the current region last processed
+    /// a batch. `None` if no events are pending.
     pub(crate) fn unserved_since(&self) -> Option<Instant> {
         (self.pending_events > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served_at)
     }
 
     /// Whether the region has reported that it cannot process batches. A missing response does not count, because the
     /// region may be waiting for other regions to store an event.
-    pub(crate) fn is_out_of_service(&self) -> bool {
+    pub(crate) fn is_region_unavailable(&self) -> bool {
         self.region_health.is_out_of_service
     }
 
@@ -72,8 +74,8 @@ impl<W: Waiters> PublisherCore<W> {
         self.connections.clear();
         self.in_flight_requests.clear();
         self.partitions.iter_mut().for_each(Partition::on_disconnected);
-        // Finish any pending switch to a recreated stream now, because the responses that it waits for will never
-        // come.
+        // If the stream was recreated, finish switching to the new stream now. The switch waits for outstanding
+        // responses, which will never arrive from the region that the publisher is leaving.
         self.rebatch(now);
         if self.fatal_error.is_some() {
             return;
@@ -91,7 +93,7 @@ impl<W: Waiters> PublisherCore<W> {
         for DroppedBatch { waiters, event_count, .. } in possibly_stored_batches {
             self.record_outcome(waiters, event_count, Err(error.clone()));
         }
-        // Put the events that did not fail into new batches, under a new producer session.
+        // Put the events that have not failed into new batches, to be sent under a new producer session.
         (self.session, self.is_repartitioning, self.stream_missing_since) = (None, true, None);
         self.rebatch(now);
         self.node_errors.clear();

@@ -1,7 +1,7 @@
 //! Handles a stream that was deleted and recreated under the same name.
 //!
-//! Events that no attempt can have stored continue in order in the new stream. If one of a partition's batches may be
-//! in the deleted stream, all its pending events fail.
+//! Pending events that are certainly not stored in the deleted stream are published to the new stream, in order. If any
+//! of a partition's batches may be stored in the deleted stream, all pending events of that partition fail.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,11 +11,11 @@ use meridian_types::limits::PARTITIONS;
 use meridian_wire::{ApiError, Reason};
 
 use super::super::error::{PublishError, Stored};
-use super::super::partition::{DroppedBatch, Partition, stored_after_attempts};
+use super::super::partition::{DroppedBatch, Partition, stored_status_after_attempts};
 use super::super::receipt::Waiters;
 use super::PublisherCore;
 
-/// A stream that was created under the name of the publisher's deleted stream.
+/// A new stream that has the same name as the deleted stream to which the publisher was writing.
 #[derive(Debug)]
 pub(super) struct RecreatedStream {
     pub(super) partitions: u32,
@@ -24,12 +24,13 @@ pub(super) struct RecreatedStream {
 }
 
 impl<W: Waiters> PublisherCore<W> {
-    /// The stream that events are published to.
+    /// Returns the ID of the stream that events are published to.
     pub(crate) fn stream_id(&self) -> StreamId {
         self.settings.stream_id
     }
 
-    /// Handles the reported ID and partition count of the stream. Older values are ignored, since the node may lag.
+    /// Handles the stream ID and partition count that a node reported. Values older than those already known are
+    /// ignored, because the node's metadata may be stale.
     pub(crate) fn on_stream_metadata(&mut self, now: Instant, id: StreamId, partitions: u32) {
         if id == self.settings.stream_id {
             self.on_partition_count(now, partitions);
@@ -41,11 +42,12 @@ impl<W: Waiters> PublisherCore<W> {
     }
 
     /// Handles a node's report that the stream was deleted and recreated under the same name.
-    pub(super) fn on_recreated(&mut self, now: Instant, index: usize, error: ApiError) {
-        let metadata_number = |key: &str| error.metadata.get(key).and_then(|text| text.parse::<u64>().ok());
-        let partitions = metadata_number("partitions").and_then(|count| u32::try_from(count).ok());
+    pub(super) fn on_stream_recreated(&mut self, now: Instant, index: usize, error: ApiError) {
+        let parse_metadata_number =
+            |key: &str| error.metadata.get(key).and_then(|text| text.parse::<u64>().ok());
+        let partitions = parse_metadata_number("partitions").and_then(|count| u32::try_from(count).ok());
         let partitions = partitions.filter(|count| (1..=PARTITIONS).contains(count));
-        let (Some(id), Some(partitions)) = (metadata_number("stream_id"), partitions) else {
+        let (Some(id), Some(partitions)) = (parse_metadata_number("stream_id"), partitions) else {
             return self.fail_all(
                 now,
                 PublishError::Protocol(format!(
@@ -80,16 +82,21 @@ impl<W: Waiters> PublisherCore<W> {
             if self.partitions[index].mark_all_not_stored() {
                 continue;
             }
-            let rejection_error = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
+            let rejection_error = |stored_status| PublishError::Refused {
+                error: recreated.error.clone(),
+                stored: stored_status,
+            };
             let earlier_error = Arc::new(rejection_error(Stored::Unknown));
             let dropped_batches = self.partitions[index].drop_all(now);
             for (position, DroppedBatch { waiters, event_count, attempts }) in
                 dropped_batches.into_iter().enumerate()
             {
-                let stored = stored_after_attempts(attempts);
+                let stored_status = stored_status_after_attempts(attempts);
                 let error = match position {
-                    0 => rejection_error(stored),
-                    _ => PublishError::Abandoned { earlier: Arc::clone(&earlier_error), stored },
+                    0 => rejection_error(stored_status),
+                    _ => {
+                        PublishError::Abandoned { earlier: Arc::clone(&earlier_error), stored: stored_status }
+                    }
                 };
                 self.record_outcome(waiters, event_count, Err(error));
             }
@@ -100,8 +107,10 @@ impl<W: Waiters> PublisherCore<W> {
     pub(super) fn fail_pending(&mut self, now: Instant, error: &ApiError) {
         for index in 0..self.partitions.len() {
             for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
-                let error =
-                    PublishError::Refused { error: error.clone(), stored: stored_after_attempts(attempts) };
+                let error = PublishError::Refused {
+                    error: error.clone(),
+                    stored: stored_status_after_attempts(attempts),
+                };
                 self.record_outcome(waiters, event_count, Err(error));
             }
         }

@@ -47,10 +47,10 @@ impl<W: Waiters> PublisherCore<W> {
 
     pub(super) fn add_partitions(&mut self, now: Instant, partition_count: u32) {
         let settings = &self.settings;
-        let new_partition =
+        let create_partition =
             || Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now);
         let partition_count = self.partitions.len().max(partition_count as usize);
-        self.partitions.resize_with(partition_count, new_partition);
+        self.partitions.resize_with(partition_count, create_partition);
     }
 
     /// Moves all unsent events to their new partitions, once no request is in flight.
@@ -63,26 +63,27 @@ impl<W: Waiters> PublisherCore<W> {
             return;
         }
         self.is_repartitioning = false;
-        let recreated = self.recreated_stream.take();
-        if let Some(recreated) = &recreated {
-            self.fail_possibly_stored(now, recreated);
+        let recreated_stream = self.recreated_stream.take();
+        if let Some(recreated_stream) = &recreated_stream {
+            self.fail_possibly_stored(now, recreated_stream);
         }
-        self.settings.partitions = recreated.as_ref().map_or(self.partitions(), |new| new.partitions);
-        let count = self.settings.partitions as usize;
+        self.settings.partitions = recreated_stream.as_ref().map_or(self.partitions(), |new| new.partitions);
+        let partition_count = self.settings.partitions as usize;
         let reclaim_batches = |(index, partition): (usize, &mut Partition<W>)| {
             partition.reclaim().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
         };
         let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(reclaim_batches).collect();
-        self.partitions.truncate(count);
-        self.sticky_partition %= count;
+        self.partitions.truncate(partition_count);
+        self.sticky_partition %= partition_count;
         for (index, ReclaimedBatch { batch, keyed_event_ranges, waiters }) in batches {
-            let events = match decode(batch, &Limits::STORED) {
+            let events = match decode(batch, &Limits::FOR_STORED_BATCHES) {
                 Ok(events) => events,
-                // The batch was built locally within these limits.
+                // Decoding cannot fail, because this publisher built the batch within the same limits that the decoder
+                // applies.
                 Err(error) => unreachable!("a locally built batch must decode: {error}"),
             };
             let mut tickets = Vec::with_capacity(events.len());
-            for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.entries(now))) {
+            for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.to_entries(now))) {
                 let is_partitioned_by_key = keyed_event_ranges.contains(position);
                 let target_partition = match &event.key {
                     Some(key) if is_partitioned_by_key => {
@@ -91,7 +92,7 @@ impl<W: Waiters> PublisherCore<W> {
                     _ => index,
                 };
                 let Some(partition) = self.partitions.get_mut(target_partition) else {
-                    tickets.push(self.fail_event(waiter, recreated.as_ref()));
+                    tickets.push(self.fail_event(waiter, recreated_stream.as_ref()));
                     continue;
                 };
                 match partition.push(&event, is_partitioned_by_key, waiter, &mut self.buffer_pool) {
@@ -106,14 +107,14 @@ impl<W: Waiters> PublisherCore<W> {
 }
 
 /// Returns the partition count that a response reports, or 0 if it reports none.
-pub(super) fn reported_partitions(response: &PublishBatchesResponse) -> u32 {
-    let count_in_error = match &response.result {
-        // Also read the count in the error, because the partition's leader may know of more partitions than the
-        // responding node.
+pub(super) fn reported_partition_count(response: &PublishBatchesResponse) -> u32 {
+    let partition_count_in_error = match &response.result {
+        // A PARTITIONS_CHANGED error also carries a partition count. Use that count too, because the partition's
+        // leader may know of more partitions than the responding node.
         Some(BatchOutcome::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
             error.metadata.get("partitions").and_then(|count| count.parse().ok())
         }
         _ => None,
     };
-    response.partitions.max(count_in_error.unwrap_or(0))
+    response.partitions.max(partition_count_in_error.unwrap_or(0))
 }

@@ -49,7 +49,7 @@ pub enum Action {
 #[derive(Default)]
 pub struct History {
     entries: Mutex<Vec<Entry>>,
-    changed: watch::Sender<()>,
+    change_tx: watch::Sender<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl History {
             entries.push(Entry::Action(member.to_owned(), action, delivered_event.clone()));
         }
         drop(entries);
-        self.changed.send_replace(());
+        self.change_tx.send_replace(());
     }
 
     pub fn record_kill(&self, member: &str) {
@@ -83,25 +83,25 @@ impl History {
 
     pub fn handled_events(&self) -> BTreeSet<u64> {
         let entries = self.entries.lock();
-        let handled = entries.iter().filter_map(|entry| match entry {
+        let handled_numbers = entries.iter().filter_map(|entry| match entry {
             Entry::Action(_, Action::Handled, delivered_event) => Some(delivered_event.number),
             _ => None,
         });
-        handled.collect()
+        handled_numbers.collect()
     }
 
     /// Waits until `condition` is true.
     pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        let mut changed = self.changed.subscribe();
+        let mut change_rx = self.change_tx.subscribe();
         while !condition(self) {
-            changed.changed().await.expect("the history owns the sender");
+            change_rx.changed().await.expect("the history owns the sender");
         }
     }
 
     /// Checks the invariants of a consumer group.
     pub fn check_group(&self, scenario: &Scenario) {
         let mut max_offsets: BTreeMap<Lane, Offset> = BTreeMap::new();
-        let mut handled = BTreeSet::new();
+        let mut handled_event_numbers = BTreeSet::new();
         for entry in self.entries.lock().iter() {
             let Entry::Action(member, Action::Handled, delivered_event) = entry else { continue };
             let previous_max_offset = max_offsets.get(&delivered_event.lane).copied();
@@ -115,7 +115,7 @@ impl History {
                 delivered_event.lane,
                 previous_max_offset.unwrap_or_default().max(delivered_event.offset),
             );
-            let is_first_delivery = handled.insert(delivered_event.number);
+            let is_first_delivery = handled_event_numbers.insert(delivered_event.number);
             if scenario.expect.repeats == Some(false) {
                 assert!(
                     is_first_delivery && !delivered_event.may_be_repeated,
@@ -129,9 +129,9 @@ impl History {
     pub fn check_queue(&self, scenario: &Scenario, next_with_same_key: &BTreeMap<u64, u64>) {
         let entries = self.entries.lock();
         let mut killed_members = BTreeSet::new();
-        let mut in_progress: BTreeMap<u64, &str> = BTreeMap::new();
-        let mut handled: BTreeMap<u64, &str> = BTreeMap::new();
-        let mut tries: BTreeMap<u64, u32> = BTreeMap::new();
+        let mut owner_by_active_event: BTreeMap<u64, &str> = BTreeMap::new();
+        let mut handler_by_event: BTreeMap<u64, &str> = BTreeMap::new();
+        let mut last_attempt_by_event: BTreeMap<u64, u32> = BTreeMap::new();
         // The history indexes of each event's first and last attempt.
         let mut attempt_spans: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
         for (entry_index, entry) in entries.iter().enumerate() {
@@ -139,30 +139,31 @@ impl History {
                 Entry::Action(member, action, delivered_event) => (member.as_str(), *action, delivered_event),
                 Entry::Killed(member) => {
                     killed_members.insert(member.as_str());
-                    in_progress.retain(|_, owner| *owner != member.as_str());
+                    owner_by_active_event.retain(|_, owner| *owner != member.as_str());
                     continue;
                 }
             };
             let number = delivered_event.number;
             match action {
                 Action::Started => {
-                    let other_owner = in_progress.insert(number, member);
+                    let other_owner = owner_by_active_event.insert(number, member);
                     assert_eq!(other_owner, None, "{member} got {delivered_event:?}, which another has");
-                    let previous_handler = handled.get(&number);
+                    let previous_handler = handler_by_event.get(&number);
                     assert!(
                         previous_handler.is_none_or(|owner| killed_members.contains(owner)),
                         "{member} got {delivered_event:?}, which is done"
                     );
-                    let previous_attempt = tries.insert(number, delivered_event.tries).unwrap_or(0);
+                    let previous_attempt =
+                        last_attempt_by_event.insert(number, delivered_event.tries).unwrap_or(0);
                     let is_next_attempt = delivered_event.tries == previous_attempt + 1
                         || (delivered_event.tries > previous_attempt && !killed_members.is_empty());
                     assert!(is_next_attempt, "{member} got {delivered_event:?} after try {previous_attempt}");
                     attempt_spans.entry(number).or_insert((entry_index, entry_index)).1 = entry_index;
                 }
                 Action::Handled | Action::Failed => {
-                    in_progress.remove(&number);
+                    owner_by_active_event.remove(&number);
                     if action == Action::Handled {
-                        handled.insert(number, member);
+                        handler_by_event.insert(number, member);
                     }
                 }
             }

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name of the group or queue.
 const GROUP_NAME: &str = "work";
-/// More permits than any scenario has events.
+/// Enough semaphore permits for a member to handle all events of any scenario without blocking.
 const UNLIMITED_PERMITS: usize = 1_000_000;
 
 /// The fake bus uses Tokio's paused clock, so waits finish immediately.
@@ -74,8 +74,8 @@ struct ScenarioRunner {
 }
 
 struct Member {
-    /// One permit for each event that the member may finish.
-    permits: Arc<Semaphore>,
+    /// Controls the member's progress: the member needs one permit to finish handling each event.
+    event_permits: Arc<Semaphore>,
     stopper: Stopper,
     task: JoinHandle<()>,
 }
@@ -123,7 +123,7 @@ impl ScenarioRunner {
                 }
                 Step::Handle { handle, by } => {
                     let target_count = self.history.finished_count(by) + handle;
-                    self.members[by].permits.add_permits(*handle);
+                    self.members[by].event_permits.add_permits(*handle);
                     self.history.wait_until(|history| history.finished_count(by) >= target_count).await;
                 }
                 Step::Leave { leave } => {
@@ -139,7 +139,7 @@ impl ScenarioRunner {
             }
         }
         let dead_letters = &scenario.expect.dead;
-        self.members.values().for_each(|member| member.permits.add_permits(UNLIMITED_PERMITS));
+        self.members.values().for_each(|member| member.event_permits.add_permits(UNLIMITED_PERMITS));
         let expected: BTreeSet<u64> =
             (0..self.published_count).filter(|event| !dead_letters.contains(event)).collect();
         self.history.wait_until(|history| history.handled_events().is_superset(&expected)).await;
@@ -188,9 +188,9 @@ impl ScenarioRunner {
             options = options.session_timeout(Duration::from_millis(session_timeout_ms));
         }
         let mut consumer = self.client.group_consumer(&self.stream, GROUP_NAME, options).await.unwrap();
-        let (permits, stopper) = (Arc::new(Semaphore::new(0)), consumer.stopper());
+        let (event_permits, stopper) = (Arc::new(Semaphore::new(0)), consumer.stopper());
         let (history, task_permits, name) =
-            (Arc::clone(&self.history), Arc::clone(&permits), name.to_owned());
+            (Arc::clone(&self.history), Arc::clone(&event_permits), name.to_owned());
         let task = tokio::spawn(async move {
             while let Some(event) = consumer.next().await.unwrap() {
                 let delivered_event = DeliveredEvent::from(&event);
@@ -200,23 +200,23 @@ impl ScenarioRunner {
             }
             consumer.close().await.unwrap();
         });
-        Member { permits, stopper, task }
+        Member { event_permits, stopper, task }
     }
 
     fn start_worker(&self, name: &str, concurrency: usize) -> Member {
         let options = WorkerOptions::default().concurrency(concurrency);
         let worker = self.client.queue_worker(&self.stream, GROUP_NAME, options);
-        let (permits, stopper) = (Arc::new(Semaphore::new(0)), worker.stopper());
+        let (event_permits, stopper) = (Arc::new(Semaphore::new(0)), worker.stopper());
         let handler = Arc::new(JobHandler {
             name: name.to_owned(),
             scenario: Arc::clone(&self.scenario),
             history: Arc::clone(&self.history),
-            permits: Arc::clone(&permits),
+            job_permits: Arc::clone(&event_permits),
         });
         let task = tokio::spawn(async move {
             worker.run(move |job| Arc::clone(&handler).handle(job)).await.unwrap();
         });
-        Member { permits, stopper, task }
+        Member { event_permits, stopper, task }
     }
 
     /// Waits for the expected dead letters, and asserts that there are no others.
@@ -256,7 +256,7 @@ impl Member {
     /// Stops the member after it finishes its current events.
     async fn leave(self) {
         self.stopper.stop();
-        self.permits.add_permits(UNLIMITED_PERMITS);
+        self.event_permits.add_permits(UNLIMITED_PERMITS);
         self.task.await.unwrap();
     }
 }
@@ -266,14 +266,14 @@ struct JobHandler {
     name: String,
     scenario: Arc<Scenario>,
     history: Arc<History>,
-    permits: Arc<Semaphore>,
+    job_permits: Arc<Semaphore>,
 }
 
 impl JobHandler {
     async fn handle(self: Arc<Self>, job: Job) -> Result<(), JobError> {
         let delivered_event = DeliveredEvent::from(&job);
         self.history.record(&self.name, Action::Started, &delivered_event);
-        self.permits.acquire().await?.forget();
+        self.job_permits.acquire().await?.forget();
         let should_fail =
             self.scenario.fails.get(&delivered_event.number).is_some_and(|tries| job.tries <= *tries);
         let should_reject = self.scenario.rejects.contains(&delivered_event.number);

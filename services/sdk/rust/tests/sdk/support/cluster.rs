@@ -71,12 +71,12 @@ impl ClusterService for Node {
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let v1::AddNodeRequest { node, region, disk_uuid, peer, client, .. } = request.into_inner();
         let mut control = self.control.lock();
-        let added = !control.placement.endpoints.contains_key(&node);
+        let is_new_node = !control.placement.endpoints.contains_key(&node);
         control
             .placement
             .admin_requests
             .push(format!("add {node} in {region} with {disk_uuid} at {peer} {client}"));
-        Ok(Response::new(v1::AddNodeResponse { added }))
+        Ok(Response::new(v1::AddNodeResponse { added: is_new_node }))
     }
 
     async fn drain_node(
@@ -148,7 +148,10 @@ impl ClusterService for Node {
     }
 
     async fn get_lag(&self, _: Request<v1::GetLagRequest>) -> Result<Response<v1::GetLagResponse>, Status> {
-        Ok(Response::new(v1::GetLagResponse { at_risk: fixed_at_risk(), ..v1::GetLagResponse::default() }))
+        Ok(Response::new(v1::GetLagResponse {
+            at_risk: sample_data_at_risk(),
+            ..v1::GetLagResponse::default()
+        }))
     }
 
     async fn get_world(
@@ -166,7 +169,7 @@ impl ClusterService for Node {
             id: 1,
             name: REGION.into(),
             age_ms: Some(0),
-            at_risk: fixed_at_risk(),
+            at_risk: sample_data_at_risk(),
             nodes: nodes.collect(),
             ..v1::WorldRegion::default()
         };
@@ -235,7 +238,7 @@ impl ClusterService for Node {
         let lanes = lanes.map(|(&(partition, origin), batches)| {
             let lane_end = end_offset(batches);
             let first_retained_if = |drops_all: bool| if drops_all { lane_end } else { 0 };
-            let kept_from = match &what_if {
+            let first_retained_offset = match &what_if {
                 None => first_retained_if(has_expired(&settings)),
                 Some(WhatIf::Settings(settings)) => first_retained_if(has_expired(settings)),
                 Some(WhatIf::ReceivedBeforeMs(time)) => first_retained_if(*time > now - HOUR_MS),
@@ -243,15 +246,16 @@ impl ClusterService for Node {
                     Cursor::from_bytes(before).unwrap().next(origin, partition).0
                 }
             };
-            let first = trim_cursor.as_ref().map_or(0, |trim_cursor| trim_cursor.next(origin, partition).0);
+            let first_untrimmed_offset =
+                trim_cursor.as_ref().map_or(0, |trim_cursor| trim_cursor.next(origin, partition).0);
             v1::KeptLane {
                 lane: Some(Lane { stream: StreamId(row.id), partition, origin }.into()),
                 origin_region: REGION.to_owned(),
-                first,
+                first: first_untrimmed_offset,
                 next: lane_end,
                 bytes: total_bytes(batches),
-                oldest_ms: (first < lane_end).then_some(now - HOUR_MS),
-                kept_from: kept_from.max(first),
+                oldest_ms: (first_untrimmed_offset < lane_end).then_some(now - HOUR_MS),
+                kept_from: first_retained_offset.max(first_untrimmed_offset),
                 unread_by: vec![],
                 is_held: false,
             }
@@ -325,7 +329,7 @@ fn total_bytes(batches: &[v1::Batch]) -> u64 {
     batches.iter().map(|batch| batch.batch.len() as u64).sum()
 }
 
-fn fixed_at_risk() -> Option<v1::AtRisk> {
+fn sample_data_at_risk() -> Option<v1::AtRisk> {
     Some(v1::AtRisk { events: 7, bytes: 70, oldest_ms: 700, ..v1::AtRisk::default() })
 }
 

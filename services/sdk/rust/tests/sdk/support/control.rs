@@ -30,11 +30,11 @@ pub struct Faults {
     /// The delay before each publish response.
     pub response_delay: Duration,
     /// If set, batches for partition 0 are rejected with this retry delay.
-    pub reject_partition_zero: Option<Duration>,
+    pub partition_zero_retry_delay: Option<Duration>,
     /// If set, a subscription's progress reports never say `caught_up`, as on an isolated node.
     pub never_caught_up: bool,
     /// The number of subscriptions that fail with a damage error after their first batches.
-    pub damaged_subscriptions: u32,
+    pub subscriptions_to_damage: u32,
 }
 
 /// The region's nodes and shard leaders. If there are no leaders, any node accepts any batch.
@@ -44,7 +44,7 @@ pub struct Placement {
     pub endpoints: BTreeMap<u32, String>,
     /// (epoch, leader) of each shard.
     pub leaders: BTreeMap<u16, (u32, Option<u32>)>,
-    /// The replicas of each shard that is not on every node.
+    /// The nodes that hold each shard's replicas. A shard without an entry has a replica on every node.
     pub members: BTreeMap<u16, BTreeSet<u32>>,
     /// Whether the nodes lack the cluster calls that were added after the first release.
     pub is_old_version: bool,

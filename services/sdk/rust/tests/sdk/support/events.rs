@@ -17,14 +17,14 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::control::{Node, REGION, ResponseStream, SHARD_COUNT, stream_name};
 
-/// The longest time for which a response is held back.
+/// The longest time for which the test server delays a response in order to reorder responses.
 const MAX_REORDER_DELAY: Duration = Duration::from_millis(5);
 /// The time to wait for other regions if the request has no deadline.
 const DEFAULT_DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of batches that a subscription receives before it finds damage.
+/// The number of batches that the test server sends to a subscription before it reports damaged data.
 const BATCHES_BEFORE_DAMAGE: u32 = 5;
 
-fn overloaded(retry_after: Duration) -> ApiError {
+fn overloaded_error(retry_after: Duration) -> ApiError {
     ApiError::new(Reason::Overloaded, "the node is overloaded").retry_after(retry_after)
 }
 
@@ -36,7 +36,7 @@ impl Node {
         Some((StreamId(stream_metadata.id), stream_metadata.settings?))
     }
 
-    /// Counts a batch, and rejects it unless its shard has a running leader.
+    /// Counts a batch as received by this node. Rejects the batch if its shard has no leader or the leader is down.
     fn route(&self, stream: StreamId, partition: Partition) -> Result<(), ApiError> {
         let placement = &mut self.control.lock().placement;
         *placement.batches_received.entry(self.id).or_default() += 1;
@@ -70,15 +70,16 @@ impl Node {
         Ok(published)
     }
 
-    /// Waits until `count` regions have the stored events or the deadline passes, and lists the regions in `position`.
+    /// Waits until `count` regions have the stored events or the deadline passes. Then sets `position.regions` to the
+    /// regions that have the events.
     async fn await_regions(&self, position: &mut v1::Position, count: u32, deadline_ms: u64) {
         let mut change_rx = self.control_changed.subscribe();
         let regions = || [&[REGION.to_owned()][..], &self.control.lock().mirrored_to].concat();
-        let enough_regions =
+        let wait_for_enough_regions =
             async { while regions().len() < count as usize && change_rx.changed().await.is_ok() {} };
         let timeout =
             if deadline_ms == 0 { DEFAULT_DURABILITY_TIMEOUT } else { Duration::from_millis(deadline_ms) };
-        let _ = tokio::time::timeout(timeout, enough_regions).await;
+        let _ = tokio::time::timeout(timeout, wait_for_enough_regions).await;
         position.regions = regions();
         position.missing_regions = count.saturating_sub(position.regions.len() as u32);
     }
@@ -98,9 +99,10 @@ impl Node {
                 Ok(Some(Ok(request))) => {
                     let (request_id, stream) = (request.request_id, request.stream.clone());
                     let faults = self.control.lock().faults.clone();
-                    if let Some(retry_after) = faults.reject_partition_zero.filter(|_| request.partition == 0)
+                    if let Some(retry_after) =
+                        faults.partition_zero_retry_delay.filter(|_| request.partition == 0)
                     {
-                        let result = Some(Outcome::Error(overloaded(retry_after).into()));
+                        let result = Some(Outcome::Error(overloaded_error(retry_after).into()));
                         let response = v1::PublishBatchesResponse { request_id, result, partitions: 0 };
                         let _ = responses.send(Ok(response)).await;
                         continue;
@@ -110,7 +112,7 @@ impl Node {
                         continue;
                     }
                     let result = if rng.random_bool(faults.overload_probability) {
-                        Err(overloaded(Duration::from_millis(2)))
+                        Err(overloaded_error(Duration::from_millis(2)))
                     } else {
                         self.append(request).await
                     };
@@ -212,8 +214,8 @@ impl EventService for Node {
                 Some(Message::Mark(mark)) => mark.caught_up &= !faults.never_caught_up,
                 Some(Message::Batch(_)) => {
                     batches += 1;
-                    if batches == BATCHES_BEFORE_DAMAGE && faults.damaged_subscriptions > 0 {
-                        faults.damaged_subscriptions -= 1;
+                    if batches == BATCHES_BEFORE_DAMAGE && faults.subscriptions_to_damage > 0 {
+                        faults.subscriptions_to_damage -= 1;
                         let error = ApiError::new(Reason::Damaged, "the next batch is damaged");
                         damage_error = Some(Err(Status::from(error)));
                     }

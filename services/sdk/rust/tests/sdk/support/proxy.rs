@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 pub struct CutProxy {
     pub endpoint: String,
-    cut_count: Arc<AtomicU64>,
+    cut_connection_count: Arc<AtomicU64>,
     /// The most bytes that a connection carries before it is cut. 0 means unlimited.
     max_bytes: Arc<AtomicUsize>,
     task: tokio::task::JoinHandle<()>,
@@ -21,8 +21,9 @@ impl CutProxy {
     pub async fn start(target: SocketAddr, seed: u64, max_bytes: usize) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let (cut_count, max_bytes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicUsize::new(max_bytes)));
-        let (cut_counter, limit) = (Arc::clone(&cut_count), Arc::clone(&max_bytes));
+        let (cut_connection_count, max_bytes) =
+            (Arc::new(AtomicU64::new(0)), Arc::new(AtomicUsize::new(max_bytes)));
+        let (shared_cut_count, limit) = (Arc::clone(&cut_connection_count), Arc::clone(&max_bytes));
         let task = tokio::spawn(async move {
             let mut rng = StdRng::seed_from_u64(seed);
             loop {
@@ -30,20 +31,20 @@ impl CutProxy {
                 let max_bytes = limit.load(Ordering::Relaxed);
                 let remaining_bytes =
                     if max_bytes == 0 { usize::MAX } else { rng.random_range(max_bytes / 20..=max_bytes) };
-                let cut_counter = Arc::clone(&cut_counter);
+                let shared_cut_count = Arc::clone(&shared_cut_count);
                 tokio::spawn(async move {
                     let Ok(server) = TcpStream::connect(target).await else { return };
-                    if forward(client, server, remaining_bytes).await {
-                        cut_counter.fetch_add(1, Ordering::Relaxed);
+                    if forward_until_cut(client, server, remaining_bytes).await {
+                        shared_cut_count.fetch_add(1, Ordering::Relaxed);
                     }
                 });
             }
         });
-        Self { endpoint, cut_count, max_bytes, task }
+        Self { endpoint, cut_connection_count, max_bytes, task }
     }
 
-    pub fn cut_count(&self) -> u64 {
-        self.cut_count.load(Ordering::Relaxed)
+    pub fn cut_connection_count(&self) -> u64 {
+        self.cut_connection_count.load(Ordering::Relaxed)
     }
 
     /// Stops cutting new connections.
@@ -60,7 +61,7 @@ impl Drop for CutProxy {
 
 /// Forwards both directions until either side closes or `remaining_bytes` are used. Returns `true` if the connection
 /// was cut.
-async fn forward(mut client: TcpStream, mut server: TcpStream, mut remaining_bytes: usize) -> bool {
+async fn forward_until_cut(mut client: TcpStream, mut server: TcpStream, mut remaining_bytes: usize) -> bool {
     let (mut request_buffer, mut response_buffer) = (vec![0; 16 * 1024], vec![0; 16 * 1024]);
     loop {
         let is_open = tokio::select! {
@@ -74,15 +75,15 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, mut remaining_byt
 }
 
 async fn forward_chunk(
-    read: std::io::Result<usize>,
+    read_len: std::io::Result<usize>,
     bytes: &[u8],
     destination: &mut TcpStream,
     remaining_bytes: &mut usize,
 ) -> bool {
-    let read = match read {
-        Ok(read) if read > 0 => read.min(*remaining_bytes),
+    let read_len = match read_len {
+        Ok(read_len) if read_len > 0 => read_len.min(*remaining_bytes),
         _ => return false,
     };
-    *remaining_bytes -= read;
-    destination.write_all(&bytes[..read]).await.is_ok() && *remaining_bytes > 0
+    *remaining_bytes -= read_len;
+    destination.write_all(&bytes[..read_len]).await.is_ok() && *remaining_bytes > 0
 }

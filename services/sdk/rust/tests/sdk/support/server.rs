@@ -52,34 +52,34 @@ impl FakeServer {
     /// leaders are assigned.
     pub fn start_region(seed: u64, partitions: u32, nodes: u32) -> Vec<Self> {
         let bus = FakeBus::new().with_stream(STREAM, partitions);
-        // Install the fake bus's test hooks, which the first call to `hooks` does.
+        // Call `hooks` for its side effect: the first call installs the fake bus's test hooks.
         bus.hooks(|_| ());
-        let control = Arc::new(Mutex::new(RegionControl::default()));
-        let control_changed = watch::Sender::new(());
-        let start = |id| {
-            let port = TcpSocket::new_v4().unwrap();
-            port.set_reuseaddr(true).unwrap();
-            port.bind(([127, 0, 0, 1], 0).into()).unwrap();
-            let address = port.local_addr().unwrap();
+        let region_control = Arc::new(Mutex::new(RegionControl::default()));
+        let control_changed_tx = watch::Sender::new(());
+        let start_node = |id| {
+            let reserved_socket = TcpSocket::new_v4().unwrap();
+            reserved_socket.set_reuseaddr(true).unwrap();
+            reserved_socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let address = reserved_socket.local_addr().unwrap();
             let listener = TcpListener::bind(address).unwrap();
-            let (bus, control, control_changed) =
-                (bus.clone(), Arc::clone(&control), control_changed.clone());
-            control.lock().placement.endpoints.insert(id, format!("http://{address}"));
+            let (bus, region_control, control_changed_tx) =
+                (bus.clone(), Arc::clone(&region_control), control_changed_tx.clone());
+            region_control.lock().placement.endpoints.insert(id, format!("http://{address}"));
             let seed = seed + u64::from(id);
             let mut server = Self {
                 address,
-                _port_reservation: port,
+                _port_reservation: reserved_socket,
                 bus,
-                control,
+                control: region_control,
                 id,
-                control_changed,
+                control_changed: control_changed_tx,
                 runtime: None,
                 seed,
             };
             server.run(listener);
             server
         };
-        (1..=nodes).map(start).collect()
+        (1..=nodes).map(start_node).collect()
     }
 
     /// Waits until `condition` holds. It is checked again whenever a node has handled a batch.
@@ -99,13 +99,13 @@ impl FakeServer {
     }
 
     /// Wakes the calls that wait for mirrored batches or for other regions.
-    pub fn notify(&self) {
+    pub fn wake_waiting_calls(&self) {
         self.bus.hooks(|_| ());
         self.control_changed.send_replace(());
     }
 
     /// Appends a batch that originated in `region`. Waiting readers see it after [`Self::notify`].
-    pub fn mirror(&self, region: u16, partition: u32, batch: Bytes) {
+    pub fn append_mirrored_batch(&self, region: u16, partition: u32, batch: Bytes) {
         self.bus.mirror(STREAM, (Partition(partition), Origin::first(RegionId(region))), batch).unwrap();
     }
 
@@ -165,17 +165,25 @@ impl FakeServer {
             };
             let mut builder = BatchBuilder::new(Codec::None);
             builder.push(&event).unwrap();
-            self.mirror(1, 0, builder.build().unwrap());
+            self.append_mirrored_batch(1, 0, builder.build().unwrap());
         }
-        self.notify();
+        self.wake_waiting_calls();
     }
 
     /// Returns the last settlement of the queued event with this value.
     pub fn last_settlement(&self, value: &str) -> Option<Outcome> {
         let has_value = |event: &v1::StoredEvent| event.value.as_deref() == Some(value.as_bytes());
         self.bus.hooks(|hooks| {
-            let leased = hooks.leases.iter().rfind(|leased| leased.event.as_ref().is_some_and(has_value))?;
-            hooks.settlements.iter().rfind(|settlement| settlement.lease == leased.lease)?.outcome.clone()
+            let leased_event = hooks
+                .leases
+                .iter()
+                .rfind(|leased_event| leased_event.event.as_ref().is_some_and(has_value))?;
+            hooks
+                .settlements
+                .iter()
+                .rfind(|settlement| settlement.lease == leased_event.lease)?
+                .outcome
+                .clone()
         })
     }
 

@@ -1,14 +1,16 @@
 //! Tests of packs and backups in a directory, with interrupted runs, concurrent runs and pruning.
 
+use std::collections::HashMap;
 use std::num::NonZeroUsize;
 
 use futures::TryStreamExt as _;
-use meridian_sdk::{ApiError, Gap, Mark, StoredBatch};
-use meridian_types::Partition;
+use meridian_sdk::{ApiError, Gap, Mark, StoredBatch, StoredItem};
+use meridian_types::{Cursor, Offset, Partition};
 use tempfile::TempDir;
 
 use super::*;
 use crate::pack::tests::batch;
+use crate::stream_copier::{OPEN_TRANSACTION_REASON, stalled_error};
 use crate::{KeepPolicy, plan_prune, prune};
 
 const STREAM: StreamId = StreamId(7);

@@ -36,6 +36,7 @@ mod restore;
 mod s3;
 mod share_groups;
 mod size_limit;
+mod stream_copier;
 mod usage;
 mod verify;
 

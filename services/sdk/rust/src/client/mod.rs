@@ -9,6 +9,7 @@ mod in_process;
 mod liveness;
 mod nodes;
 mod routes;
+mod stubs;
 mod targeted;
 
 use std::collections::BTreeSet;
@@ -19,12 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Partition, StreamId, StreamName, TenantName};
-use meridian_wire::v1::event_service_client::EventServiceClient;
-use meridian_wire::v1::group_service_client::GroupServiceClient;
-use meridian_wire::v1::queue_service_client::QueueServiceClient;
-use meridian_wire::v1::stream_service_client::StreamServiceClient;
 use meridian_wire::v1::{self, StreamRef};
 use meridian_wire::{ApiError, MAX_HTTP_FRAME_BYTES, Reason};
 use parking_lot::Mutex;
@@ -32,9 +28,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
-use tonic::body::Body;
-use tonic::client::GrpcService;
-use tonic::codegen::{StdError, http};
+use tonic::codegen::http;
 use tonic::transport::Endpoint;
 use tonic::{Response, Status};
 
@@ -49,6 +43,7 @@ use self::liveness::configure_keep_alive;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
 use self::routes::Routes;
+pub(crate) use self::stubs::{MAX_MESSAGE_BYTES, events, events_with_service, groups, queue_client, streams};
 use self::targeted::ForwardingSupport;
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
 use crate::backoff::Backoff;
@@ -63,8 +58,6 @@ use crate::{
 const HTTP2_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The largest window that HTTP/2 allows.
 const MAX_HTTP2_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// Maximum gRPC message size. It fits the largest batch plus the enclosing message.
-pub(crate) const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
 /// The minimum time allowed for a call's last attempt.
 const MIN_LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the client waits for any node to respond before it reports "no response".
@@ -773,32 +766,6 @@ fn with_scheme(scheme: &str, address: &str) -> String {
 fn is_loopback(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-pub(crate) fn events(channel: Channel) -> EventServiceClient<Channel> {
-    events_with_service(channel)
-}
-
-/// Builds an event service client with the same message size limits as [`events`], on a service that wraps a channel.
-pub(crate) fn events_with_service<S>(service: S) -> EventServiceClient<S>
-where
-    S: GrpcService<Body, ResponseBody = Body, Error: Into<StdError>>,
-{
-    EventServiceClient::new(service)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-pub(crate) fn groups(channel: Channel) -> GroupServiceClient<Channel> {
-    GroupServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-pub(crate) fn queue_client(channel: Channel) -> QueueServiceClient<Channel> {
-    QueueServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-pub(crate) fn streams(channel: Channel) -> StreamServiceClient<Channel> {
-    StreamServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 #[cfg(test)]

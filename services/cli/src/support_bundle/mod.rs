@@ -11,7 +11,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meridian_check::gather;
+use meridian_check::gather_cluster_facts;
 use meridian_connect::target::Target;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, timestamp};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use meridian_batch::{
     BatchBuilder, Codec, CompletedStep, Event, Limits, MaybeTraces, StepTracer, TraceStep,
-    accept_non_transactional, sampled,
+    accept_non_transactional, find_sampled_events,
 };
 use meridian_types::{Lane, Offset};
 

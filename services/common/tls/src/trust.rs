@@ -243,12 +243,12 @@ macro_rules! impl_signature_checks {
             certificate: &rustls::pki_types::CertificateDer<'_>,
             signed: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            let algorithms = $crate::trust::provider().signature_verification_algorithms;
+            let algorithms = $crate::trust::crypto_provider().signature_verification_algorithms;
             rustls::crypto::verify_tls13_signature(message, certificate, signed, &algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            $crate::trust::provider().signature_verification_algorithms.supported_schemes()
+            $crate::trust::crypto_provider().signature_verification_algorithms.supported_schemes()
         }
     };
 }

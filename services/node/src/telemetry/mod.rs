@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{CompletedStep, Limits, MaybeTraces, SampledEvent, TraceStep, sampled};
+use meridian_batch::{CompletedStep, Limits, MaybeTraces, SampledEvent, TraceStep, find_sampled_events};
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
@@ -112,7 +112,7 @@ impl TracingPipeline {
         let exporter = LoggingExporter::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
             .with_resource(node_resource(local_node))
-            // Keep every span, because spans are created only for events that their producer has marked as sampled.
+            // Keep every span, because spans are created only for events that their producer has marked as find_sampled_events.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
             .build();

@@ -28,7 +28,7 @@ pub(crate) struct StreamCopier<'a> {
     stream_id: StreamId,
     /// The number of the backup that is being created.
     backup_number: u64,
-    positions: LanePositions,
+    pub positions: LanePositions,
     lane_start_offsets: LaneStarts,
     pub packs: Vec<PackEntry>,
     gaps: Vec<LaneGap>,
@@ -39,7 +39,7 @@ pub(crate) struct StreamCopier<'a> {
     entry_being_recopied: Option<&'a StreamEntry>,
     /// True if the cluster has deleted events that the earlier backup has.
     has_lost_events: bool,
-    pack_builder: PackBuilder,
+    pub pack_builder: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
     pending_write: Option<JoinHandle<Result<(), BackupError>>>,
     pub copied_events: u64,

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use meridian_invoice::{check_fully_billed, check_sealable, draft, resolve_organisation_id, unbilled_months};
+use meridian_invoice::{
+    check_fully_billed, check_sealable, draft_invoice, resolve_organisation_id, unbilled_months,
+};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 use proptest::prelude::*;

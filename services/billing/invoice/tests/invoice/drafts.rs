@@ -1,7 +1,8 @@
 //! Tests which invoice and rate card apply to usage, and the order in which months are sealed.
 
 use meridian_invoice::{
-    check_fully_billed, check_sealable, draft, final_draft, find_invoice, replay, seal, unbilled_months,
+    check_fully_billed, check_sealable, draft_invoice, final_draft, find_invoice, replay, seal,
+    unbilled_months,
 };
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};

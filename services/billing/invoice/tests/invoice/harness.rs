@@ -1,6 +1,6 @@
 //! A simulated two-region cluster that only produces the frames of the `system/usage` stream.
 
-use meridian_invoice::{check_sealable, credit_note, draft, seal};
+use meridian_invoice::{check_sealable, credit_note, draft_invoice, seal};
 use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_rating::{Day, Month};
 use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};

@@ -10,7 +10,7 @@ use meridian_batch::layout::{
 };
 use meridian_batch::{
     BatchBuilder, BatchError, BatchView, Codec, Event, HEADER_BYTES, Limits, accept_non_transactional,
-    decode, stamp, stamped, validate,
+    decode, stamp_offset_and_epoch, stamped, validate,
 };
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use proptest::prelude::*;

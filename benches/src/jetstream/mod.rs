@@ -210,7 +210,7 @@ impl JetStream {
     }
 }
 
-/// Returns an error once `DEFAULT_TIMEOUT` has passed since `started`.
+/// Returns an error once `DEFAULT_STEP_TIMEOUT` has passed since `started`.
 fn check_timeout(started: Instant, message: impl FnOnce() -> String) -> Result<(), BenchError> {
     if started.elapsed() > DEFAULT_STEP_TIMEOUT { Err(BenchError::other(message())) } else { Ok(()) }
 }

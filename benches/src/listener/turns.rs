@@ -37,11 +37,11 @@ pub struct AckLatency {
     pub invalid_reason: Option<String>,
 }
 
-/// Calls `turn` on the two servers alternately, up to `REPETITIONS` times each, and returns each server's results.
-/// Stops early if another pair of calls would make the total time exceed `budget`.
+/// Calls `run_turn` on the two servers alternately, up to `REPETITIONS` times each, and returns each server's results.
+/// Stops early if another pair of calls would make the total time exceed `time_budget`.
 ///
 /// # Errors
-/// Returns the first error from `turn`.
+/// Returns the first error from `run_turn`.
 pub async fn run_alternating_turns<S, T>(
     servers: &[S; 2],
     time_budget: Duration,

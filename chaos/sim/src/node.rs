@@ -44,10 +44,10 @@ pub struct Node {
     pub clock_skew_ms: i64,
     /// Model of the logs synced to this node's disk, for the checkers.
     pub stored_logs: BTreeMap<ShardId, StoredLog>,
-    /// The node's view of its region's placement, after `placement_applied` commands.
+    /// The node's view of its region's placement, after `applied_placement_commands` commands.
     pub placement: Placement,
     pub applied_placement_commands: usize,
-    /// The node's copy of the catalog, to which the first `catalog_applied` commands have been applied.
+    /// The node's copy of the catalog, to which the first `applied_catalog_entries` commands have been applied.
     pub catalog: Catalog,
     pub applied_catalog_entries: usize,
     /// Origin under which the node's process writes.

@@ -111,8 +111,8 @@ fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Simulates `seeds` on `jobs` threads. `on_outcome` is called for each seed, in any order, and returns whether to
-/// start more.
+/// Simulates `seeds` on `thread_count` threads. `on_outcome` is called for each seed, in any order, and returns whether
+/// to start more.
 pub fn run_histories(
     seeds: std::ops::Range<u64>,
     thread_count: usize,

@@ -25,7 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 const STREAM: &str = "flood";
 const MIB: usize = 1 << 20;
 const FLOOD_DURATION: Duration = Duration::from_secs(6);
-/// Must match `slow_reader` in `set_small_limits`.
+/// Must match `slow_reader` in `set_small_memory_limits`.
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of flooding connections. Each has `PUBLISHES_IN_FLIGHT` publishes of 4 MiB outstanding, 1 GiB in total.
 const FLOOD_CONNECTIONS: usize = 32;

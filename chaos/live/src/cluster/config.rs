@@ -28,7 +28,7 @@ fn toml_table<const N: usize>(rows: [(&str, Value); N]) -> Table {
     rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
-/// Returns the config of every node, in the order of [`ClusterSpec::locations`].
+/// Returns the config of every node, in the order of [`ClusterSpec::region_and_node_numbers`].
 pub fn node_configs(spec: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
     let region_name_of = |region: u8| spec.regions[usize::from(region) - 1].clone();
     let format_peer_url = |location| format!("http://{}", address(location, PEER_PORT));

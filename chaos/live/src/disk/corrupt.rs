@@ -73,7 +73,7 @@ pub type WordLocations = BTreeMap<String, Vec<(PathBuf, u64)>>;
 
 const MAX_WORD_BYTES: usize = 64;
 
-/// Overwrites `bytes` bytes at `byte_offset` with random data.
+/// Overwrites `byte_count` bytes at `byte_offset` with random data.
 ///
 /// # Errors
 /// Fails if the file cannot be written.

@@ -88,7 +88,7 @@ impl SmallDisk {
             .context(path.display())
     }
 
-    /// Frees the space taken by `fill`.
+    /// Frees the space taken by `fill_leaving_bytes`.
     ///
     /// # Errors
     /// Fails if the ballast file cannot be removed.

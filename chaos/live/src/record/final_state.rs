@@ -106,7 +106,7 @@ pub struct NodeReadResult {
     pub error: Option<String>,
 }
 
-/// Reads the stream from the start, using only the node at `index`.
+/// Reads the stream from the start, using only the node at `node_index`.
 ///
 /// # Errors
 /// Fails if the cluster has shut down.

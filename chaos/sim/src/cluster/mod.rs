@@ -263,8 +263,8 @@ impl SimCluster {
     }
 
     fn shards(&self) -> Vec<ShardId> {
-        // `shards_for` omits only later incarnations of the given origin's region. The default origin belongs to no
-        // region, so every shard is returned.
+        // `servable_shards` omits only later incarnations of the given origin's region. The default origin belongs to
+        // no region, so every shard is returned.
         self.catalog.state.servable_shards(Origin::default())
     }
 

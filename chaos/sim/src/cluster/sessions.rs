@@ -106,7 +106,7 @@ fn confirm_leadership(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, 
     cluster.step_replica(pid.node, shard, Input::Read { request });
 }
 
-/// Resumes a mirror's fetch after the source's leadership check. `committed` is `Some` if a majority confirmed that
+/// Resumes a mirror's fetch after the source's leadership check. `committed_seq` is `Some` if a majority confirmed that
 /// this node leads.
 pub(super) fn on_leadership_confirmed(
     cluster: &mut SimCluster,

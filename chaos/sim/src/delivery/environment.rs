@@ -88,7 +88,7 @@ impl<'a> Environment<'a> {
         self.rng.random_ratio(1, one_in)
     }
 
-    /// Like `chance`, but always false once faults have stopped.
+    /// Like `one_in_chance`, but always false once faults have stopped.
     pub fn should_inject_fault(&mut self, one_in: u32) -> bool {
         !self.faults_stopped && self.one_in_chance(one_in)
     }

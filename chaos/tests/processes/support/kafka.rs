@@ -136,7 +136,7 @@ fn encode_string(text: &str) -> Vec<u8> {
     [&i16::try_from(text.len()).expect("a short string").to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-/// Retries a request until its error code is 0. `error_position` maps the response length to the byte offset of the
+/// Retries a request until its error code is 0. `locate_error_code` maps the response length to the byte offset of the
 /// error code.
 fn request_until_ok(
     address: &str,

@@ -98,7 +98,7 @@ pub fn resolve_settings(
 }
 
 impl Settings {
-    /// Converts settings that [`resolve`] has returned.
+    /// Converts settings that [`resolve_settings`] has returned.
     pub fn from_message(settings: &v1::QueueSettings) -> Self {
         Self {
             lease_duration: Duration::from_millis(settings.lease_ms),

@@ -29,8 +29,8 @@ pub struct EventApi {
 }
 
 impl EventApi {
-    /// Creates the service. `round_robin` picks partitions for events without a key, and is shared by all calls on this
-    /// node.
+    /// Creates the service. `round_robin_counter` picks partitions for events without a key, and is shared by all calls
+    /// on this node.
     pub fn new(gateway: Gateway, round_robin_counter: Arc<AtomicU32>) -> Self {
         Self { gateway, round_robin_counter }
     }

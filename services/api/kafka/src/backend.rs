@@ -329,7 +329,7 @@ pub struct LaneOffsets {
     pub start_offset: Offset,
     /// The offset after the last event.
     pub end_offset: Offset,
-    /// The first offset of the oldest open transaction, or `end` if there is none.
+    /// The first offset of the oldest open transaction, or `end_offset` if there is none.
     pub stable_offset: Offset,
     /// The first offset at or after the requested time. `None` if no event is that recent.
     pub offset_at_time: Option<Offset>,

@@ -56,7 +56,7 @@ pub(crate) struct SessionRequest {
     pub forgotten_partitions: Vec<PartitionKey>,
 }
 
-/// A fetch between [`FetchSessions::start`] and [`FetchSessions::finish`].
+/// A fetch between [`FetchSessions::start_fetch`] and [`FetchSessions::finish`].
 #[derive(Debug)]
 pub(crate) struct PendingFetch {
     kind: FetchKind,

@@ -51,7 +51,7 @@ pub(crate) fn downgrade_request(key: ApiKey, version: i16, body: Bytes) -> Resul
 /// Inserts the duration of renewed leases into an encoded ShareAcknowledge response, if its version has that field.
 ///
 /// # Errors
-/// If `framed` is not such a response.
+/// If `framed_response` is not such a response.
 pub(crate) fn insert_lease_duration(
     version: i16,
     framed_response: BytesMut,

@@ -43,7 +43,7 @@ impl RefillClock {
         Self { rate_share, share_set_at: now, refilled_units: 0.0 }
     }
 
-    /// Returns a clock that refills according to `share` from `now` on.
+    /// Returns a clock that refills according to `rate_share` from `now` on.
     #[must_use]
     pub fn with_share(&self, rate_share: RateShare, now: Duration) -> Self {
         Self { rate_share, share_set_at: now, refilled_units: self.refilled_units_at(now) }

@@ -26,7 +26,7 @@ pub async fn local_data_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<R
     run_blocking(move || Ok(compute_risk_report(&reads_for_task, &shards))).await
 }
 
-/// Blocking form of [`local_at_risk`]: computes the other regions' backlog from this node's replicas.
+/// Blocking form of [`local_data_at_risk`]: computes the other regions' backlog from this node's replicas.
 pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let catalog = reads.catalog().state();
     let other_regions =

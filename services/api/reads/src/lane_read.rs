@@ -98,8 +98,9 @@ pub fn damaged_batch_error(lane: Lane, offset: Offset, error: &BatchError) -> Ap
 /// Consecutive batches of a lane, the lane's end offset, and the memory permit for the batches.
 pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
-/// Acquires a memory permit for `limit_bytes`, and then calls `read`. If the result is larger than the permit, drops
-/// both and reads again with a large enough permit, because holding one permit while waiting for more could deadlock.
+/// Acquires a memory permit for `limit_bytes`, and then calls `read_batches`. If the result is larger than the permit,
+/// drops both and reads again with a large enough permit, because holding one permit while waiting for more could
+/// deadlock.
 pub async fn read_with_permit<E, F>(
     budget: &ByteBudget,
     limit_bytes: usize,

@@ -60,8 +60,8 @@ pub struct LaneReader<'a> {
     /// Cache of the offset ranges that other regions store. `None` if the read must stay in this region.
     pub remote_ranges: Option<&'a RemoteRangesCache>,
     pub memory_budget: &'a ByteBudget,
-    /// Whether the caller already holds a permit from `budget`. If so, the read never waits for more memory, because
-    /// two callers that each hold a permit could wait for each other forever.
+    /// Whether the caller already holds a permit from `memory_budget`. If so, the read never waits for more memory,
+    /// because two callers that each hold a permit could wait for each other forever.
     pub holds_memory: bool,
 }
 

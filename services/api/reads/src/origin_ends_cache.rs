@@ -22,7 +22,7 @@ pub struct OriginEnds {
     /// The end offset of each lane. For a lane with open transactions, the end is at most the offset after the first
     /// event of the oldest one. Empty if the origin did not respond.
     pub lane_ends: Cursor,
-    /// A reader that has reached `ends` has read all of the origin's batches with an HLC up to this value, so such
+    /// A reader that has reached `lane_ends` has read all of the origin's batches with an HLC up to this value, so such
     /// batches can be delivered.
     pub covered_hlc: Hlc,
 }

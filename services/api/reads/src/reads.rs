@@ -34,8 +34,8 @@ struct Inner {
 pub struct Reads(ErasedArc<Inner>);
 
 impl Reads {
-    /// Creates the read service. `drops_oldest` says whether a full disk deletes old events before their retention
-    /// ends.
+    /// Creates the read service. `drops_oldest_when_full` says whether a full disk deletes old events before their
+    /// retention ends.
     pub fn new(node: NodeContext, drops_oldest_when_full: bool) -> Self {
         Self(ErasedArc::new(Inner {
             node,

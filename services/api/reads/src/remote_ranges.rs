@@ -50,8 +50,9 @@ impl MissingHistory {
             .rev()
             .filter(|gap| gap.lane == lane && gap.newest_received_at >= self.earliest_receive_time)
         {
-            // Ignore a gap that begins before the time `since` if another region stores the last events of the gap.
-            // That region knows the exact offset at which the events from `since` onwards start.
+            // Ignore a gap that begins before the time `earliest_receive_time` if another region stores the last events
+            // of the gap. That region knows the exact offset at which the events from `earliest_receive_time` onwards
+            // start.
             let is_stored_remotely = gap.earliest_received_at() < self.earliest_receive_time
                 && remote_start_offset.is_some_and(|first| first < gap.end_offset);
             if gap.end_offset >= offset && !is_stored_remotely {

@@ -30,7 +30,7 @@ impl AcceptedConnection {
 
 /// Maps each incoming connection to its handshake future, so that handshakes can run concurrently.
 ///
-/// A future yields `None` if `tls` rejected the connection and logged the reason, or if the connection limit is
+/// A future yields `None` if `tls_config` rejected the connection and logged the reason, or if the connection limit is
 /// reached. A connection over the limit is closed immediately, because not every protocol has an error for that case.
 pub fn handshake_futures(
     incoming: impl Stream<Item = io::Result<NewConnection>> + Send + 'static,

@@ -55,7 +55,7 @@ pub struct MeteringLayer {
 }
 
 impl MeteringLayer {
-    /// Creates a layer that allows `limit` concurrent requests and charges their messages to `budget`.
+    /// Creates a layer that allows `max_open_requests` concurrent requests and charges their messages to `budget`.
     pub fn new(max_open_requests: usize, memory_budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
         Self {
             max_open_requests,

@@ -25,7 +25,7 @@ pub fn draft_invoice(ledger: &Ledger, organisation_id: u64, month: Month) -> Res
 /// month.
 ///
 /// # Errors
-/// As [`draft`].
+/// As [`draft_invoice`].
 pub fn final_draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
     compute_draft(&Account::new(ledger, organisation_id)?, month, true)
 }

@@ -12,8 +12,8 @@ use crate::facts::BillingHistory;
 /// An effect of a usage frame on the ledger. No event is emitted for a zero amount.
 ///
 /// The events report the same usage in two ways. The [`UsageAdded`] events, including those from
-/// [`Ledger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. Once the windows are sealed,
-/// the [`SealedUsage`] and [`Adjustment`] events together sum to the same daily usage.
+/// [`Ledger::report_accruing_usage`](crate::Ledger::report_accruing_usage), sum to the daily usage. Once the windows
+/// are sealed, the [`SealedUsage`] and [`Adjustment`] events together sum to the same daily usage.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LedgerEvent {
     /// Usage was added to a day's total. These events show which usage frames make up the total.

@@ -32,7 +32,7 @@ pub(crate) struct LaneReadingState {
 }
 
 impl LaneReadingState {
-    /// Returns the lane's stored bytes after `reading`. Call before [`LaneReadingState::advance`].
+    /// Returns the lane's stored bytes after `reading`. Call before [`LaneReadingState::advance_to_reading`].
     pub fn next_stored_bytes(&mut self, reading: &v1::LaneReading, scan_version: ScanVersion) -> u64 {
         let latest_version = self.scan_version;
         self.scan_version = latest_version.max(scan_version);

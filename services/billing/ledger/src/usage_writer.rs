@@ -208,7 +208,7 @@ fn fact_frames(
     frames
 }
 
-/// Builds usage frames for the stream creations and deletions whose billing fact number is above `written_through`. A
+/// Builds usage frames for the stream creations and deletions whose billing fact number is above `last_written_fact`. A
 /// time before the region's creation is replaced by the time of that creation.
 fn lifecycle_frames(
     facts: &BillingHistory,

@@ -10,7 +10,7 @@ use crate::error::SinkError;
 use crate::source::{UsageSource, UsageStreamExtent, read_chunk};
 
 /// Builds a ledger from `system/usage`, up to the lane end offsets in `cut`. Without a cut, reads all usage frames that
-/// the region stores. `watcher` receives the ledger events that each frame causes.
+/// the region stores. `on_ledger_event` receives the ledger events that each frame causes.
 ///
 /// # Errors
 /// Fails if the stream cannot be read, or the region lacks frames before those offsets.

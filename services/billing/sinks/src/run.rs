@@ -58,7 +58,7 @@ pub async fn run(
     Ok(futures::future::try_join_all(sink_tasks).await?.into_iter().flatten().collect())
 }
 
-/// The result of [`check`] for one sink.
+/// The result of [`check_sinks`] for one sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckResult {
     /// The sink's name.

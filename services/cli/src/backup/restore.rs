@@ -264,7 +264,7 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         StreamState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
         StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot come back: {reason}"),
     };
-    // Describes each stream's state for the table. The wording differs from `json_state`, whose strings must not
+    // Describes each stream's state for the table. The wording differs from `state_to_json`, whose strings must not
     // change because scripts parse them.
     let describe_action = |state: &StreamState| match state {
         StreamState::New => "create and restore".to_owned(),

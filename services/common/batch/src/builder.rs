@@ -215,7 +215,7 @@ fn write_nullable(out: &mut Vec<u8>, field_bytes: Option<&Bytes>) {
     }
 }
 
-/// Returns the number of bytes that [`write_body`] writes.
+/// Returns the number of bytes that [`write_record_body`] writes.
 fn record_body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
     let header_bytes: usize = event
         .headers

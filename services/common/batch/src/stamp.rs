@@ -18,7 +18,8 @@ pub fn stamp_offset_and_epoch(batch: &mut [u8], base_offset: Offset, leader_epoc
     batch[LEADER_EPOCH..LEADER_EPOCH + 4].copy_from_slice(&leader_epoch.0.to_be_bytes());
 }
 
-/// Like [`stamp`], for shared bytes. Modifies them in place if they are uniquely owned, and copies them otherwise.
+/// Like [`stamp_offset_and_epoch`], for shared bytes. Modifies them in place if they are uniquely owned, and copies
+/// them otherwise.
 ///
 /// # Panics
 /// If `batch` is shorter than a header.

@@ -30,7 +30,7 @@ pub struct BatchInfo {
 /// decoder.
 ///
 /// `maxTimestamp` must equal the latest event timestamp, because retention and lookups by time rely on that field.
-/// [`accept`] corrects a wrong value instead of rejecting the batch.
+/// [`accept_non_transactional`] corrects a wrong value instead of rejecting the batch.
 ///
 /// # Errors
 /// [`BatchError`] for the first problem found.
@@ -48,10 +48,10 @@ pub fn accept_non_transactional(batch: Bytes, limits: &Limits) -> Result<(Bytes,
     accept_batch(batch, limits, false)
 }
 
-/// Like [`accept`], but also allows a transactional batch.
+/// Like [`accept_non_transactional`], but also allows a transactional batch.
 ///
 /// # Errors
-/// As for [`accept`].
+/// As for [`accept_non_transactional`].
 pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
     accept_batch(batch, limits, true)
 }

@@ -261,8 +261,8 @@ impl Cleaner {
     }
 
     /// Selects the files to compact, sorted by dead bytes in descending order. A file qualifies if it has enough dead
-    /// data, or dead data older than `max_dead_age`. If disk space is low, files with less dead data are added until
-    /// `shortfall_bytes` is covered.
+    /// data, or dead data older than `max_dead_data_age`. If disk space is low, files with less dead data are added
+    /// until `shortfall_bytes` is covered.
     fn select_files_to_compact(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
         let is_awaiting_retry = |file| {
@@ -318,7 +318,7 @@ impl Cleaner {
             && live_bytes_per_file.iter().sum::<u64>() <= self.writer.file_bytes()
     }
 
-    /// Returns whether the dead data is older than `max_dead_age`.
+    /// Returns whether the dead data is older than `max_dead_data_age`.
     fn is_overdue(&self, dead: &DeadBytes) -> bool {
         self.now.0
             >= dead.first_dead_bytes_at.0.saturating_add(duration_to_millis(self.config.max_dead_data_age))

@@ -43,7 +43,7 @@ pub struct ProducerCache {
 /// The cached state of one producer.
 #[derive(Debug, Default)]
 struct CachedProducer {
-    /// The value of the cache's `use_counter` when this producer was last used.
+    /// The value of the cache's `lru_clock` when this producer was last used.
     last_use_counter: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
@@ -51,8 +51,8 @@ struct CachedProducer {
 }
 
 impl ProducerCache {
-    /// Creates a cache that holds `capacity` producers. Producers with unapplied frames are kept in addition to that
-    /// number.
+    /// Creates a cache that holds `max_producers` producers. Producers with unapplied frames are kept in addition to
+    /// that number.
     pub fn new(max_producers: usize) -> Self {
         Self { entries: BTreeMap::new(), lru_clock: 0, max_producers, loads_since_eviction: 0 }
     }

@@ -92,7 +92,7 @@ struct TaskState {
     effects: Vec<Effect>,
     /// Entries for the next submission to the volume.
     unsubmitted_entries: Vec<Entry>,
-    /// The highest applied seq that has been handed to the volume to record. `synced_applied_mark` reaches this value
+    /// The highest applied seq that has been handed to the volume to record. `synced_applied_seq` reaches this value
     /// once that record is on disk.
     submitted_applied_mark: Seq,
     synced_applied_seq: Seq,

@@ -75,7 +75,7 @@ impl ViewCache {
     }
 }
 
-/// The regions that write to streams, in the order of [`StreamView::writers`].
+/// The regions that write to streams, in the order of [`StreamView::writer_regions`].
 pub(super) fn writer_regions(parts: &BackendParts) -> Vec<WriterRegion> {
     let (state, local_region) = (parts.catalog.state(), parts.shard_host.local_origin().region);
     let mut writer_regions = Vec::new();

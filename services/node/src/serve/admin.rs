@@ -47,7 +47,7 @@ use crate::connection_limit::{AcceptedStream, ConnectionActivity, ConnectionInUs
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
 
-/// Serves the admin listener until `close` is cancelled.
+/// Serves the admin listener until `close_token` is cancelled.
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,

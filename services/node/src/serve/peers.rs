@@ -38,7 +38,7 @@ const MAX_PEER_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// The number of HTTP/2 streams that a peer connection may use for calls other than subscriptions.
 const BASE_PEER_STREAMS: usize = 1024;
 
-/// Serves other nodes until `close` is cancelled.
+/// Serves other nodes until `close_token` is cancelled.
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,

@@ -116,7 +116,8 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
     Ok((routes.prepare(), health))
 }
 
-/// Authenticates each call, and serves it with a server that `build` creates from `state` and the caller's gateway.
+/// Authenticates each call, and serves it with a server that `build_service` creates from `state` and the caller's
+/// gateway.
 fn wrap_with_auth<T: Clone, S>(
     gateway: &Gateway,
     state: &T,

@@ -14,8 +14,8 @@ use crate::data_dir::DataDir;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const VOLUME_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Runs `run_node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases
-/// the data directory. Blocks the calling thread.
+/// Runs `run_node` on a new runtime with `worker_thread_count` threads (0 means one per CPU), then drops all its tasks
+/// and releases the data directory. Blocks the calling thread.
 pub(super) fn run_on_new_runtime(
     worker_thread_count: usize,
     data_dir: DataDir,

@@ -126,7 +126,7 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     }
 
     // A subscription resumes from the cursor at which the previous one caught up, and reports that cursor in
-    // `started`.
+    // `started_response`.
     let mut reader =
         SubscriptionReader::open(&node, "a", From::Cursor(end_cursor.clone().into()), AMPLE_CREDIT_BYTES)
             .await;

@@ -19,7 +19,7 @@ use crate::status::{LinkState, LinkStatus};
 
 /// How long a connection stays open while no shards are fetched over it.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
-/// Upper limit of the backoff before a node is dialled again. The backoff starts at `retry_ms`.
+/// Upper limit of the backoff before a node is dialled again. The backoff starts at `retry_delay_ms`.
 const MAX_DIAL_BACKOFF_MS: u64 = 6_400;
 /// The state of a closed connection is dropped once it has been unused for this long.
 const EVICT_CLOSED_AFTER_MS: u64 = 600_000;

@@ -9,8 +9,8 @@ use meridian_types::Timestamp;
 /// buffered frames, and `ungranted_bytes`.
 #[derive(Debug)]
 pub(crate) struct FlowControlCredit {
-    /// The connection's current share of the link's credit budget. A share above `target_bytes` shrinks towards that
-    /// target as buffered bytes are released.
+    /// The connection's current share of the link's credit budget. A share above `target_share_bytes` shrinks towards
+    /// that target as buffered bytes are released.
     allotted_bytes: u64,
     /// The share of the link's credit budget that the connection should have.
     target_share_bytes: u64,

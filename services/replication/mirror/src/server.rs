@@ -63,7 +63,7 @@ pub trait RegionPeers: Send + Sync + 'static {
 
 impl PeerServer {
     /// Creates a server for peers that pass `peer_validator`, and records their reports in `durable_marks`. Until
-    /// `host` is set, it only answers greetings.
+    /// `shard_host` is set, it only answers greetings.
     pub fn new(
         identity: NodeIdentity,
         shard_host: Arc<OnceLock<Arc<ShardHost>>>,

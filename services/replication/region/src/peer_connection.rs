@@ -164,7 +164,7 @@ async fn run(
 
 /// Waits until the connection breaks and returns the reason. A connection that reaches its maximum age is replaced
 /// without losing or reordering messages: the new one sends nothing until the peer has drained the old one. The
-/// replacement therefore keeps the same `generation`.
+/// replacement therefore keeps the same `connection_generation`.
 async fn run_until_broken(
     connector: &Connector,
     node: NodeId,

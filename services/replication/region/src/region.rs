@@ -368,7 +368,7 @@ impl Region {
         Ok(peer)
     }
 
-    /// Whether a node is this one or has sent a heartbeat within `dead_after`.
+    /// Whether a node is this one or has sent a heartbeat within `dead_node_timeout`.
     pub fn is_live(&self, node: NodeId) -> bool {
         node == self.0.identity.node
             || self.heartbeat_age(node).is_some_and(|age| age < self.0.config.dead_node_timeout)

@@ -2,9 +2,9 @@
 //!
 //! A founder's configuration names only the other founders, so a founder that has lost its disk cannot ask the nodes
 //! that were added later whether the cluster exists. Those nodes contact the founder instead. Their Raft messages
-//! identify the founder's old disk, so the founder does not bootstrap again ([`existing_member`]). If those nodes were
-//! unreachable and the founder did bootstrap a second cluster, the second cluster stops as soon as one of those nodes
-//! contacts it ([`wait_until_superseded`]).
+//! identify the founder's old disk, so the founder does not bootstrap again ([`find_conflicting_member`]). If those
+//! nodes were unreachable and the founder did bootstrap a second cluster, the second cluster stops as soon as one of
+//! those nodes contacts it ([`wait_until_superseded`]).
 
 use std::time::Duration;
 

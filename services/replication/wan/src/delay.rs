@@ -27,7 +27,7 @@ where
     delayed_with_window(remote, delay, MAX_IN_FLIGHT_BYTES)
 }
 
-/// Like [`delayed`], but allows `window_bytes` in flight in each direction instead of [`MAX_IN_FLIGHT_BYTES`].
+/// Like [`add_delay`], but allows `window_bytes` in flight in each direction instead of [`MAX_IN_FLIGHT_BYTES`].
 pub(super) fn delayed_with_window<S>(remote: S, delay: Duration, window_bytes: usize) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,

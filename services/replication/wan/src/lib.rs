@@ -1,8 +1,8 @@
 //! Dials peers, optionally through a simulated WAN for local clusters.
 //!
 //! The simulation delays each direction by half a round trip, and never loses, reorders or mixes bytes. It applies
-//! backpressure beyond [`WINDOW_BYTES`] per direction. Only the dialling side delays, so each connection gets the
-//! latency once.
+//! backpressure beyond [`MAX_IN_FLIGHT_BYTES`] per direction. Only the dialling side delays, so each connection gets
+//! the latency once.
 
 mod delay;
 pub mod socket_buffers;
@@ -28,7 +28,7 @@ pub struct WanConnector {
 }
 
 impl WanConnector {
-    /// Creates a connector. A `round_trip` of zero gives plain TCP.
+    /// Creates a connector. A `simulated_round_trip` of zero gives plain TCP.
     pub const fn new(simulated_round_trip: Duration) -> Self {
         Self { simulated_round_trip }
     }

@@ -214,7 +214,7 @@ mod tests {
             40 + 50
         );
         // Events after the backup's end cursor, which were mirrored too late for the backup, are not counted by
-        // `count_older_retained`.
+        // `count_older_retained_events`.
         assert_eq!(
             backed_up_ranges.count_older_retained_events(
                 &end_cursor,

@@ -19,7 +19,7 @@ use crate::pack::{LaneGap, LaneKey};
 const MAX_CONCURRENT_LANE_CHECKS: usize = 16;
 
 /// Returns, for each lane, the first gap in `earlier_entry` whose events have since become readable. Returns `None` if
-/// a check failed or timed out. `end` is the end of the stream.
+/// a check failed or timed out. `end_cursor` is the end of the stream.
 pub(crate) async fn find_filled_gaps(
     client: &Client,
     earlier_entry: &StreamEntry,

@@ -138,8 +138,8 @@ impl<'a> ResourceName<'a> {
     }
 }
 
-/// Fails if `items` is empty and the named organisation does not exist, so that a misspelt name produces an error
-/// instead of an empty list.
+/// Fails if `listed_items` is empty and the named organisation does not exist, so that a misspelt name produces an
+/// error instead of an empty list.
 pub async fn check_organisation_exists<T>(
     admin: &Admin,
     organisation: &str,

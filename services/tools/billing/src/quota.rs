@@ -139,7 +139,7 @@ fn parse_number(text: &str) -> Result<QuotaLimitArg, String> {
 pub struct QuotaField {
     /// Field name in the gRPC API and in Terraform.
     pub api_name: &'static str,
-    /// The limit, in the unit that `name` gives. `None` if unlimited.
+    /// The limit, in the unit that `api_name` gives. `None` if unlimited.
     pub limit: Option<u64>,
     cli_flag: &'static str,
     formatter: fn(u64) -> String,

@@ -24,7 +24,7 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
     path
 }
 
-/// Loads the user's contexts, changes them with `apply` and saves them. A lock serialises concurrent commands.
+/// Loads the user's contexts, changes them with `apply_change` and saves them. A lock serialises concurrent commands.
 pub fn update_contexts<T>(
     env_var: &dyn Fn(&str) -> Option<String>,
     apply_change: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,

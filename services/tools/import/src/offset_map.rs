@@ -79,7 +79,7 @@ impl OffsetMap {
     }
 
     /// Replaces the end of the map with `runs`: existing runs that start at or after the first of `runs` are removed.
-    /// `undo` reverts the change.
+    /// `undo_last_apply` reverts the change.
     pub fn apply_runs(&mut self, runs: &[OffsetRun]) {
         let Some(first_run) = runs.first() else { return };
         let kept_run_count = self.runs.partition_point(|run| run.0 < first_run.0);

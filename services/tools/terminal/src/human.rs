@@ -67,7 +67,7 @@ pub fn format_duration(time: Duration) -> String {
     }
 }
 
-/// Formats a duration as [`parse_time`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
+/// Formats a duration as [`parse_duration`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
 pub fn exact_time(time: Duration) -> String {
     const MS_PER_UNIT: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let duration_ms = time.as_millis();
@@ -147,7 +147,7 @@ pub fn escape_control_chars(text: &str) -> String {
     text.chars().map(escape_char).collect()
 }
 
-/// Like `escape`, but keeps line breaks and tabs.
+/// Like `escape_control_chars`, but keeps line breaks and tabs.
 pub fn escape_lines(text: &str) -> String {
     let escape_line = |line: &str| line.split('\t').map(escape_control_chars).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(escape_line).collect::<Vec<_>>().join("\n")

@@ -9,7 +9,8 @@ use meridian_types::Timestamp;
 const ACCEPTED_TIME_FORMATS: &str =
     "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
 
-/// Parses a time in any form that [`parse_absolute`] accepts, `now`, or a relative time such as `-5m` or `2 hours ago`.
+/// Parses a time in any form that [`parse_absolute_time`] accepts, `now`, or a relative time such as `-5m` or `2 hours
+/// ago`.
 ///
 /// # Errors
 /// Returns a message that describes the accepted forms.

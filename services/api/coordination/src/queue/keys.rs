@@ -17,7 +17,7 @@ pub struct KeyOrder {
     active_event_by_key: HashMap<KeyHash, EventPosition>,
     /// For each key, the events that wait behind its active event. Keys without any have no entry.
     blocked_by_key: HashMap<KeyHash, VecDeque<EventPosition>>,
-    /// Total number of events in `blocked`.
+    /// Total number of events in `blocked_by_key`.
     blocked_count: usize,
 }
 

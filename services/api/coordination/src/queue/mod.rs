@@ -267,7 +267,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Creates an empty queue that reads from `start`.
+    /// Creates an empty queue that reads from `start_cursor`.
     pub fn new(settings: Settings, term: u64, start_cursor: Cursor) -> Self {
         Self {
             settings,

@@ -38,7 +38,7 @@ pub struct LaneProgress {
     settled_below: Offset,
     /// Bitmaps of settled (finished) events by chunk number, starting at the chunk that contains `settled_below`.
     settled_chunks: BTreeMap<u64, Bitmap>,
-    /// Number of set bits in `chunks`.
+    /// Number of set bits in `settled_chunks`.
     settled_count: u64,
     /// Disjoint ranges of skipped or lost offsets above `settled_below`, keyed by first offset. Not stored, because
     /// rereading the lane finds them again.
@@ -194,8 +194,8 @@ impl LaneProgress {
         &self.losses
     }
 
-    /// Returns the number of settled (finished) events at or above `first`, counting only those after the lane's oldest
-    /// unsettled event.
+    /// Returns the number of settled (finished) events at or above `first_offset`, counting only those after the lane's
+    /// oldest unsettled event.
     pub fn settled_count_from(&self, first_offset: Offset) -> u64 {
         let first_offset = first_offset.max(self.settled_below).0;
         let (chunk, bit) = (first_offset / EVENTS_PER_CHUNK, (first_offset % EVENTS_PER_CHUNK) as usize);

@@ -36,8 +36,8 @@ pub struct Budgets {
 }
 
 impl Budgets {
-    /// Creates the memory budgets. The arguments are the sizes of the `requests`, `delivery` and `latest_by_key`
-    /// budgets. The other budgets have fixed sizes.
+    /// Creates the memory budgets. The arguments are the sizes of the `request_messages`, `delivery_memory` and
+    /// `latest_by_key_budget` budgets. The other budgets have fixed sizes.
     pub fn new(request_bytes: u64, delivery_bytes: u64, key_bytes: u64) -> Self {
         Self {
             request_messages: ByteBudget::new(request_bytes),

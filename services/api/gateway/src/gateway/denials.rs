@@ -69,7 +69,7 @@ impl DenialEntry {
 #[derive(Debug, Default)]
 pub(crate) struct DenialAggregator {
     entries: BTreeMap<DenialKey, DenialEntry>,
-    /// Tokens used from the token bucket that limits bursts of audit records, as of `refilled_at`.
+    /// Tokens used from the token bucket that limits bursts of audit records, as of `tokens_refilled_at`.
     spent_tokens: u64,
     tokens_refilled_at: Timestamp,
 }

@@ -47,7 +47,7 @@ impl PartitionIncreases {
     }
 
     /// Whether all nodes know the stream's partition count. `revision` is this node's catalog revision, and
-    /// `have_applied` reports whether the other nodes have reached a revision.
+    /// `peers_have_applied` reports whether the other nodes have reached a revision.
     fn check_propagated(
         &self,
         row: &StreamRow,

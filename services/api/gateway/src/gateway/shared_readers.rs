@@ -74,7 +74,7 @@ pub(crate) struct StreamReaders {
 #[derive(Debug)]
 struct LaneCache {
     response_bytes: VecDeque<u8>,
-    /// The batches in `responses`, in offset order.
+    /// The batches in `response_bytes`, in offset order.
     batches: VecDeque<CachedBatch>,
     _permit: BytePermit,
 }

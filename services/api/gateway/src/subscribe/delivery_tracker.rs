@@ -43,7 +43,7 @@ impl DeliveryTracker {
         Self { lane, not_before, traces, batches: Vec::new() }
     }
 
-    /// Adds a batch whose events are delivered from offset `first_delivered` onwards.
+    /// Adds a batch whose events are delivered from offset `first_delivered_offset` onwards.
     pub fn add(&mut self, batch: &LaneBatch, first_delivered_offset: Offset) {
         let traced_batch = self.traces.as_ref().map(|_| batch.batch.clone());
         let (hlc, base_offset, events) = (Hlc(batch.hlc), batch.base_offset, batch.event_count);

@@ -107,8 +107,8 @@ impl ResponsePacker {
         self.share_start = Some((self.buffer.len(), 0));
     }
 
-    /// Caches the responses added since `start_sharing`, so that the stream's other readers can reuse them. Does
-    /// nothing if some of those responses have already left the buffer.
+    /// Caches the responses added since `begin_shared_responses`, so that the stream's other readers can reuse them.
+    /// Does nothing if some of those responses have already left the buffer.
     pub fn share_buffered_responses(
         &mut self,
         stream_readers: &StreamReaders,

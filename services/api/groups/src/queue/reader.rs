@@ -31,7 +31,7 @@ const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
 const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
 
 /// The results of the last two lookups of the lanes' end offsets. A lookup reads the lanes at different moments, so
-/// `latest` is only guaranteed to include an event that was stored before some event in `previous`.
+/// `latest` is only guaranteed to include an event that was stored before some event in `previous_ends`.
 struct LaneEndSnapshots {
     previous_ends: Cursor,
     latest: Cursor,

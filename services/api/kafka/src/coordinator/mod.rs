@@ -163,7 +163,7 @@ impl<C: Caller> GroupRegistry<C> {
     }
 }
 
-/// Calls [`Membership::maintain`] periodically, until the membership is dropped from memory.
+/// Calls [`Membership::save_or_unload`] periodically, until the membership is dropped from memory.
 async fn run_membership_maintenance<C: Caller>(
     groups: Weak<GroupRegistry<C>>,
     name: GroupName,

@@ -43,8 +43,8 @@ struct CachedPatternMatch {
 }
 
 impl PatternCache {
-    /// Returns the visible topics that match a pattern. `previous` is the member's last result, which is returned if
-    /// nothing has changed or another scan is running.
+    /// Returns the visible topics that match a pattern. `previous_matches` is the member's last result, which is
+    /// returned if nothing has changed or another scan is running.
     ///
     /// # Errors
     /// The pattern is invalid, is too large or matches too many topics.

@@ -140,7 +140,7 @@ pub(super) async fn check_view_permission<C: Caller>(
 /// Checks that the client may consume as a group that reads these streams.
 ///
 /// # Errors
-/// The same errors as [`check_view`], if the permission is denied or cannot be checked.
+/// The same errors as [`check_view_permission`], if the permission is denied or cannot be checked.
 pub(super) async fn check_consume_permission<C: Caller>(
     caller: &C,
     group: &GroupName,

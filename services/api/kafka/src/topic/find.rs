@@ -22,7 +22,8 @@ pub(crate) async fn topic_by_name<C: Caller>(caller: &C, name: &str) -> Result<T
     local_topic(name, caller.stream(name).await?)
 }
 
-/// Like [`by_name`], but never waits for the catalog. Use it where clients repeatedly request names that do not exist.
+/// Like [`topic_by_name`], but never waits for the catalog. Use it where clients repeatedly request names that do not
+/// exist.
 ///
 /// # Errors
 /// As [`Caller::local_stream`].

@@ -89,8 +89,8 @@ async fn offset_at_time<C: Caller>(
     caller.offset_at(lane, time).await.map_err(|error| error_codes::error(&error))
 }
 
-/// Reads some batches and updates `best_event` to the event with the highest timestamp so far. Returns the offset after
-/// the batches.
+/// Reads some batches and updates `max_timestamp_so_far` to the event with the highest timestamp so far. Returns the
+/// offset after the batches.
 async fn scan_batches<C: Caller>(
     caller: &C,
     extent: LaneOffsets,

@@ -89,8 +89,8 @@ fn error_code<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
 }
 
-/// Initialises a transactional id and returns the producer that now owns the id. `unused_id` is a freshly allocated
-/// producer id, for use if the transactional id needs a new one.
+/// Initialises a transactional id and returns the producer that now owns the id. `unused_producer_id` is a freshly
+/// allocated producer id, for use if the transactional id needs a new one.
 ///
 /// # Errors
 /// The Kafka error to return to the client.

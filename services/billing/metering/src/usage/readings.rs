@@ -88,8 +88,8 @@ impl LedShard {
     }
 }
 
-/// Takes usage readings of the shards that are due, or of all shards if `is_final`. A shard whose index rows cannot be
-/// read reports nothing, not even its progress. Blocks the thread.
+/// Takes usage readings of the shards that are due, or of all shards if `is_final_scan`. A shard whose index rows
+/// cannot be read reports nothing, not even its progress. Blocks the thread.
 fn scan_shards(
     led_shards: &mut LedShards,
     index: &IndexReader,

@@ -53,7 +53,7 @@ fn top_prints_a_single_page_for_pipes() {
     assert!(stdout(&old_node_output).contains("7 events, 70 B"), "{}", stderr(&old_node_output));
 }
 
-/// Runs `top` in a pseudo-terminal and presses `key` once a page is drawn. Returns the exit code, the output and
+/// Runs `top` in a pseudo-terminal and presses `key_press` once a page is drawn. Returns the exit code, the output and
 /// whether the terminal settings were restored. `None` if `script` is not installed.
 fn run_top_in_terminal(key_press: u8, env_assignments: &str) -> Option<(String, String, bool)> {
     let server = FakeServer::start(63, 1);

@@ -23,7 +23,7 @@ pub(super) fn user_on_fake_clock() -> TestUser {
     TestUser(home)
 }
 
-/// Makes `command` run with the fake clock, if `user` was created by [`mid_month_user`].
+/// Makes `command` run with the fake clock, if `user` was created by [`user_on_fake_clock`].
 pub(super) fn apply_fake_clock(user: &TestUser, command: &mut Command) {
     if user.0.path().join(FAKE_CLOCK_MARKER_FILE).exists() {
         shift_clock(command, *CLOCK_OFFSET_SECS);

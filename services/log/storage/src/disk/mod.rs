@@ -37,7 +37,7 @@ pub trait Disk: Send + Sync + 'static {
     /// `NotFound`, or another I/O error.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Like [`Disk::open`], but for writing whole [`BLOCK`](crate::aligned::BLOCK)s from aligned memory.
+    /// Like [`Disk::open`], but for writing whole [blocks](crate::aligned::BLOCK_BYTES) from aligned memory.
     ///
     /// On local file systems, writes bypass the page cache, which avoids a copy and new pages. Other readers of the
     /// file still see the written data.

@@ -164,7 +164,7 @@ impl SimDisk {
         self.state.lock().capacity_bytes = bytes;
     }
 
-    /// Like [`SimDisk::set_capacity`], but [`Disk::available`] does not reflect the limit.
+    /// Like [`SimDisk::set_capacity`], but [`Disk::available_bytes`] does not reflect the limit.
     pub fn set_quota(&self, bytes: u64) {
         self.state.lock().quota_bytes = bytes;
     }

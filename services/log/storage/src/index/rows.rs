@@ -194,7 +194,7 @@ pub(super) fn read_row<R: IndexRow>(kv: &dyn KeyValueStore, key: &[u8]) -> Resul
     })
 }
 
-/// Scans a range, decoding each value and parsing each key with `parse`.
+/// Scans a range, decoding each value and parsing each key with `parse_key`.
 pub(super) fn read_rows<R: IndexRow, K>(
     kv: &dyn KeyValueStore,
     range: &KeyRange,

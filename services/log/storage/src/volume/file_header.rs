@@ -1,6 +1,6 @@
 //! Encodes the name and header block of a volume file.
 //!
-//! The header is one little-endian [`BLOCK`], with zeros between the fields and the CRC:
+//! The header is one little-endian [block](BLOCK_BYTES), with zeros between the fields and the CRC:
 //!
 //! | offset | bytes | field |
 //! | --- | --- | --- |
@@ -47,7 +47,7 @@ pub struct FileHeader {
     /// The file number, as used in frame locations.
     pub file_number: u64,
     /// Identifies the current use of a file that may have been recycled. Data written with a different generation is
-    /// left over from an earlier use, and counts as free space. Always equal to `number`.
+    /// left over from an earlier use, and counts as free space. Always equal to `file_number`.
     pub generation: u64,
     /// Number of the first write round in this file. All earlier rounds were synced before the file was created.
     pub first_round: u64,

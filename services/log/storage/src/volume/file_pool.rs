@@ -356,7 +356,7 @@ impl FilePool {
     fn add_zeroed_file(&self, duty_percent: u32) -> Result<(), WriteError> {
         if duty_percent == 100 {
             // Make the background zeroing thread stop pausing for large writes, because the thread may hold
-            // `create_lock` during such a pause.
+            // `file_creation_lock` during such a pause.
             self.last_round_large.store(false, Ordering::Relaxed);
             self.has_waiter.store(true, Ordering::Relaxed);
         }
@@ -407,7 +407,7 @@ impl FilePool {
         if !self.space_reserve.leaves_room_for(self.file_bytes)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        // Clear `disk_full` before zeroing, because rate-limited zeroing can take seconds.
+        // Clear `is_disk_full` before zeroing, because rate-limited zeroing can take seconds.
         self.is_disk_full.store(false, Ordering::Release);
         let file = self.disk.create(name)?;
         match method {

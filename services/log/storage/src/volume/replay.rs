@@ -223,7 +223,7 @@ impl<'a> Replay<'a> {
                 shard.recorded_applied_seq = shard.recorded_applied_seq.max(through);
             }
             // Nothing to do for this record: recovery passes the moved frame, which follows the record, to
-            // `add_moved`.
+            // `add_moved_frame`.
             VolumeRecord::Moved { .. } => {}
         }
     }

@@ -29,21 +29,22 @@ const MAX_PENDING_REPLAY_POINTS: usize = 256;
 pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) =
     (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
 
-/// A summary of all volume files before `start_file`, so that recovery can start at that file instead of replaying the
-/// earlier ones.
+/// A summary of all volume files before `replay_start_file`, so that recovery can start at that file instead of
+/// replaying the earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayPoint {
     /// The first file of the volume.
     pub(super) first_volume_file: u64,
     /// The file at which recovery starts.
     pub(super) replay_start_file: u64,
-    /// Generation of `start_file`, which distinguishes reuses of a recycled file.
+    /// Generation of `replay_start_file`, which distinguishes reuses of a recycled file.
     pub(super) generation: u64,
-    /// Number of the first write round in `start_file`.
+    /// Number of the first write round in `replay_start_file`.
     pub(super) first_round: u64,
-    /// Seq and location of each shard's last frame before `start_file`, or [`EMPTY_LOG_TAIL`].
+    /// Seq and location of each shard's last frame before `replay_start_file`, or [`EMPTY_LOG_TAIL`].
     pub(super) log_tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
-    /// For each shard, the last promise to ignore leaders of earlier epochs that was written before `start_file`.
+    /// For each shard, the last promise to ignore leaders of earlier epochs that was written before
+    /// `replay_start_file`.
     pub(super) promises: BTreeMap<ShardId, Promise>,
 }
 

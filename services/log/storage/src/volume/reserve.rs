@@ -183,7 +183,7 @@ impl SpaceReserve {
         }
     }
 
-    /// Stops [`SpaceReserve::maintain`].
+    /// Stops [`SpaceReserve::run_maintenance_loop`].
     pub fn stop(&self) {
         *self.is_stopped.lock() = true;
         self.stop_signal.notify_all();

@@ -46,8 +46,8 @@ impl DirListing {
     }
 }
 
-/// Runs the same recovery as [`Volume::open_from_replay_point`](super::Volume::open_at), but does not modify the volume. `on_file`
-/// receives the number and contents of each file read, in order.
+/// Runs the same recovery as [`Volume::open_from_replay_point`](super::Volume::open_from_replay_point), but does not
+/// modify the volume. `on_file_read` receives the number and contents of each file read, in order.
 ///
 /// # Errors
 /// Fails whenever a starting node would reject the volume.

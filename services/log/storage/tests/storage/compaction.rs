@@ -478,7 +478,7 @@ impl Harness {
         Ok(())
     }
 
-    /// Cuts the power with the given data loss, or only kills the process if `loss` is `None`.
+    /// Cuts the power with the given data loss, or only kills the process if `power_loss` is `None`.
     fn crash(&mut self, power_loss: Option<PowerLossMode>) {
         match power_loss {
             Some(power_loss) => self.disk.lose_power(power_loss),

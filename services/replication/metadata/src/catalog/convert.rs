@@ -180,8 +180,8 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
     }
 }
 
-/// Decodes how much data survives from a restored region's earlier incarnations. `recovered` is the legacy field, which
-/// describes only `ended_incarnation`.
+/// Decodes how much data survives from a restored region's earlier incarnations. `legacy_recovered_seqs` is the legacy
+/// field, which describes only `ended_incarnation`.
 fn past_incarnations_from_wire(
     region: RegionId,
     ended_incarnation: u16,

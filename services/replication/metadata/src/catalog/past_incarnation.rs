@@ -139,8 +139,8 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
     }
 }
 
-/// Converts the legacy `recovered` protobuf field, which lists for each shard the last seq to recover from the previous
-/// incarnation.
+/// Converts the legacy `recovered_seqs` protobuf field, which lists for each shard the last seq to recover from the
+/// previous incarnation.
 pub(super) fn from_legacy_field(
     region: RegionId,
     ended_incarnation: u16,

@@ -55,8 +55,8 @@ impl PlacementDriver {
         &self.liveness
     }
 
-    /// Handles an input and appends the resulting effects to `effects`. `state` is the latest placement that this node
-    /// has applied, and `now` is in milliseconds on a monotonic clock.
+    /// Handles an input and appends the resulting effects to `effects`. `placement` is the latest placement that this
+    /// node has applied, and `now` is in milliseconds on a monotonic clock.
     pub fn step(&mut self, placement: &Placement, input: Input, now: Timestamp, effects: &mut Vec<Effect>) {
         self.handle_input(placement, input, now);
         let mut plan = self.new_plan(now);

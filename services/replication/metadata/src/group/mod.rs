@@ -73,8 +73,8 @@ pub struct RaftGroup<M: StateMachine> {
 impl<M: StateMachine> RaftGroup<M> {
     /// Opens the store and starts Raft. The state is readable on return, even without a quorum.
     ///
-    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`abort`] does, because the
-    /// disk's contents are then unknown.
+    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`abort_handler`] does,
+    /// because the disk's contents are then unknown.
     ///
     /// # Errors
     /// [`StartError`]. The stored data is then unchanged.

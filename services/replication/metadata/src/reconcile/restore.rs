@@ -66,8 +66,8 @@ pub fn required_restore(
 /// placement group still has a majority. Such a replica set cannot be repaired, because a repair needs a shard leader.
 /// The result's `past_incarnations` is empty.
 ///
-/// `unreachable` lists the replaced nodes that no node can reach. A replaced node is drained without a restore if it is
-/// reachable, or if its replica sets keep a majority without it.
+/// `unreachable_nodes` lists the replaced nodes that no node can reach. A replaced node is drained without a restore if
+/// it is reachable, or if its replica sets keep a majority without it.
 pub fn required_shard_restore(
     catalog: &Catalog,
     region: &RegionName,

@@ -69,7 +69,7 @@ async fn requests_channels_only_on_raft_threads() {
     for node in 1..=3 {
         net.set_address(node, listener.local_addr().unwrap());
     }
-    // Make the group request channels: `bootstrap` asks the other two nodes for votes, and `barrier` contacts the
+    // Make the group request channels: `bootstrap` asks the other two nodes for votes, and `read_barrier` contacts the
     // leader if one is known.
     let genesis_command =
         command_at(1, meridian_metadata::catalog::Change::Genesis(make_genesis(&net, &[1, 2, 3])));

@@ -168,7 +168,7 @@ struct OwnedPartition {
     offsets: BTreeMap<Origin, LaneOffsets>,
 }
 
-/// The next offsets of a lane, with `committed` ≤ `processed` ≤ `delivered`.
+/// The next offsets of a lane, with `committed` ≤ `processed_end_offset` ≤ `delivered_end`.
 #[derive(Clone, Copy, Debug, Default)]
 struct LaneOffsets {
     delivered_end: Offset,

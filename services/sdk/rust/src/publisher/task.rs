@@ -26,7 +26,7 @@ use crate::shell::{self, await_optional};
 /// The minimum time between two requests for the partition count.
 const PARTITION_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs `work` with the current region's client, and restarts it after each failover.
+/// Runs `run_in_region` with the current region's client, and restarts it after each failover.
 pub(super) async fn run_in_current_region<F: Future<Output = ()>>(
     shared: Arc<SharedPublisherState>,
     run_in_region: impl Fn(Arc<SharedPublisherState>, Client) -> F,

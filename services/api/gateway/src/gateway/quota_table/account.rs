@@ -20,7 +20,8 @@ const READER_BUDGET_DIVISOR: u64 = 8;
 /// Interval at which a throttled caller checks whether its limit or the node's share has changed.
 const THROTTLE_RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The shares of [`Budgets::delivery`] and [`Budgets::unpacked_batches`] that the readers under one quota may use.
+/// The shares of [`Budgets::delivery_memory`] and [`Budgets::unpacked_batches`] that the readers under one quota may
+/// use.
 #[derive(Clone)]
 pub struct ReaderBudgets {
     pub delivery_budget: Arc<ByteBudget>,

@@ -29,7 +29,7 @@ const CONNECT_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct LimitUsage {
     connection_slots: Arc<ConnectionLimiter>,
-    /// The amount charged to the rate limit. Like `limited_count` and `waited_micros`, it is reset at each refresh.
+    /// The amount charged to the rate limit. Like `limit_hit_count` and `waited_micros`, it is reset at each refresh.
     consumed_since_refresh: AtomicU64,
     limit_hit_count: AtomicU64,
     waited_micros: AtomicU64,

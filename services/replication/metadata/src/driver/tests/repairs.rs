@@ -61,8 +61,8 @@ fn places_shards_even_if_all_nodes_are_draining() {
     assert_eq!(harness.placement.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
 }
 
-/// Returns a restored region of six nodes with replication factor 3. `holders` lists the nodes that hold shard 0 of the
-/// past incarnation, as pairs of node ID and last seq.
+/// Returns a restored region of six nodes with replication factor 3. `seqs_by_holder` lists the nodes that hold shard 0
+/// of the past incarnation, as pairs of node ID and last seq.
 fn restored_region(seqs_by_holder: &[(u32, u64)]) -> Harness {
     let mut harness = Harness::new(6);
     let seqs_by_holder = seqs_by_holder.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();

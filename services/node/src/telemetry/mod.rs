@@ -112,7 +112,7 @@ impl TracingPipeline {
         let exporter = LoggingExporter::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
             .with_resource(node_resource(local_node))
-            // Keep every span, because spans are created only for events that their producer has marked as find_sampled_events.
+            // Keep every span, because spans are created only for events that their producer has marked as sampled.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
             .build();

@@ -89,7 +89,7 @@ macro_rules! define_terms {
                     rejections.extend(to_rejection_message("metering", admin.start_metering(window).await.map(drop))?);
                 }
                 $(for row in &self.$field {
-                    rejections.extend(rejection(&row.describe(), row.create(admin).await)?);
+                    rejections.extend(to_rejection_message(&row.describe(), row.create(admin).await)?);
                 })*
                 Ok(rejections)
             }

@@ -25,7 +25,7 @@ pub(crate) const OPEN_TRANSACTION_REASON: &str =
 /// Copies one stream into packs.
 pub(crate) struct StreamCopier<'a> {
     archive: &'a Archive,
-    stream_id: StreamId,
+    pub stream_id: StreamId,
     /// The number of the backup that is being created.
     backup_number: u64,
     pub positions: LanePositions,

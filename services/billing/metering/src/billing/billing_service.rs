@@ -13,7 +13,7 @@ macro_rules! calls {
         #[tonic::async_trait]
         impl v1::billing_service_server::BillingService for BillingApi {
             $(async fn $name(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                self.0.gateway().respond(self.0.$name(request.into_inner()).await)
+                self.0.gateway().to_grpc_response(self.0.$name(request.into_inner()).await)
             })*
         }
     };

@@ -50,8 +50,8 @@ async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cl
 }
 
 /// Builds a report figure that checks `elapsed_secs` against `max_secs` and has no baseline.
-fn duration_figure(label: String, elapsed_secs: Duration, max_secs: f64) -> Figure {
-    let elapsed_secs = elapsed_secs.as_secs_f64();
+fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
+    let elapsed_secs = elapsed.as_secs_f64();
     Figure {
         label,
         measured_text: format!("{elapsed_secs:.2} s"),

@@ -732,7 +732,7 @@ fn verify_reports_mismatch_with_exit_code() {
     // Copy the same batches to eu, as mirroring would.
     for ((partition, origin), batches) in us.bus.snapshot("s").unwrap().1 {
         for batch in batches {
-            eu.mirror(origin.region.0, partition.0, batch.batch);
+            eu.append_mirrored_batch(origin.region.0, partition.0, batch.batch);
         }
     }
     let output = run_verify(&["--json"]);

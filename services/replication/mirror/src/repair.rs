@@ -2,7 +2,7 @@
 //!
 //! Frames that turn out to be intact on a second read are not fetched. Repairs use the link protocol, so any node that
 //! holds the shard can serve its applied frames, even after leaving the replica set. Received frames are verified
-//! against the chain hashes on both sides ([`meridian_shard::Proof`]); on a mismatch nothing is stored and the next
+//! against the chain hashes on both sides ([`meridian_shard::RepairVerifier`]); on a mismatch nothing is stored and the next
 //! node is tried.
 
 use std::collections::{HashMap, HashSet};

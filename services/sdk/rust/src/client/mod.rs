@@ -398,11 +398,11 @@ impl Client {
         self.dedicated_channel_with_window(node, 0)
     }
 
-    /// Creates a separate connection whose HTTP/2 window fits `doubled_bytes` of batches plus one message. If a
-    /// consumer grants `doubled_bytes` of credit, all that the server sends then fits in the client's buffers, so a
+    /// Creates a separate connection whose HTTP/2 window fits `credit_bytes` of batches plus one message. If a
+    /// consumer grants `credit_bytes` of credit, all that the server sends then fits in the client's buffers, so a
     /// slow reader never ties up server memory.
-    pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, doubled_bytes: u64) -> Channel {
-        let doubled_bytes = u32::try_from(doubled_bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
+    pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, credit_bytes: u64) -> Channel {
+        let doubled_bytes = u32::try_from(credit_bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
         let window_bytes = doubled_bytes
             .saturating_add(MAX_MESSAGE_BYTES as u32)
             .clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);

@@ -557,7 +557,7 @@ impl LinkCore {
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
-        let DetachedShard { mirrored_shard: mut mirrored_shard, fault } = detached;
+        let DetachedShard { mut mirrored_shard, fault } = detached;
         if let Some(fault) = fault {
             self.faults.insert(shard, fault);
         }

@@ -52,11 +52,11 @@ impl CompletedStepQueue {
 impl StepTracer for CompletedStepQueue {
     fn record(&self, step: CompletedStep) -> bool {
         let sender_guard = self.sender.read();
-        let Some(sender_guard) = &*sender_guard else { return false };
+        let Some(sender) = &*sender_guard else { return false };
         let batch_bytes = step.batch.len();
         let has_capacity = self.queued_bytes.fetch_add(batch_bytes, Ordering::Relaxed) + batch_bytes
             <= MAX_TRACE_QUEUE_BYTES;
-        let is_queued = has_capacity && sender_guard.try_send(step).is_ok();
+        let is_queued = has_capacity && sender.try_send(step).is_ok();
         if !is_queued {
             self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed);
             self.untraced_batches.fetch_add(1, Ordering::Relaxed);

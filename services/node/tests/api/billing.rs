@@ -213,7 +213,7 @@ async fn seals_verifies_and_credits_invoice() {
         rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
     assert_eq!((check_response.differences, check_response.replayed_digest), (vec![], summary.digest));
     let line_number =
-        sealed_invoice.lines.iter().find(|line_number| line_number.meter == "ingress").unwrap().number;
+        sealed_invoice.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
     let line_frames =
         rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: line_number })
             .unwrap();
@@ -377,21 +377,21 @@ async fn owners_and_viewers_see_only_own_billing() {
         (boss, &["acme"], &["list"], &["default"], 1),
         (viewer, &[], &[], &["other"], 2),
     ] {
-        let rate_cards = rpc!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
-        assert!(rate_cards.iter().map(|row| &row.name).eq(organisations), "{rate_cards:?}");
-        let rate_cards =
+        let rows = rpc!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
+        assert!(rows.iter().map(|row| &row.name).eq(organisations), "{rows:?}");
+        let rows =
             rpc!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
         assert!(
-            rate_cards.iter().map(|row| &row.budget.as_ref().unwrap().organisation).eq(organisations),
-            "{rate_cards:?}"
+            rows.iter().map(|row| &row.budget.as_ref().unwrap().organisation).eq(organisations),
+            "{rows:?}"
         );
-        let rate_cards = rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices;
-        assert!(rate_cards.iter().rev().map(|row| &row.organisation).eq(organisations), "{rate_cards:?}");
+        let rows = rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices;
+        assert!(rows.iter().rev().map(|row| &row.organisation).eq(organisations), "{rows:?}");
         assert_eq!(rpc!(caller, get_cost, GetCostRequest {}).unwrap().rows.len(), organisations.len());
         let rate_cards = rpc!(caller, list_rate_cards, ListRateCardsRequest {}).unwrap().rate_cards;
         assert!(rate_cards.iter().map(|row| &row.name).eq(cards), "{rate_cards:?}");
-        let rate_cards = rpc!(caller, get_usage, GetUsageRequest { by: vec!["tenant".into()] }).unwrap().rows;
-        assert!(rate_cards.iter().map(|row| &row.keys[0]).eq(tenants), "{rate_cards:?}");
+        let rows = rpc!(caller, get_usage, GetUsageRequest { by: vec!["tenant".into()] }).unwrap().rows;
+        assert!(rows.iter().map(|row| &row.keys[0]).eq(tenants), "{rows:?}");
         assert_eq!(rpc!(caller, list_quotas, ListQuotasRequest {}).unwrap().quotas.len(), quotas);
     }
 

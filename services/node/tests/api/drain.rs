@@ -161,9 +161,9 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
             start: 0,
             end: end_offset,
         };
-        let digest_request = node.cluster().digest_lane(digest_request).await.unwrap().into_inner();
+        let digest = node.cluster().digest_lane(digest_request).await.unwrap().into_inner();
         assert_eq!(
-            (digest_request.events, digest_request.damaged_at),
+            (digest.events, digest.damaged_at),
             (end_offset, None),
             "every one reads back"
         );

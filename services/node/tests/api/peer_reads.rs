@@ -50,8 +50,8 @@ fn shard_refs(shards: &[ShardId]) -> Vec<v1::ShardRef> {
 async fn rejects_unknown_or_misaddressed_peers() {
     let node = TestNode::start().await;
     let valid_call = valid_read_call(&node).await;
-    let read_extents = async |altered_call: Option<v1::ReadCall>| {
-        let request = v1::ReadExtentsRequest { call: altered_call, ..v1::ReadExtentsRequest::default() };
+    let read_extents = async |call: Option<v1::ReadCall>| {
+        let request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
         read_client(&node).read_extents(request).await.map(drop).map_err(|status| status.code())
     };
     assert_eq!(read_extents(Some(valid_call.clone())).await, Ok(()));
@@ -66,8 +66,8 @@ async fn rejects_unknown_or_misaddressed_peers() {
         change(altered_call.from.as_mut().unwrap());
         invalid_calls.push(Some(altered_call));
     }
-    for altered_call in invalid_calls {
-        assert_eq!(read_extents(altered_call.clone()).await, Err(Code::PermissionDenied), "{altered_call:?}");
+    for call in invalid_calls {
+        assert_eq!(read_extents(call.clone()).await, Err(Code::PermissionDenied), "{call:?}");
     }
 }
 
@@ -172,9 +172,9 @@ async fn serves_local_shards_and_reports_others() {
     // A shard that was removed from the watch is no longer reported.
     let no = shard_of(StreamId(stream.id), Partition(1), SHARD_COUNT);
     let unwatched_shard = ShardId { origin: Origin::first(RegionId(1)), no };
-    let other_stream_lane =
+    let other_partition =
         (2..64).map(Partition).find(|partition| shard_of(StreamId(stream.id), *partition, SHARD_COUNT) != no);
-    let other_stream_lane = other_stream_lane.expect("a partition of another shard").0;
+    let other_partition = other_partition.expect("a partition of another shard").0;
     let settings = Some(v1::StreamSettings { partitions: 64, ..v1::StreamSettings::default() });
     let update_request = v1::UpdateStreamRequest {
         stream: Some(stream_ref("a")),
@@ -194,9 +194,9 @@ async fn serves_local_shards_and_reports_others() {
     requests.send(watch_request).await.unwrap();
     assert_eq!(receive_report().await.here, rewatched_shards);
     node.publish_values("a", 1, &["five"]).await;
-    node.publish_values("a", other_stream_lane, &["six"]).await;
+    node.publish_values("a", other_partition, &["six"]).await;
     let report = receive_report().await;
-    assert_eq!(report.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other_stream_lane]);
+    assert_eq!(report.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other_partition]);
 }
 
 /// Collects the digest outcomes by range index, ignoring progress messages.

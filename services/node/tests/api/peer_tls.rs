@@ -203,8 +203,8 @@ async fn greeting_must_match_certificate() {
     assert_rejected("vote", RaftServiceClient::new(node_two_channel).vote(vote_request).await.map(drop));
 
     // Clients from another cluster, and plaintext clients, fail at the TLS handshake.
-    let foreign_peer_channel = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
-    let foreign_peer_channel = peer_channel(&node, issue_certificate(&authority, dir, foreign_peer_channel));
+    let foreign_peer = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
+    let foreign_peer_channel = peer_channel(&node, issue_certificate(&authority, dir, foreign_peer));
     let plaintext_channel =
         Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
     for (channel, expected) in
@@ -218,8 +218,8 @@ async fn greeting_must_match_certificate() {
         }
         assert!(message.contains(expected), "{expected}: {message}");
     }
-    let assert_rejected = async || node.read_metric("meridian_refused_handshakes{listener=\"peer\"}").await;
-    wait_until("both are counted", async || assert_rejected().await >= 2).await;
+    let rejected_count = async || node.read_metric("meridian_refused_handshakes{listener=\"peer\"}").await;
+    wait_until("both are counted", async || rejected_count().await >= 2).await;
 }
 
 /// A removed node is rejected even though its certificate is still valid.

@@ -27,9 +27,9 @@ async fn creates_updates_deletes_and_recreates_stream() {
         };
         streams.create_stream(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let recreated_stream = create_stream(settings_with_team_label(3, "flights")).await.unwrap();
-    let stream = recreated_stream.stream.clone().unwrap();
-    assert!(recreated_stream.created);
+    let create_response = create_stream(settings_with_team_label(3, "flights")).await.unwrap();
+    let stream = create_response.stream.clone().unwrap();
+    assert!(create_response.created);
     assert_eq!(
         (stream.version, stream.settings.clone().unwrap()),
         (1, settings_with_team_label(3, "flights"))
@@ -39,7 +39,7 @@ async fn creates_updates_deletes_and_recreates_stream() {
     let repeat_response = create_stream(settings_with_team_label(3, "flights")).await.unwrap();
     assert_eq!(
         (repeat_response.created, repeat_response.stream),
-        (false, recreated_stream.stream),
+        (false, create_response.stream),
         "the same again is no error"
     );
     let error = assert_reason(

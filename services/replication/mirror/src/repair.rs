@@ -154,9 +154,9 @@ impl Repairer {
 
     async fn fetch_range(&mut self, source: &Source, range: &DamagedRange) -> Result<VerifiedFrames, String> {
         if !self.sessions.contains_key(&source.node) {
-            let dial_result =
+            let dial =
                 open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
-            let dial_result = tokio::time::timeout(CONNECT_TIMEOUT, dial_result).await;
+            let dial_result = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
             let dial_result = dial_result.unwrap_or_else(|_| Err("timed out".to_owned()));
             let session = dial_result.inspect_err(|_| {
                 self.unreachable_nodes.insert(source.node);

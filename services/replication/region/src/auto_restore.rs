@@ -336,12 +336,12 @@ mod tests {
         let register_node_3 = register_node(3);
         catalog.apply(Command::new(Timestamp(2), Change::RestoreRegion(first_restore))).unwrap();
         catalog.apply(Command::new(Timestamp(3), register_node_3)).unwrap();
-        let seqs = [
+        let reports = [
             build_report(1, &[(1, 0, 99), (2, 0, 5), (2, 2, 1), (3, 0, 4)]),
             build_report(3, &[(2, 0, 4), (2, 2, 7), (2, 9, 9)]),
             build_report(7, &[(1, 1, 3), (2, 0, 6)]),
         ];
-        let past_incarnations = summarise_past_shards(&catalog, &build_restore_command(2), &seqs);
+        let past_incarnations = summarise_past_shards(&catalog, &build_restore_command(2), &reports);
         let extract_highest_seqs = |past_incarnations: &PastIncarnation| {
             let seqs = (0..3).filter_map(|no| past_incarnations.highest_seq(no)).collect::<Vec<_>>();
             (past_incarnations.origin.incarnation.0, seqs)

@@ -36,13 +36,13 @@ async fn preserves_key_order_across_partition_increase() {
         assert!(!leased_events.is_empty(), "the queue stalled after {count} events");
         count += leased_events.len();
         let mut settlements = Vec::new();
-        for leased_events in leased_events {
+        for leased in leased_events {
             values_by_key
-                .entry(leased_events.event.as_ref().unwrap().key.clone())
+                .entry(leased.event.as_ref().unwrap().key.clone())
                 .or_default()
-                .push(leased_value(&leased_events).to_vec());
+                .push(leased_value(&leased).to_vec());
             settlements
-                .push(v1::Settlement { lease: leased_events.lease, outcome: Some(Outcome::Done(true)) });
+                .push(v1::Settlement { lease: leased.lease, outcome: Some(Outcome::Done(true)) });
         }
         let (stream, group) = (Some(stream_ref("jobs")), "billing".to_owned());
         queue_client(&node)
@@ -102,9 +102,9 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
         }
         values
     };
-    let (subscription_values, receive_queue_values) =
+    let (subscription_values, queue_values) =
         tokio::join!(Box::pin(subscription_values), Box::pin(receive_queue_values));
     let expected_values = ["older", "newer"].map(|value| value.as_bytes().to_vec());
     assert_eq!(subscription_values, expected_values);
-    assert_eq!(receive_queue_values, expected_values);
+    assert_eq!(queue_values, expected_values);
 }

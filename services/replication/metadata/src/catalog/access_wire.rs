@@ -116,8 +116,8 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
     }
 }
 
-fn key_from_wire(wire_verifier: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
-    let key_hash = wire_verifier.blake3.as_ref().try_into();
+fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
+    let key_hash = wire.blake3.as_ref().try_into();
     let key_hash = key_hash
         .map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
     let verifier_from_wire = |wire_verifier: &Option<v1::CatalogScramVerifier>| {
@@ -128,15 +128,15 @@ fn key_from_wire(wire_verifier: &v1::CatalogApiKey) -> Result<StoredKey, Catalog
         })
     };
     let scram_verifiers =
-        verifier_from_wire(&wire_verifier.scram_sha256).zip(verifier_from_wire(&wire_verifier.scram_sha512));
+        verifier_from_wire(&wire.scram_sha256).zip(verifier_from_wire(&wire.scram_sha512));
     Ok(StoredKey {
-        id: KeyId(wire_verifier.id),
-        principal: parse_field(&wire_verifier.principal)?,
+        id: KeyId(wire.id),
+        principal: parse_field(&wire.principal)?,
         hash: KeyHash(key_hash),
         scram: scram_verifiers.map(|(sha256, sha512)| Box::new(ScramVerifiers { sha256, sha512 })),
-        created_at: Timestamp(wire_verifier.created_at_ms),
-        expires_at: optional_timestamp(wire_verifier.expires_at_ms),
-        last_used: optional_timestamp(wire_verifier.last_used_ms),
+        created_at: Timestamp(wire.created_at_ms),
+        expires_at: optional_timestamp(wire.expires_at_ms),
+        last_used: optional_timestamp(wire.last_used_ms),
     })
 }
 

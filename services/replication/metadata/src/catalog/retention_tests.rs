@@ -76,15 +76,15 @@ fn region_retention_overrides_stream_retention() {
 fn trim_applies_to_all_regions_and_only_advances() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
-    for catalog_before in [&[(US, 0, 5), (EU, 1, 7)][..], &[(US, 0, 3), (EU, 1, 9)]] {
-        let trim_reply = catalog.apply(command_at(2, Change::TrimStream(build_cursor(1, catalog_before))));
+    for before in [&[(US, 0, 5), (EU, 1, 7)][..], &[(US, 0, 3), (EU, 1, 9)]] {
+        let trim_reply = catalog.apply(command_at(2, Change::TrimStream(build_cursor(1, before))));
         assert_eq!(trim_reply, Ok(Outcome::StreamTrimmed(StreamId(1))));
     }
     let expected_cursor = Some(build_cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert_eq!(catalog.retention_policy(StreamId(1), US).trim_cursor, expected_cursor);
-    for (lane, catalog_before) in expected_cursor.iter().flat_map(|trim_reply| trim_reply.lanes()) {
-        assert_eq!(catalog.trimmed_before(lane), catalog_before);
+    for (lane, before) in expected_cursor.iter().flat_map(|trim_reply| trim_reply.lanes()) {
+        assert_eq!(catalog.trimmed_before(lane), before);
     }
     assert_eq!(catalog.retention_policy(StreamId(1), EU).trim_cursor, expected_cursor);
     let catalog_before = catalog.clone();

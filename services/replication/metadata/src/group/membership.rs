@@ -71,13 +71,13 @@ impl<M: StateMachine> GroupHandle<M> {
             return None;
         }
         let membership = metrics.membership_config.membership();
-        let (matched_log_ids, last_heartbeat) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+        let (matched_log_ids, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
         let heartbeat_timeout = shared.config.max_election_timeout * 2;
         let member_state_of = |id: &u64| {
             if *id == metrics.id {
                 return MemberState::CaughtUp;
             }
-            let last_heartbeat = last_heartbeat.get(id).and_then(Option::as_ref);
+            let last_heartbeat = heartbeats.get(id).and_then(Option::as_ref);
             if last_heartbeat.is_none_or(|heartbeat_at| heartbeat_at.elapsed() > heartbeat_timeout) {
                 return MemberState::Unreachable;
             }

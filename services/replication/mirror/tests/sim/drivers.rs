@@ -357,9 +357,9 @@ impl Simulation {
             }
             FeedEffect::Reject { shard, reason, last_seq, message } => {
                 self.coverage.behind_rejections += u64::from(reason == RejectReason::Behind);
-                let other_replica_nodes = &self.replica_nodes[usize::from(shard.no.0)];
+                let replica_nodes = &self.replica_nodes[usize::from(shard.no.0)];
                 let other_replica_nodes =
-                    other_replica_nodes.iter().copied().filter(|holder| *holder != node).collect();
+                    replica_nodes.iter().copied().filter(|holder| *holder != node).collect();
                 return self.step_link(ConnectionsInput::Rejected {
                     connection: connection_id,
                     shard,

@@ -403,8 +403,8 @@ impl Simulation {
             SimEvent::Checkpoint(side) => {
                 let shard_index = self.rng.random_range(0..SHARD_COUNT);
                 self.shards(side)[shard_index].checkpoint_index();
-                let report_delay_ms = self.random_up_to(300);
-                self.schedule(report_delay_ms, SimEvent::Checkpoint(side));
+                let delay_ms = self.random_up_to(300);
+                self.schedule(delay_ms, SimEvent::Checkpoint(side));
             }
             SimEvent::Start(side) if !self.is_up(side) => self.start(side),
             SimEvent::Request(conn, request) => self.handle_request(conn, request),
@@ -659,10 +659,10 @@ impl Simulation {
             }
             7 if connection_id.is_some() => {
                 self.coverage.black_holes += 1;
-                if let Some(connection_id) =
+                if let Some(connection) =
                     connection_id.and_then(|connection_id| self.connections.get_mut(&connection_id))
                 {
-                    connection_id.is_black_hole = true;
+                    connection.is_black_hole = true;
                 }
             }
             8 => {
@@ -685,7 +685,7 @@ impl Simulation {
                 let node = NodeId(self.rng.random_range(1..=self.source_node_count));
                 self.node_down_until = (node, self.now_ms + self.random_up_to(600));
                 let node_connections =
-                    self.connections.iter().filter(|(_, connection_id)| connection_id.node == node);
+                    self.connections.iter().filter(|(_, connection)| connection.node == node);
                 for connection_id in node_connections.map(|(id, _)| *id).collect::<Vec<_>>() {
                     self.cut_connection(connection_id);
                 }

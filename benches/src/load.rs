@@ -53,8 +53,8 @@ pub async fn publish(
     loop {
         let acked_before_wait = tracker.acked_count();
         match timeout(DEFAULT_STEP_TIMEOUT, &mut finish_future).await {
-            Ok(finish_future) => {
-                finish_future?;
+            Ok(finish_result) => {
+                finish_result?;
                 return tracker.finish(send_delay, last_sent_at);
             }
             // Keep waiting as long as acks are still arriving.

@@ -72,8 +72,8 @@ fn describe_git_commit() -> String {
         return UNKNOWN_VALUE_TEXT.to_owned();
     };
     // Ignore changes to the files that this program generates.
-    let exclude_pathspecs = ["RESULTS.md", "pictures"];
-    let exclude_pathspecs = exclude_pathspecs.map(|name| format!(":(top,exclude)benches/{name}"));
+    let generated_paths = ["RESULTS.md", "pictures"];
+    let exclude_pathspecs = generated_paths.map(|name| format!(":(top,exclude)benches/{name}"));
     let mut status_args = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
     status_args.extend(exclude_pathspecs.iter().map(String::as_str));
     match first_output_line("git", &status_args) {

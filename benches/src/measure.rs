@@ -372,8 +372,8 @@ pub fn build_outcome(
     read_stats: Option<&ReadStats>,
     usage: ResourceUsage,
 ) -> CaseOutcome {
-    let achieved_rate_fraction = load.target_rate.map(|acks_per_sec| {
-        let ideal_send_secs = publish_stats.total_acked.saturating_sub(1) as f64 / acks_per_sec as f64;
+    let achieved_rate_fraction = load.target_rate.map(|target_rate| {
+        let ideal_send_secs = publish_stats.total_acked.saturating_sub(1) as f64 / target_rate as f64;
         (ideal_send_secs / publish_stats.last_sent_at.as_secs_f64().max(ideal_send_secs)).min(1.0)
     });
     let acks_per_sec = publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64();

@@ -19,12 +19,12 @@ const STREAM: &str = "stored";
 /// Fails if the node does not restart or has lost acknowledged events.
 pub async fn measure_recovery(
     bench: &BenchRunner<'_>,
-    bytes_per_sec: u64,
+    bytes: u64,
 ) -> Result<CaseOutcome, BenchError> {
     let dir = bench.dir.to_path_buf();
     let (system, sites) = (SystemUnderTest::Meridian(SecurityMode::Off), [Site::loopback_sites("us")]);
     let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.binaries, dir).await?;
-    let events = bytes_per_sec / VALUE_BYTES as u64;
+    let events = bytes / VALUE_BYTES as u64;
     cluster.create_stream(STREAM).await?;
     bench.fill_stream(&cluster, STREAM, events).await?;
     let Cluster::Meridian(mut meridian) = cluster else {
@@ -41,7 +41,7 @@ pub async fn measure_recovery(
     let read = Some(disk_bytes_read(node[0].pid)?);
     meridian.verify(STREAM, events).await?;
     meridian.shutdown().await?;
-    let bytes_per_sec = bytes_per_sec as f64 / recovery_seconds;
+    let bytes_per_sec = bytes as f64 / recovery_seconds;
     Ok(CaseOutcome {
         events,
         bytes: bytes_per_sec,

@@ -41,9 +41,9 @@ impl Site {
     ///
     /// # Errors
     /// Fails if the log cannot be created.
-    pub fn command(&self, program: impl AsRef<OsStr>, log_file: &Path) -> Result<Command, BenchError> {
-        let log_file = std::fs::File::create(log_file)
-            .map_err(wrap_io_error(format!("make the log {}", log_file.display())))?;
+    pub fn command(&self, program: impl AsRef<OsStr>, log_path: &Path) -> Result<Command, BenchError> {
+        let log_file = std::fs::File::create(log_path)
+            .map_err(wrap_io_error(format!("make the log {}", log_path.display())))?;
         let mut command = match &self.namespace {
             None => Command::new(program),
             Some(namespace) => {

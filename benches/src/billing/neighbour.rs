@@ -42,14 +42,14 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         turn_timings(bench, scale, 1.0, 3.5),
     );
     bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
-    let (mut p99_pairs, stored_bytes_per_sec, mut noise_duration) =
+    let (mut p99_pairs, stored_bytes, mut noise_duration) =
         (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
     for turn in 0..scale.scale_count(REPETITIONS) {
         let mut p99_pair = [0.0; 2];
         for variant in alternating_run_order(turn) {
             let region = &cluster.as_meridian()?.regions()[0];
             let mut noisy_clients = if variant == 0 {
-                spawn_noisy_clients(region, &stored_bytes_per_sec).await?
+                spawn_noisy_clients(region, &stored_bytes).await?
             } else {
                 JoinSet::new()
             };
@@ -66,7 +66,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     }
     cluster.shutdown().await?;
     let median_over_pairs = |value: fn(&[f64; 2]) -> f64| median(p99_pairs.iter().map(value));
-    let stored_bytes_per_sec = stored_bytes_per_sec.load(Relaxed) as f64 / noise_duration.as_secs_f64();
+    let stored_bytes_per_sec = stored_bytes.load(Relaxed) as f64 / noise_duration.as_secs_f64();
     Ok(vec![Figure {
         label: format!(
             "p99 of an acknowledgement beside a tenant at ten times its quota, with {STALLED_READER_COUNT} readers that take nothing, which stored {} MiB a second, \

@@ -49,7 +49,7 @@ async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cl
         .await
 }
 
-/// Builds a report figure that checks `elapsed_secs` against `max_secs` and has no baseline.
+/// Builds a report figure that checks `elapsed` against `max_secs` and has no baseline.
 fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
     let elapsed_secs = elapsed.as_secs_f64();
     Figure {

@@ -40,8 +40,8 @@ impl Cluster {
             .await
             .map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
         if !status.success() {
-            let log_path = std::fs::read_to_string(&log_path).unwrap_or_default();
-            return Err(BenchError::other(format!("Kafka's storage was not formatted:\n{log_path}")));
+            let log = std::fs::read_to_string(&log_path).unwrap_or_default();
+            return Err(BenchError::other(format!("Kafka's storage was not formatted:\n{log}")));
         }
 
         let mut server = JvmProcess::start(

@@ -78,8 +78,8 @@ impl Publisher {
     ///
     /// # Errors
     /// Returns the client's error.
-    pub async fn send(&mut self, key: Bytes, value: Bytes, due_nanos: Duration) -> Result<(), BenchError> {
-        let due_nanos = due_nanos.as_nanos() as usize;
+    pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
+        let due_nanos = due.as_nanos() as usize;
         let record = BaseRecord::<[u8], [u8], usize>::with_opaque_to(&self.topic, due_nanos)
             .key(&key[..])
             .payload(&value[..]);

@@ -50,12 +50,12 @@ pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main_class: &str) -> Vec
 
 /// Returns the content of a broker's properties file.
 pub fn broker_properties(
-    flush_property: FlushPolicy,
+    flush: FlushPolicy,
     broker: SocketAddr,
     controller: SocketAddr,
     data: &Path,
 ) -> String {
-    let flush_property = match flush_property {
+    let flush_property = match flush {
         FlushPolicy::Default => "",
         FlushPolicy::EachMessage => "log.flush.interval.messages=1",
     };

@@ -70,9 +70,9 @@ impl MeridianCluster {
         settings: &str,
     ) -> Result<Self, BenchError> {
         let nodes_per_region = if topology == Topology::ThreeNodes { REPLICATED_REGION_NODES } else { 1 };
-        let node_specs = sites.iter().flat_map(|site| std::iter::repeat_n(site, nodes_per_region));
+        let node_sites = sites.iter().flat_map(|site| std::iter::repeat_n(site, nodes_per_region));
         let mut node_specs: Vec<NodeSpec> = (1..)
-            .zip(node_specs)
+            .zip(node_sites)
             .map(|(id, site)| NodeSpec::new(site, id, security))
             .collect::<Result<_, _>>()?;
         node_specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.settings));

@@ -28,7 +28,7 @@ impl TargetEvaluation {
             Some(baseline_values) => subject_values
                 .iter()
                 .filter_map(|(turn, compared_value)| {
-                    let other_value = baseline_values.iter().find(|(other_value, _)| other_value == turn)?.1;
+                    let other_value = baseline_values.iter().find(|(other_turn, _)| other_turn == turn)?.1;
                     target.bound.compare(*compared_value, other_value)
                 })
                 .collect(),
@@ -36,21 +36,21 @@ impl TargetEvaluation {
         let median_of = |values: &[(usize, f64)]| {
             median(values.iter().map(|(_, compared_value)| *compared_value).collect())
         };
-        let (subject_values, baseline_values) =
+        let (subject_median, baseline_median) =
             (median_of(&subject_values), baseline_values.as_deref().map(median_of));
-        let compared_value = match baseline_values {
-            None => subject_values,
-            Some(baseline_values) => {
-                subject_values.zip(baseline_values).and_then(|(subject_values, baseline_values)| {
-                    target.bound.compare(subject_values, baseline_values)
+        let compared_value = match baseline_median {
+            None => subject_median,
+            Some(baseline_median) => {
+                subject_median.zip(baseline_median).and_then(|(subject_median, baseline_median)| {
+                    target.bound.compare(subject_median, baseline_median)
                 })
             }
         };
         let min = per_turn_comparisons.iter().copied().min_by(f64::total_cmp);
         let max_comparison = per_turn_comparisons.iter().copied().max_by(f64::total_cmp);
         Self {
-            subject_median: subject_values,
-            baseline_median: baseline_values.flatten(),
+            subject_median,
+            baseline_median: baseline_median.flatten(),
             compared_value,
             comparison_range: min.zip(max_comparison),
             bound: target.bound,
@@ -151,8 +151,8 @@ mod tests {
     use super::*;
     use crate::plan::TargetBound::{AtLeast, AtMost, MaxAboveBaseline};
 
-    fn record(case: &str, turn: usize, rate: f64, invalid_reason: bool) -> CaseRecord {
-        let invalid_reason = invalid_reason.then(|| "late".to_owned());
+    fn record(case: &str, turn: usize, rate: f64, is_invalid: bool) -> CaseRecord {
+        let invalid_reason = is_invalid.then(|| "late".to_owned());
         let outcome = CaseOutcome { rate, events: 10, invalid: invalid_reason, ..CaseOutcome::default() };
         let (commit, when, row) = ("c".to_owned(), "now".to_owned(), "r".to_owned());
         CaseRecord { commit, when, row, case: case.to_owned(), turn, counted: 1.0, result: Ok(outcome) }

@@ -122,7 +122,7 @@ pub fn read_node(
         let client = crate::cluster::single_node_client(endpoint, timeout)?;
         let read_future = read_stream_into_lanes(&mut lanes, &client, &stream);
         let read_error = match tokio::time::timeout(timeout, read_future).await {
-            Ok(read_future) => read_future.err().map(|error| error.to_string()),
+            Ok(read_result) => read_result.err().map(|error| error.to_string()),
             Err(_) => Some(format!("nothing more came within {timeout:?}")),
         };
         Ok(NodeReadResult { lanes, error: read_error })

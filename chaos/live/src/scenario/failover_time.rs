@@ -67,14 +67,14 @@ fn measure_failover_time(options: RunOptions, signal: Signal) -> ScenarioResult 
             let mut selected_stalls: Vec<Duration> =
                 selected_stalls.map(|(stall_duration, _)| *stall_duration).collect();
             selected_stalls.sort_unstable();
-            if let (Some(median), Some(busiest_leader)) =
+            if let (Some(median), Some(max)) =
                 (selected_stalls.get(selected_stalls.len() / 2), selected_stalls.last())
             {
                 harness.log_step(format!(
                     "{action_label}, {label}: {} times, without an ack: median {:.2} s, at most {:.2} s",
                     selected_stalls.len(),
                     median.as_secs_f64(),
-                    busiest_leader.as_secs_f64()
+                    max.as_secs_f64()
                 ));
             }
         }

@@ -54,7 +54,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let current_leadership = harness.cluster.leadership(US_REGION)?;
             let current_epochs = current_leadership.epochs();
             let reelected_shards = initially_led_shards.iter().filter(|(shard, epoch)| {
-                current_epochs.get(shard).is_some_and(|current_leadership| current_leadership > epoch)
+                current_epochs.get(shard).is_some_and(|current_epoch| current_epoch > epoch)
             });
             harness.log_step(format!(
                 "acks in all lanes {:.2} s after that; {} of its {} shards in newer epochs, {} of them led by it; driven by {}",

@@ -45,7 +45,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             while Instant::now() < deadline {
                 let currently_led_shards = harness.cluster.leadership(US_REGION)?.shards_led_by(leader);
                 let stale_leadership = currently_led_shards.iter().find(|(shard, epoch)| {
-                    led_before.get(shard).is_some_and(|stale_leadership| stale_leadership >= epoch)
+                    led_before.get(shard).is_some_and(|old_epoch| old_epoch >= epoch)
                 });
                 if let Some((shard, epoch)) = stale_leadership {
                     return Err(ChaosError::violation(format!(

@@ -172,18 +172,18 @@ fn check_newest_present(
     stored_by_lane: &BTreeMap<String, Vec<StoredEvent>>,
     acked_by_lane: &BTreeMap<String, BTreeMap<u64, String>>,
 ) -> Result<(), ChaosError> {
-    for (lane, acked_by_lane) in acked_by_lane {
-        let stored_by_lane: BTreeMap<u64, &str> =
+    for (lane, acked) in acked_by_lane {
+        let stored: BTreeMap<u64, &str> =
             stored_by_lane.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
-        let first_offset = stored_by_lane.first_key_value().map(|(first_offset, _)| *first_offset);
+        let first_offset = stored.first_key_value().map(|(first_offset, _)| *first_offset);
         let Some(first_offset) = first_offset.filter(|first_offset| *first_offset > 0) else {
             return Err(ChaosError::violation(format!(
                 "{lane} of {TRIMMED_STREAM} begins at {first_offset:?}"
             )));
         };
-        let is_missing = |(offset, id): &(&u64, &String)| stored_by_lane.get(*offset) != Some(&id.as_str());
+        let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
         // The last acknowledged event must always be present.
-        let mut expected_events = acked_by_lane.range(first_offset..).chain(acked_by_lane.last_key_value());
+        let mut expected_events = acked.range(first_offset..).chain(acked.last_key_value());
         if let Some((offset, id)) = expected_events.find(is_missing) {
             return Err(ChaosError::violation(format!(
                 "lost: {id}, acknowledged at {offset} of {lane} of {TRIMMED_STREAM}, which begins at {first_offset}"

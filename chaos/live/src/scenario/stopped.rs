@@ -41,8 +41,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let resumed_at = harness.recorder.elapsed();
             harness.cluster.node_mut(leader).signal(Signal::CONT);
             let (mut acked_count, mut rejected_count) = (0, 0);
-            for pending_publishes in pending_publishes {
-                match harness.cluster.client_runtime.join(pending_publishes)? {
+            for pending_publish in pending_publishes {
+                match harness.cluster.client_runtime.join(pending_publish)? {
                     Ok(Ok(_)) => acked_count += 1,
                     _ => rejected_count += 1,
                 }

@@ -165,9 +165,9 @@ fn network_partition_is_one_way_and_heals() {
     std::thread::sleep(Duration::from_millis(100));
     firewall.block(NetHost::node_address(1, 1), REGION_2_NODE, BlockMode::Reset).unwrap();
     let started = Instant::now();
-    let connect_error_kind =
+    let connect_result =
         in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2)).map(drop)));
-    let connect_error_kind = connect_error_kind.unwrap().unwrap_err().kind();
+    let connect_error_kind = connect_result.unwrap().unwrap_err().kind();
     assert_eq!(connect_error_kind, ErrorKind::ConnectionRefused);
     assert!(started.elapsed() < Duration::from_secs(1), "a reset must arrive immediately");
     let _ = open_connection.write_all(b"x");

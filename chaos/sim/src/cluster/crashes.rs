@@ -250,19 +250,19 @@ impl SimCluster {
         }
         let flush_delay_us = self.random_up_to(self.swarm_config.index_flush_interval_us);
         self.schedule_after(flush_delay_us, Event::FlushIndex(pid));
-        let flush_delay_us = self.random_up_to(100_000);
-        self.schedule_after(flush_delay_us, Event::Heartbeat(pid));
-        self.schedule_after(flush_delay_us, Event::ApplyPlacement(id));
-        self.schedule_after(flush_delay_us, Event::StartRepairs(pid));
-        self.schedule_after(flush_delay_us, Event::ApplyCatalog(id));
+        let delay_us = self.random_up_to(100_000);
+        self.schedule_after(delay_us, Event::Heartbeat(pid));
+        self.schedule_after(delay_us, Event::ApplyPlacement(id));
+        self.schedule_after(delay_us, Event::StartRepairs(pid));
+        self.schedule_after(delay_us, Event::ApplyCatalog(id));
         if let Some(interval) = self.retention.as_ref().map(|retention| retention.pass_interval_us) {
-            let flush_delay_us = self.random_up_to(interval);
-            self.schedule_after(flush_delay_us, Event::RunRetention(pid));
+            let delay_us = self.random_up_to(interval);
+            self.schedule_after(delay_us, Event::RunRetention(pid));
         }
         if regions > 1 {
-            self.schedule_after(flush_delay_us, Event::LinkTick(pid));
+            self.schedule_after(delay_us, Event::LinkTick(pid));
             for remote_region in (0..regions).filter(|remote_region| *remote_region != Self::region_of(id)) {
-                self.schedule_after(flush_delay_us, Event::LinkConnect(pid, remote_region));
+                self.schedule_after(delay_us, Event::LinkConnect(pid, remote_region));
             }
         }
         let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();

@@ -63,9 +63,9 @@ proptest! {
                 CacheOperation::Write { at, len, byte } => {
                     cache.write(&disk, &vec![byte; len], at).unwrap();
                     if len > 0 {
-                        let read_end = at as usize + len;
-                        visible.resize(visible.len().max(read_end), 0);
-                        visible[at as usize..read_end].fill(byte);
+                        let write_end = at as usize + len;
+                        visible.resize(visible.len().max(write_end), 0);
+                        visible[at as usize..write_end].fill(byte);
                     } else {
                         cache.set_len(cache.len().max(visible.len() as u64));
                         visible.resize(cache.len() as usize, 0);

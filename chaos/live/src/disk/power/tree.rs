@@ -292,13 +292,13 @@ impl FileTree {
     pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
         let cached_files: Vec<_> = self.files_by_inode.lock().values().cloned().collect();
         let file_names = self.names.lock();
-        let matches_pattern = |cached_files: &&Arc<CachedFile>| {
-            file_names.path(cached_files.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
+        let matches_pattern = |cached_file: &&Arc<CachedFile>| {
+            file_names.path(cached_file.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
         };
         cached_files
             .iter()
             .filter(matches_pattern)
-            .map(|cached_files| cached_files.page_cache.lock().dirty_bytes())
+            .map(|cached_file| cached_file.page_cache.lock().dirty_bytes())
             .sum()
     }
 

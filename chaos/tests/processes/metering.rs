@@ -178,7 +178,7 @@ impl MeteredCluster {
         for lane in self.with_admin("us", async |admin| admin.list_lanes(stream).await).expect("its lanes") {
             *bytes_by_origin.entry(lane.origin).or_default() += lane.bytes;
         }
-        bytes_by_origin.retain(|_, bytes_by_origin| *bytes_by_origin > 0);
+        bytes_by_origin.retain(|_, bytes| *bytes > 0);
         bytes_by_origin
     }
 

@@ -54,7 +54,7 @@ fn flight_events(airport: &Airport) -> impl Iterator<Item = (String, Event)> + S
 #[test]
 fn every_region_returns_all_lines_after_repeated_node_kills() {
     let Some(mut airports) = load_airports("node_kills") else { return };
-    let events_per_sec = if std::env::var("MERIDIAN_NODE_KILLS").is_ok_and(|kill_count| kill_count == "all") {
+    let events_per_sec = if std::env::var("MERIDIAN_NODE_KILLS").is_ok_and(|mode| mode == "all") {
         FULL_RUN_PUBLISH_RATE
     } else {
         for airport in &mut airports {

@@ -144,7 +144,7 @@ fn migrates_to_peer_tls_under_load() {
     // Allow extra time, because the revoked node is not declared dead until one second after its last heartbeat.
     assert!(revocation_delay < MAX_REVOCATION_DELAY + Duration::from_secs(2), "{revocation_delay:?}");
     let (during_migration, after_revocation): (Vec<AckedEvent>, Vec<AckedEvent>) =
-        acked_events.into_iter().partition(|acked_events| acked_events.acked_at < revoked_at);
+        acked_events.into_iter().partition(|event| event.acked_at < revoked_at);
     print_line(&format!(
         "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {revocation_delay:.2?}, \
          silent for {:.2?}",

@@ -65,8 +65,8 @@ fn replacing_majority_restores_region_automatically() {
 fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
     let survivor_id = cluster.node_id("us-3").to_string();
     let new_nodes: Vec<String> = lost_nodes.iter().map(|_| cluster.prepare_node("us")).collect();
-    for (name, old_node_id) in new_nodes.iter().zip(lost_nodes) {
-        let old_node_id = cluster.node_id(old_node_id).to_string();
+    for (name, old_node) in new_nodes.iter().zip(lost_nodes) {
+        let old_node_id = cluster.node_id(old_node).to_string();
         let _ = cluster.run_with_config(&["format"], name).assert_success();
         let add_replacement_node =
             |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);

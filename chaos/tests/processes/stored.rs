@@ -99,14 +99,14 @@ fn force_file_compaction(cluster: &TestCluster, stream: &str) {
 async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
     let mut client = EventServiceClient::connect(endpoint).await.expect("the node is ready");
     let stream = Some(v1::StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() });
-    let start_requests = v1::SubscribeStart {
+    let start = v1::SubscribeStart {
         stream: stream.clone(),
         from: Some(From::Earliest(v1::Earliest {})),
         credit_bytes: CREDIT_BYTES,
         ..v1::SubscribeStart::default()
     };
     let start_requests =
-        tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start_requests)) });
+        tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start)) });
     let mut responses = client.subscribe(start_requests).await.expect("the subscription starts").into_inner();
     let mut last_batches = BTreeMap::new();
     loop {

@@ -62,7 +62,7 @@ impl ModuleTree {
             let used_modules = module
                 .path_references
                 .iter()
-                .filter_map(|used_modules| self.defining_module(&self.resolve_path(used_modules)?, 0));
+                .filter_map(|path| self.defining_module(&self.resolve_path(path)?, 0));
             imports.extend(
                 used_modules.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
             );

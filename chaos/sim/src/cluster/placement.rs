@@ -439,8 +439,8 @@ impl SimCluster {
         let group = self.placement_group_of(pid.node);
         let is_recipient = |node: &&Node| node.placement_group == group || placement.node(node.id).is_some();
         let recipients: Vec<NodeId> = self.nodes.values().filter(is_recipient).map(|node| node.id).collect();
-        for recipients in recipients {
-            self.send(pid.node, recipients, Packet::Heartbeat(heartbeat.clone()));
+        for recipient in recipients {
+            self.send(pid.node, recipient, Packet::Heartbeat(heartbeat.clone()));
         }
         self.schedule_after(80_000, Event::Heartbeat(pid));
     }

@@ -137,7 +137,7 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
             let most_current_node = current_nodes.max_by_key(|node| node.applied_placement_commands);
             let members = most_current_node
                 .and_then(|node| node.placement.shard(shard))
-                .map(|most_current_node| most_current_node.members.clone());
+                .map(|row| row.members.clone());
             for id in members.unwrap_or_default() {
                 let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
                 if process.is_some_and(|process| {

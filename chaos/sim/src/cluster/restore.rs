@@ -246,10 +246,10 @@ fn max_reachable_applied_seq(cluster: &SimCluster, shard: ShardId) -> Seq {
 
 fn all_chain_hashes(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {
     let in_memory_hosts = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
-    let in_memory_hosts = in_memory_hosts.flat_map(|host| host.log.iter());
+    let in_memory_frames = in_memory_hosts.flat_map(|host| host.log.iter());
     let ids = cluster.nodes.keys().chain(cluster.lost_disks.keys());
     let stored_frames = ids.filter_map(|id| cluster.stored_log(*id, shard)).flat_map(|log| log.frames.iter());
-    in_memory_hosts.chain(stored_frames).map(|frame| frame.header.chain_hash.0).collect()
+    in_memory_frames.chain(stored_frames).map(|frame| frame.header.chain_hash.0).collect()
 }
 
 /// Gracefully restarts a process under its region's next incarnation. Frames that it applied in the previous
@@ -268,8 +268,8 @@ pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
     if let Err(error) = flush_result {
         return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
     }
-    for (shard, applied_seqs) in applied_seqs {
-        record_surviving_seq(cluster, shard, applied_seqs);
+    for (shard, applied_seq) in applied_seqs {
+        record_surviving_seq(cluster, shard, applied_seq);
     }
     cluster.crash_for(id, false, 10_000);
 }

@@ -38,7 +38,7 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
         .index
         .dead_bytes_by_file()
         .into_iter()
-        .map(|(file, dead_bytes_and_files)| (dead_bytes_and_files.bytes, file))
+        .map(|(file, dead_space)| (dead_space.bytes, file))
         .collect();
     dead_bytes_and_files.retain(|(_, file)| {
         *file < active_file

@@ -45,7 +45,7 @@ pub(super) fn check_rows(cluster: &mut SimCluster, pid: ProcessId, shard: ShardI
         Ok((applied_seq, index.state_rows(shard, &[], None, usize::MAX)?))
     });
     let (applied_seq, rows) = match read_result {
-        Ok(read_result) => read_result,
+        Ok(seq_and_rows) => seq_and_rows,
         Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
     let replica_name = format!("node {}", pid.node);

@@ -49,24 +49,24 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
         LinkEffect::Credit(bytes) => FeedInput::Credit(bytes),
         LinkEffect::Withdraw(bytes) => FeedInput::Withdraw(bytes),
         LinkEffect::Stop(shard) => FeedInput::Stop(shard),
-        LinkEffect::Durable(shard, current_source_mark) => {
+        LinkEffect::Durable(shard, mark) => {
             let Some(session) = process.sessions.get(&connection) else { return };
             let region = session.mirror_region;
             let name = RegionName::new(format!("r{region}")).expect("the region name is valid");
             if mutant::is(Mutant::OldDurableMark) {
                 process.durable_marks = DurableMarks::default();
             }
-            process.durable_marks.report(shard, &name, current_source_mark);
+            process.durable_marks.report(shard, &name, mark);
             let reported_mark = process
                 .durable_marks
                 .for_shard(shard)
                 .into_iter()
                 .find(|(region_name, _)| *region_name == name);
             let reported_mark =
-                reported_mark.map(|(_, current_source_mark)| current_source_mark).unwrap_or_default();
+                reported_mark.map(|(_, mark)| mark).unwrap_or_default();
             let result = cluster.checkers.durable_marks.check_mark(
                 (pid.node, pid.generation, shard, region),
-                current_source_mark,
+                mark,
                 reported_mark,
             );
             cluster.record_result(Invariant::DurableAck, result);
@@ -207,11 +207,11 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
                 let read_result =
                     process.reader.frames(shard, from, usize::try_from(max_bytes).unwrap_or(usize::MAX));
                 let read_result = read_result.map_err(|error| error.to_string());
-                let frames = read_result.map(|read_result| {
+                let frames = read_result.map(|stored_frames| {
                     process
                         .hosts
                         .get(&shard)
-                        .map_or_else(Vec::new, |host| visible_frames(host, from, read_result))
+                        .map_or_else(Vec::new, |host| visible_frames(host, from, stored_frames))
                 });
                 let input = FeedInput::Read { shard, fetch_id, frames };
                 cluster.schedule_after(delay_us, Event::SessionInput(connection, Box::new(input)));

@@ -55,8 +55,8 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             return;
         };
         host.skip_scheduled = false;
-        let Some(next_seq) = host.checkpoint_queue.next_item() else { return };
-        let (epoch, checkpoint) = match next_seq {
+        let Some(item) = host.checkpoint_queue.next_item() else { return };
+        let (epoch, checkpoint) = match item {
             CheckpointQueueItem::Frames(epoch, FrameSource::Link, frames) => {
                 frames.into_iter().for_each(|frame| {
                     cluster.step_replica(local_node, shard, Input::Mirror { epoch, frame })

@@ -153,11 +153,11 @@ impl QueueSim {
             lease_duration: None,
             lanes: LaneFilter::default(),
         };
-        for lease_message in self.queue.lease_events(&request, env.current_times()).0 {
+        for leased in self.queue.lease_events(&request, env.current_times()).0 {
             let (position, lease_id, expires_at_ms) = (
-                lease_message.position,
-                lease_message.lease_id,
-                env.to_simulated_ms(lease_message.expires_at),
+                leased.position,
+                leased.lease_id,
+                env.to_simulated_ms(leased.expires_at),
             );
             let key = self.queue.settings.ordered_by_key.then(|| ordering_key(position.offset.0));
             let lease_message =
@@ -199,7 +199,7 @@ impl QueueSim {
     /// Publishes dead letters as the gateway does: each batch is first recorded in the queue's log, so that every retry
     /// publishes an identical batch.
     fn publish_dead_letters(&mut self, env: &mut Environment<'_>) {
-        let Some((dead_letter_leases, pending_batch)) =
+        let Some((letters, pending_batch)) =
             self.queue.pending_dead_letters(3).filter(|_| env.now_ms >= self.dead_letter_retry_ms)
         else {
             return;
@@ -213,7 +213,7 @@ impl QueueSim {
                 None => (ProducerId(env.step_count as i64), Sequence::ZERO),
             };
             let dead_letter_leases =
-                dead_letter_leases.iter().map(|letter| (letter.position, letter.lease_id)).collect();
+                letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
             let batch = DeadLetterBatch {
                 stream: DEAD_LETTER_STREAM,
                 producer,

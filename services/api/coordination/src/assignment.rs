@@ -68,7 +68,7 @@ mod tests {
             prop_assert_eq!(partition_counts.iter().sum::<usize>(), current_owners.len());
             prop_assert!(partition_counts.iter().max().unwrap() - partition_counts.iter().min().unwrap() <= 1);
             for (member, share) in partition_counts.iter().enumerate() {
-                let unmoved_count = current_owners.iter().zip(&assignment).filter(|(current_owners, target)| **current_owners == Some(member) && current_owners == target).count();
+                let unmoved_count = current_owners.iter().zip(&assignment).filter(|(owner, target)| **owner == Some(member) && owner == target).count();
                 prop_assert_eq!(unmoved_count, count_owned(&current_owners, member).min(*share), "it gives up no more than it must");
             }
         }

@@ -133,10 +133,10 @@ mod tests {
 
     #[test]
     fn compacts_only_with_enough_obsolete_rows() {
-        let should_compact = |live_group_ids: usize, orphaned_group_ids: usize| {
-            let live_group_ids = (0..live_group_ids).map(|index| id(&format!("there-{index}"), StreamId(1)));
+        let should_compact = |live_count: usize, orphaned_count: usize| {
+            let live_group_ids = (0..live_count).map(|index| id(&format!("there-{index}"), StreamId(1)));
             let orphaned_group_ids =
-                (0..orphaned_group_ids).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));
+                (0..orphaned_count).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));
             let mut rows: Vec<StateRow> =
                 live_group_ids.chain(orphaned_group_ids).flat_map(|id| group_rows(&id)).collect();
             build_plan(&mut rows).should_compact()

@@ -615,7 +615,7 @@ impl Group {
         let unit_count = self
             .colocation
             .assignment_unit_count()
-            .map_or(usize::MAX, |partition_sets| partition_sets as usize)
+            .map_or(usize::MAX, |count| count as usize)
             .min(self.ownership.len());
         let partition_sets: Vec<PartitionSetState> = (0..unit_count)
             .map(|first_partition| {

@@ -83,14 +83,14 @@ fn api_key_to_wire(key: &StoredKey) -> v1::ApiKey {
 /// Fails if the catalog is unavailable or rejects the change.
 pub async fn add_cluster_owner(
     gateway: &Gateway,
-    stored_key: &ApiKey,
+    key: &ApiKey,
     principal: PrincipalName,
 ) -> Result<(), ApiError> {
     gateway.raise_feature_level(FeatureLevel::Access).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
     let (resource, details) =
-        (Some(principal.to_string()), serde_json::json!({ "new_api_key": stored_key.id().to_string() }));
-    let stored_key = build_stored_key(gateway, stored_key, principal, None).await?;
+        (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
+    let stored_key = build_stored_key(gateway, key, principal, None).await?;
     let apply_changes = async {
         for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(stored_key)] {
             gateway.propose_change(Change::ChangeAccess(change)).await?;
@@ -208,8 +208,8 @@ impl AccessApi {
         let has_description =
             |access: &Access| access.account(&name).is_some_and(|row| !row.description.is_empty());
         if clears_description && has_description(self.0.catalog().state().access()) {
-            let was_created = self.commit_access_change(AccessChange::ClearDescription(name.clone())).await?;
-            return Ok(v1::CreateServiceAccountResponse { changed: was_created });
+            let was_cleared = self.commit_access_change(AccessChange::ClearDescription(name.clone())).await?;
+            return Ok(v1::CreateServiceAccountResponse { changed: was_cleared });
         }
         let (description, created_at) = (request.description, self.0.clock().now());
         let row = ServiceAccountRow { name: name.clone(), description, created_at };

@@ -301,7 +301,7 @@ fn deletion_to_wire(
     deletion: &StreamDeletion,
     stray_ranges: &[StrayRange],
 ) -> v1::Deletion {
-    let region = |id| catalog.region(id).map(|stream_row| stream_row.name.to_string()).unwrap_or_default();
+    let region = |id| catalog.region(id).map(|row| row.name.to_string()).unwrap_or_default();
     let stream_row = &deletion.stream;
     let unconfirmed_nodes = deletion.pending_nodes.iter();
     v1::Deletion {
@@ -321,6 +321,6 @@ fn deletion_to_wire(
             .collect(),
         recreated_as: catalog
             .stream_by_name(stream_row.tenant, &stream_row.name)
-            .map_or(0, |stream_row| stream_row.id.0),
+            .map_or(0, |row| row.id.0),
     }
 }

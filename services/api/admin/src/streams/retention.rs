@@ -217,7 +217,7 @@ impl Admin {
         let lane_retention = stream::iter(extents).map(|extent| self.lane_retention(extent, &bounds, now));
         let lane_retention: Vec<LaneRetention> =
             lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
-        let shard_lagging_regions = self.lagging_regions(&lane_retention, now).await?;
+        let lagging_regions_by_shard = self.lagging_regions(&lane_retention, now).await?;
         let disk_full_at_ms = match age_and_size_limits {
             Some((max_age_ms, max_lane_bytes)) => {
                 let oldest_received_at = lane_retention
@@ -244,7 +244,7 @@ impl Admin {
             |LaneRetention { extent, oldest_received_at, new_start, newest_dropped_at }| {
                 let origin_region = state.region(extent.lane.origin.region);
                 let shard_lagging_regions =
-                    self.reads().shard_of(extent.lane).and_then(|shard| shard_lagging_regions.get(&shard));
+                    self.reads().shard_of(extent.lane).and_then(|shard| lagging_regions_by_shard.get(&shard));
                 let will_drop = |first: Timestamp| {
                     newest_dropped_at.is_some_and(|last| first.0 <= last.0 + CLOCK_SKEW_TOLERANCE_MS)
                 };

@@ -297,15 +297,15 @@ mod tests {
         let mut base_options = options_with_endpoint("https://a:1");
         base_options.credentials.tls_ca = Some("ca.pem".into());
         base_options.credentials.api_key_file = Some("/ada.key".into());
-        let base_options = context_from_options(base_options, Context::default()).unwrap();
-        let ca = base_options.credentials.tls_ca.clone().unwrap();
+        let base_context = context_from_options(base_options, Context::default()).unwrap();
+        let ca = base_context.credentials.tls_ca.clone().unwrap();
         assert!(ca.is_absolute() && ca.ends_with("ca.pem"), "{}", ca.display());
         let mut billing_options = ConnectionOptions::default();
         billing_options.credentials.api_key_file = Some("/billing.key".into());
-        let derived_context = context_from_options(billing_options, base_options.clone()).unwrap();
+        let derived_context = context_from_options(billing_options, base_context.clone()).unwrap();
         assert_eq!(
             (&derived_context.endpoints, derived_context.credentials.tls_ca),
-            (&base_options.endpoints, Some(ca))
+            (&base_context.endpoints, Some(ca))
         );
         assert_eq!(derived_context.credentials.api_key_file, Some("/billing.key".into()));
         assert!(

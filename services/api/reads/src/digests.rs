@@ -86,8 +86,8 @@ impl Reads {
         let batches_only_flags: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
         let digests =
             self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
-        let to_outcome = |(digest, batches_only_flags): (Result<LaneDigest, ReadError>, bool)| match digest {
-            Ok(digest) => Outcome::Digest(to_wire(digest, batches_only_flags)),
+        let to_outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
+            Ok(digest) => Outcome::Digest(to_wire(digest, batches_only)),
             Err(error) if error.is_transient() => Outcome::Unreachable(to_api_error(&error).message),
             Err(error) => Outcome::Damaged(error.to_string()),
         };

@@ -72,11 +72,11 @@ impl LaneWatch {
             let (shard, progress) = self.shard_progress_streams.next().await?;
             let previous_applied_position =
                 self.applied_positions.insert(shard, (progress.applied, progress.hlc));
-            let previous_applied_position = previous_applied_position.map_or(Seq::ZERO, |(seq, _)| seq);
-            if previous_applied_position == progress.applied {
+            let previous_seq = previous_applied_position.map_or(Seq::ZERO, |(seq, _)| seq);
+            if previous_seq == progress.applied {
                 continue;
             }
-            let Some(changed_lanes) = self.reader.lanes_written_after(shard, previous_applied_position)
+            let Some(changed_lanes) = self.reader.lanes_written_after(shard, previous_seq)
             else {
                 return Some(NewEvents::AnyOf(shard));
             };

@@ -144,9 +144,9 @@ impl ProtocolSession {
         let lane_bounds_for = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
-                let bounds_by_lane =
+                let bounds =
                     bounds_by_lane.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
-                bounds_by_lane.map(|(start, stable, end)| {
+                bounds.map(|(start, stable, end)| {
                     let start = first_readable_offset(gateway, fetch.lane, start, end);
                     (start, gateway.reads().stable_offset(fetch.lane, stable, end).max(start), end)
                 })

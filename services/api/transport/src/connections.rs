@@ -187,13 +187,13 @@ pub fn accept(
     accept_with_retry(listener, name).filter_map(move |accepted| {
         let admit_connection = |stream| {
             let free_slots = slots.available_permits();
-            if let Ok(rejection_permit) = slots.clone().try_acquire_owned() {
+            if let Ok(slot) = slots.clone().try_acquire_owned() {
                 if let Some(rejected) = limit_tracker.on_admitted(free_slots) {
                     tracing::info!(max_connections, rejected, "accepting new connections again");
                 }
                 return Some(NewConnection {
                     stream,
-                    connection_slot: rejection_permit,
+                    connection_slot: slot,
                     exceeded_limit: None,
                 });
             }

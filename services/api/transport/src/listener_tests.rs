@@ -128,7 +128,7 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
             if request.uri().path() == "/other" {
                 return empty_response();
             }
-            released_rx.wait_for(|released_rx| *released_rx).await.unwrap();
+            released_rx.wait_for(|released| *released).await.unwrap();
             let (mut body, mut received) = (request.into_body(), Vec::new());
             while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
                 received.extend_from_slice(&frame.unwrap().into_data().unwrap());

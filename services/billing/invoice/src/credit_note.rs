@@ -203,13 +203,13 @@ impl<'a> InvoiceBalance<'a> {
             )));
         }
 
-        let tenant_amounts = self.allocate(line_number, requested_amount);
+        let line_amounts = self.allocate(line_number, requested_amount);
         // When the note cancels the whole invoice or line, negate each tenant's share exactly, because a proportional
         // split would ignore negative shares.
         let is_full_credit = self.is_fully_credited_by(requested_amount);
         let mut lines = Vec::new();
         for ((remaining_line, billed_line), part) in
-            self.remaining_lines.iter().zip(&invoice.lines).zip(tenant_amounts)
+            self.remaining_lines.iter().zip(&invoice.lines).zip(line_amounts)
         {
             let owed_amounts = remaining_line.tenant_shares.values().map(|share| share.amount);
             let tenant_amounts =

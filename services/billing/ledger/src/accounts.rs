@@ -252,8 +252,8 @@ impl Accounts {
         let mut tenant_levels: BTreeMap<TenantId, [i128; 2]> =
             self.tenants.iter().map(|(tenant, account)| (*tenant, account.current_levels)).collect();
         for (tenant, sums) in self.open_windows.values().flatten() {
-            let tenant_levels = tenant_levels.entry(*tenant).or_default();
-            tenant_levels
+            let levels = tenant_levels.entry(*tenant).or_default();
+            levels
                 .iter_mut()
                 .zip(sums.level_changes)
                 .for_each(|(level, changes)| *level -= changes.net_change);
@@ -271,14 +271,14 @@ impl Accounts {
             let active_windows: Vec<_> =
                 self.open_windows.range(span_start..span_end).map(|(_, tenants)| tenants).collect();
             let span_end = span_end.min(end);
-            for (&tenant, tenant_levels) in &mut tenant_levels {
+            for (&tenant, levels) in &mut tenant_levels {
                 let mut sums = UsageSums::default();
                 active_windows
                     .iter()
                     .filter_map(|tenants| tenants.get(&tenant))
                     .for_each(|window_sums| sums.add(window_sums));
                 for (meter, quantity) in sums
-                    .usage_between(tenant_levels, span_start, span_end)
+                    .usage_between(levels, span_start, span_end)
                     .filter(|(_, quantity)| *quantity > 0)
                 {
                     emit(UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity });

@@ -102,12 +102,12 @@ impl Ledger {
                 .unwrap_or(0)
         };
         let build_sum = |check: ReconciliationCheck,
-                         region_pair_label,
+                         location,
                          left: (&str, UsageQuantity),
                          right: (&str, UsageQuantity)| {
             v1::ReconciledSum {
                 check: check.as_str().to_owned(),
-                place: region_pair_label,
+                place: location,
                 left_name: left.0.to_owned(),
                 left: left.1.to_string(),
                 right_name: right.0.to_owned(),

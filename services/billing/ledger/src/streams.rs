@@ -234,12 +234,12 @@ impl UsageByStream {
     pub fn apply_lifecycle(
         &mut self,
         event: &v1::StreamLife,
-        effective_at: Timestamp,
+        at: Timestamp,
         posting: &mut UsagePosting<'_, '_>,
     ) {
         let tenant = TenantId(event.tenant);
         let stream = self.table.entry((tenant, StreamId(event.stream)));
-        let effective_at = posting.effective_time(effective_at);
+        let effective_at = posting.effective_time(at);
         match (event.deleted, stream.created_at, stream.deleted_at) {
             (false, None, None) => {
                 stream.created_at = Some(effective_at);

@@ -44,16 +44,16 @@ pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     };
     let unsigned_text = mantissa_text.strip_prefix(['-', '+']).unwrap_or(mantissa_text);
     let (whole, fraction) = unsigned_text.split_once('.').unwrap_or((unsigned_text, ""));
-    let mut significant_digits = [whole, fraction].concat();
-    if significant_digits.is_empty() || !significant_digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    let mut digits = [whole, fraction].concat();
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(not_a_number_error());
     }
     let mut scale = fraction.len() as i64 - i64::from(exponent);
-    while scale > i64::from(MAX_DIGITS_PER_SIDE) && significant_digits.ends_with('0') {
-        significant_digits.pop();
+    while scale > i64::from(MAX_DIGITS_PER_SIDE) && digits.ends_with('0') {
+        digits.pop();
         scale -= 1;
     }
-    let significant_digits = significant_digits.trim_start_matches('0');
+    let significant_digits = digits.trim_start_matches('0');
     if significant_digits.is_empty() {
         return Ok(Decimal::new(0, scale.clamp(0, MAX_DIGITS_PER_SIDE.into()) as u32));
     }

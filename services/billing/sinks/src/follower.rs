@@ -105,8 +105,8 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         let invoices = self.facts_reader.facts().invoices().iter().skip(delivered_invoices);
         let entries: Vec<RecordEntry> =
             invoices.map(|invoice| RecordEntry::Invoice(invoice.number.clone())).collect();
-        self.send(&extent, &entries, None, |position, sealed_through| {
-            position.invoices = delivered_invoices + sealed_through
+        self.send(&extent, &entries, None, |position, through| {
+            position.invoices = delivered_invoices + through
         })
         .await?;
         let sealed_through = self.ledger.sealed_through();

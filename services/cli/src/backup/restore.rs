@@ -202,8 +202,8 @@ fn print_warnings(
              unprocessed event"
         );
     }
-    for (queue, dead_letters_text) in &groups.orphaned_dead_letters {
-        let dead_letters_text = human::pluralise(*dead_letters_text as u64, "dead letter");
+    for (queue, dead_letters) in &groups.orphaned_dead_letters {
+        let dead_letters_text = human::pluralise(*dead_letters as u64, "dead letter");
         eprintln!(
             "{queue}: {dead_letters_text} cannot be redriven, because the original events are not in the \
              backup. To retry them, read them from the dead-letter stream and publish them again"

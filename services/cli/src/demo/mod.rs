@@ -164,13 +164,13 @@ impl Demo {
                     exit_code: Exit::Unreachable,
                     message: format!("timed out measuring the round trip between {from} and {to}"),
                 })??;
-                let configured_rtts = configured_rtts.round_trip(from, to);
+                let configured_rtt = configured_rtts.round_trip(from, to);
                 self.progress_display.println(format!(
                     "  link {from} -> {to}: round trip {} measured, {} configured",
                     human::format_duration(measured_rtt),
-                    human::format_duration(configured_rtts)
+                    human::format_duration(configured_rtt)
                 ));
-                if measured_rtt < configured_rtts {
+                if measured_rtt < configured_rtt {
                     too_fast_links.push(format!("{from} -> {to}"));
                 }
             }

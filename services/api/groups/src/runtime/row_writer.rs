@@ -150,13 +150,13 @@ impl RowWriter {
     /// Waits until the change with this ticket, and all earlier ones, are committed.
     pub async fn wait_committed(&self, ticket: WriteTicket) -> Result<(), CommitError> {
         let mut progress_rx = self.progress.clone();
-        let is_committed_or_failed = |progress_rx: &CommitProgress| match progress_rx {
+        let is_committed_or_failed = |progress: &CommitProgress| match progress {
             CommitProgress::CommittedThrough(committed_ticket) => *committed_ticket >= ticket,
             CommitProgress::Failed => true,
         };
         let commit_wait = progress_rx.wait_for(is_committed_or_failed);
         match tokio::time::timeout(COMMIT_TIMEOUT, commit_wait).await {
-            Ok(Ok(progress_rx)) if matches!(*progress_rx, CommitProgress::CommittedThrough(_)) => Ok(()),
+            Ok(Ok(progress)) if matches!(*progress, CommitProgress::CommittedThrough(_)) => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
         }

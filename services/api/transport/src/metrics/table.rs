@@ -312,9 +312,9 @@ mod tests {
                 assert!(!name.contains(unit), "{name}: seconds and bytes");
             }
             let unit_in_name = ["bytes", "seconds"].iter().find(|unit| name.contains(**unit));
-            let base_names = name.trim_end_matches("_total");
+            let base_name = name.trim_end_matches("_total");
             assert!(
-                unit_in_name.is_none_or(|unit| base_names.ends_with(unit)),
+                unit_in_name.is_none_or(|unit| base_name.ends_with(unit)),
                 "{name}: the unit comes last"
             );
         }

@@ -210,8 +210,8 @@ proptest! {
         let (mut cluster, _) = cluster_with_two_invoices();
         let mut documents = vec![v1::Invoice::clone(cluster.ledger.billing_history().invoice(number).unwrap())];
         prop_assert!(parse_cents(&documents[0].total) > 0);
-        for (index, (line, amount_text)) in notes.into_iter().chain([(0, None)]).enumerate() {
-            let amount_text = amount_text.map(|cents| format!("{}.{:02}", cents / 100, cents % 100)).unwrap_or_default();
+        for (index, (line, amount)) in notes.into_iter().chain([(0, None)]).enumerate() {
+            let amount_text = amount.map(|cents| format!("{}.{:02}", cents / 100, cents % 100)).unwrap_or_default();
             documents.extend(cluster.issue_credit_note(number, line, &amount_text, &format!("reason {index}")));
         }
         let net_totals = billed_totals(&documents);

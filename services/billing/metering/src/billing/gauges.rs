@@ -144,17 +144,17 @@ mod tests {
 
     #[test]
     fn exports_budgets_with_highest_spend_ratio() {
-        let status = |spent_amounts: String| v1::BudgetStanding {
+        let status = |spent: String| v1::BudgetStanding {
             budget: Some(v1::Budget {
-                name: spent_amounts.clone(),
+                name: spent.clone(),
                 amount: "1000.00".into(),
                 ..Default::default()
             }),
-            spent: spent_amounts,
+            spent,
             reached: 80,
             ..Default::default()
         };
-        let spent_amounts = (0..=1500).map(|spent_amounts| spent_amounts.to_string()).chain([String::new()]);
+        let spent_amounts = (0..=1500).map(|spent| spent.to_string()).chain([String::new()]);
         let top_series = top_budgets(spent_amounts.map(status).collect());
         assert_eq!(top_series.len(), MAX_BUDGET_SERIES);
         assert_eq!((top_series[0].0.budget.as_str(), top_series[0].1, top_series[0].2), ("1500", 1.5, 0.8));

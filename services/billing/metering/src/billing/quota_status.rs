@@ -13,7 +13,7 @@ fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
     let exhausted_entries = limits_and_usage
         .into_iter()
-        .filter(|(_, limits_and_usage)| limits_and_usage.is_some_and(|(limit, used)| used >= limit));
+        .filter(|(_, limit_and_usage)| limit_and_usage.is_some_and(|(limit, used)| used >= limit));
     exhausted_entries.map(|(name, _)| name.to_owned()).collect()
 }
 

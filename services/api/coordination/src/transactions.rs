@@ -327,7 +327,7 @@ impl Transactions {
     ) {
         let Some(lane) = lingering.lane else { return };
         let has_same_producer = |stored: &&StoredTransaction| {
-            stored.producer.is_some_and(|existing_transaction| existing_transaction.id == producer.id)
+            stored.producer.is_some_and(|stored_producer| stored_producer.id == producer.id)
         };
         let existing_transaction = self.tenant_transactions(tenant).find(has_same_producer).cloned();
         let will_get_marker = |existing_transaction: &StoredTransaction| {

@@ -281,7 +281,7 @@ impl GroupApi {
         self.0.check_ready()?;
         let stream = request.stream.clone().unwrap_or_default();
         let principal = self.0.gateway().admit_tenant(&stream.tenant)?;
-        let group_shard_number = match stream.stream.as_str() {
+        let stream_filter = match stream.stream.as_str() {
             "" => None,
             _ => Some(self.0.gateway().stream(request.stream.as_ref()).await?.1.id),
         };
@@ -348,7 +348,7 @@ impl GroupApi {
             (last_complete_key.map(|last_key| last_key.to_vec()), Vec::new());
         for (key, record) in groups {
             let Some(id) = GroupId::from_group_key(&key).filter(|id| {
-                group_shard_number.is_none_or(|group_shard_number| group_shard_number == id.stream)
+                stream_filter.is_none_or(|stream_id| stream_id == id.stream)
             }) else {
                 continue;
             };

@@ -544,7 +544,7 @@ impl ConsumerGroup {
         for assignor in self.members.values().filter_map(|member| member.assignor) {
             *assignor_votes.entry(assignor).or_default() += 1;
         }
-        let preferred_assignor = assignor_votes.into_iter().max_by_key(|(_, assignor_votes)| *assignor_votes);
+        let preferred_assignor = assignor_votes.into_iter().max_by_key(|(_, votes)| *votes);
         self.assignor = preferred_assignor.map(|(assignor, _)| assignor).unwrap_or_default();
         let mut members: Vec<(&Arc<str>, &mut Member)> = self.members.iter_mut().collect();
         // Sort by instance id where there is one, so that ranges are stable across restarts.

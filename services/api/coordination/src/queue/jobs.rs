@@ -432,7 +432,7 @@ impl JobTable {
     pub fn take_dirty_pages(&mut self) -> Vec<(u16, Vec<(EventPosition, Job)>)> {
         let jobs_in_page = |page: u16| {
             let page_entries = self.pages.get(&page).into_iter().flat_map(|page| page.iter().flatten());
-            page_entries.map(|page_entries| (page_entries.position, page_entries.job)).collect()
+            page_entries.map(|entry| (entry.position, entry.job)).collect()
         };
         std::mem::take(&mut self.dirty_pages).into_iter().map(|page| (page, jobs_in_page(page))).collect()
     }

@@ -15,10 +15,10 @@ fn lane_filter_applies_to_new_events_and_retries() {
     assert_eq!(leased_positions(&leased_events), [(1, 0), (1, 1)]);
     assert_eq!(lease_from(&mut queue, &[1], now), []);
     leased_events.extend(lease_events(&mut queue, 10, now));
-    leased_events.sort_by_key(|leased_events| (leased_events.position.offset, leased_events.position.lane));
-    for leased_events in leased_events {
+    leased_events.sort_by_key(|leased| (leased.position.offset, leased.position.lane));
+    for leased in leased_events {
         queue
-            .settle(leased_events.position, leased_events.lease_id, retry_outcome(Some(0), false), now)
+            .settle(leased.position, leased.lease_id, retry_outcome(Some(0), false), now)
             .unwrap();
     }
     assert_eq!(leased_positions(&lease_from(&mut queue, &[1], now)), [(1, 0), (1, 1)]);

@@ -132,14 +132,14 @@ impl Queue {
         let buffered_offsets =
             lane_state.read_ahead_buffer.iter().map(|content| Offset(content.event.offset));
         let buffered_offsets = buffered_offsets.filter(move |offset| deliverable_offsets.contains(offset));
-        let blocked_offsets = self.blocked_events.range(
+        let blocked_events = self.blocked_events.range(
             EventPosition { lane, offset: lane_state.first_untrimmed_offset }..EventPosition {
                 lane,
                 offset: retained,
             },
         );
-        let blocked_offsets = blocked_offsets
-            .filter(|(_, blocked_offsets)| blocked_offsets.content.is_some())
+        let blocked_offsets = blocked_events
+            .filter(|(_, blocked)| blocked.content.is_some())
             .map(|(position, _)| position.offset);
         claimed_jobs.map(|(offset, _)| offset).chain(buffered_offsets).chain(blocked_offsets)
     }

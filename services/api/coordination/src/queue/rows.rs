@@ -42,14 +42,14 @@ impl Queue {
         for lane in std::mem::take(&mut self.dirty_lanes) {
             let Some(lane_state) = self.lanes.get_mut(&lane) else { continue };
             let floor = lane_state.progress.settled_below().0;
-            for (chunk, stored_settled) in lane_state.progress.take_dirty_chunks() {
+            for (chunk, bitmap) in lane_state.progress.take_dirty_chunks() {
                 let mut key = id.settled_rows_key_prefix();
                 key.extend_from_slice(&lane.partition.0.to_be_bytes());
                 key.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
                 key.push((chunk % MAX_CHUNKS_PER_LANE) as u8);
                 let losses = lane_state.progress.losses().to_stored();
                 let stored_settled =
-                    v1::StoredSettled { term, chunk, floor, settled: stored_settled.into(), losses };
+                    v1::StoredSettled { term, chunk, floor, settled: bitmap.into(), losses };
                 rows.push(encode_row(key, &stored_settled));
             }
         }

@@ -240,7 +240,7 @@ impl Simulation {
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
         let keyed_positions = jobs.filter_map(|(position, job)| Some((position, job.key?)));
         let keyed_positions = keyed_positions.chain(
-            queue.blocked_events.iter().map(|(position, blocked_bytes)| (*position, blocked_bytes.key)),
+            queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)),
         );
         let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
             self.is_ordered_by_key && queue.key_order.active_event_by_key(*key) != Some(*position)
@@ -257,7 +257,7 @@ impl Simulation {
         let blocked_bytes: usize = queue
             .blocked_events
             .values()
-            .filter_map(|blocked_bytes| blocked_bytes.content.as_deref())
+            .filter_map(|blocked| blocked.content.as_deref())
             .map(EventContent::memory_bytes)
             .sum();
         let tracked_bytes = (queue.settled_bytes, queue.buffer_usage.bytes, queue.blocked_bytes);

@@ -104,12 +104,12 @@ fn add_computed_values(
         }
         "MoveShard" => {
             let v1::MoveShardRequest { origin, number, .. } = decode(message)?;
-            let organisation_row = meridian_wire::parse_origin(origin.as_ref())
+            let region_row = meridian_wire::parse_origin(origin.as_ref())
                 .ok()
                 .and_then(|origin| catalog.region(origin.region));
             *target = format!(
                 "shard {}/{number}",
-                organisation_row.map_or("?", |organisation_row| organisation_row.name.as_str())
+                region_row.map_or("?", |region_row| region_row.name.as_str())
             );
         }
         "SetReplication" => *target = format!("region {region}"),
@@ -119,7 +119,7 @@ fn add_computed_values(
                 add_names(details, "grants", grants.filter(|grant| grant.resource.tenant() == Some(&tenant)));
                 let organisation_row = catalog
                     .tenant_by_name(&tenant)
-                    .and_then(|organisation_row| catalog.billing().organisation_of(organisation_row.id));
+                    .and_then(|tenant_row| catalog.billing().organisation_of(tenant_row.id));
                 add_names(
                     details,
                     "organisations",
@@ -353,9 +353,9 @@ mod tests {
         let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::TimeMs(5)) });
         let reset_request =
             v1::ResetGroupRequest { stream, group: "billing".into(), to: reset_target, dry_run: false };
-        let reset_request = summarise_call("GroupService/ResetGroup", &reset_request);
-        assert_eq!(reset_request.target, "shop/orders@billing");
-        assert_eq!(reset_request.details, json!({ "to": { "time_ms": 5 }, "dry_run": false }));
+        let reset_summary = summarise_call("GroupService/ResetGroup", &reset_request);
+        assert_eq!(reset_summary.target, "shop/orders@billing");
+        assert_eq!(reset_summary.details, json!({ "to": { "time_ms": 5 }, "dry_run": false }));
 
         let grant =
             v1::Grant { principal: "service:x".into(), role: "viewer".into(), resource: "shop/*".into() };
@@ -539,8 +539,8 @@ mod tests {
 
     #[test]
     fn computed_audit_values_override_proto_options() {
-        let seal_summary = v1::SealInvoicesRequest { final_month: "2026-03".into(), ..Default::default() };
-        let seal_summary = summarise_call("BillingService/SealInvoices", &seal_summary);
+        let seal_request = v1::SealInvoicesRequest { final_month: "2026-03".into(), ..Default::default() };
+        let seal_summary = summarise_call("BillingService/SealInvoices", &seal_request);
         assert_eq!(seal_summary.target, "all organisations");
         assert_eq!(seal_summary.details, json!({ "month": "2026-03", "early": false, "final": true }));
 

@@ -137,14 +137,14 @@ impl StreamReaders {
             return;
         }
         let mut caches = self.caches.write();
-        let caches = match caches.entry(key) {
-            Entry::Occupied(caches) => caches.into_mut(),
+        let cache = match caches.entry(key) {
+            Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let Some(permit) = self.budget.try_acquire(LANE_CACHE_TOTAL_BYTES) else { return };
                 entry.insert(LaneCache::new(permit))
             }
         };
-        caches.add(batch, responses, credit);
+        cache.add(batch, responses, credit);
     }
 }
 

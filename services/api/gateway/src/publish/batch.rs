@@ -430,13 +430,13 @@ impl Gateway {
     ) -> Result<Result<Ack, PublishRejection>, ApiError> {
         let make_stopped_error = || publish_error(PublishError::Stopped);
         let ack_rx = queued.ack_rx.as_mut().ok_or_else(make_stopped_error)?;
-        let ack_rx =
+        let reply =
             tokio::time::timeout_at(queued.deadline, ack_rx).await.map_err(|_| deadline_exceeded_error())?;
         queued.ack_rx = None;
-        if let (Ok(ack_rx), Some(usage)) = (&ack_rx, queued.usage.take()) {
-            usage.record_outcome(ack_rx);
+        if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
+            usage.record_outcome(reply);
         }
-        ack_rx.map_err(|_| make_stopped_error())
+        reply.map_err(|_| make_stopped_error())
     }
 
     /// Builds the response from a shard's reply, and updates the publish metrics.

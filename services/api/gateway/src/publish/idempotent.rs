@@ -211,8 +211,8 @@ async fn matches_stored_batch(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Res
     let gathered = gateway.reads().gather_all([shard], read_locally, read_remotely).await?;
     let mut stored_batches = gathered.iter().flat_map(|(batches, ..)| batches);
     Ok(stored_batches
-        .find(|stored_batches| stored_batches.base_offset == offset)
-        .is_none_or(|stored_batches| have_same_events(stored_batches.batch.clone(), batch)))
+        .find(|stored| stored.base_offset == offset)
+        .is_none_or(|stored| have_same_events(stored.batch.clone(), batch)))
 }
 
 /// Converts PARTITIONS_CHANGED to the retryable NOT_READY. PARTITIONS_CHANGED means that the partition's leader knows

@@ -81,19 +81,19 @@ fn applying_delivered_events_yields_final_state() {
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
         let logs = random_stream(&mut rng);
-        let (mut key_values, mut read_offset, mut starts_empty) =
+        let (mut key_values, mut read_offsets, mut starts_empty) =
             (BTreeMap::new(), vec![0; logs.len()], true);
-        let find_unfinished_logs = |read_offset: &[usize]| -> Vec<usize> {
-            (0..logs.len()).filter(|log| read_offset[*log] < logs[*log].events.len()).collect()
+        let find_unfinished_logs = |read_offsets: &[usize]| -> Vec<usize> {
+            (0..logs.len()).filter(|log| read_offsets[*log] < logs[*log].events.len()).collect()
         };
-        while !find_unfinished_logs(&read_offset).is_empty() {
+        while !find_unfinished_logs(&read_offsets).is_empty() {
             // Each iteration resumes the reader in a region that stores at least the events that the reader has
             // already read. The keys of those events are added to `NewestByKey` only when it needs them to judge an
             // event that arrives late.
-            let mut newest_position = NewestByKey::new(starts_empty, ByteBudget::new(1 << 20));
+            let mut newest_by_key = NewestByKey::new(starts_empty, ByteBudget::new(1 << 20));
             let mut expected_newest: BTreeMap<Bytes, EventPosition> = BTreeMap::new();
             let (mut stored_counts, mut already_read) = (Vec::new(), Vec::new());
-            for (log, read_offset) in logs.iter().zip(&read_offset) {
+            for (log, read_offset) in logs.iter().zip(&read_offsets) {
                 let read_offset = Offset(*read_offset as u64);
                 let fully_read_count =
                     log.batches.iter().take_while(|batch| batch.next_offset() <= read_offset).count();
@@ -105,7 +105,7 @@ fn applying_delivered_events_yields_final_state() {
                     &unread_batches[..rng.random_range(partly_read_batch_count..=unread_batches.len())];
                 unread_batches
                     .iter()
-                    .for_each(|batch| newest_position.index_batch(log.lane, batch.clone()).unwrap());
+                    .for_each(|batch| newest_by_key.index_batch(log.lane, batch.clone()).unwrap());
                 stored_counts.push(
                     unread_batches
                         .last()
@@ -128,25 +128,25 @@ fn applying_delivered_events_yields_final_state() {
 
             let mut delivered_keys = BTreeSet::new();
             for _ in 0..rng.random_range(1..60) {
-                let unfinished_logs = find_unfinished_logs(&read_offset);
+                let unfinished_logs = find_unfinished_logs(&read_offsets);
                 if unfinished_logs.is_empty() {
                     break;
                 }
                 let log = unfinished_logs[rng.random_range(0..unfinished_logs.len())];
-                let stored_event = &logs[log].events[read_offset[log]];
-                let was_stored = read_offset[log] < stored_counts[log];
-                read_offset[log] += 1;
+                let stored_event = &logs[log].events[read_offsets[log]];
+                let was_stored = read_offsets[log] < stored_counts[log];
+                read_offsets[log] += 1;
                 record_newest(&mut expected_newest, stored_event);
                 let (position, event) = stored_event;
-                if let Some(since) = newest_position.required_lookback(position.hlc) {
+                if let Some(since) = newest_by_key.required_lookback(position.hlc) {
                     let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
                     lookback_batches.for_each(|(lane, batch)| {
-                        newest_position.index_batch(*lane, (*batch).clone()).unwrap()
+                        newest_by_key.index_batch(*lane, (*batch).clone()).unwrap()
                     });
-                    newest_position.set_indexed_since(since);
-                    assert_eq!(newest_position.required_lookback(position.hlc), None);
+                    newest_by_key.set_indexed_since(since);
+                    assert_eq!(newest_by_key.required_lookback(position.hlc), None);
                 }
-                let is_delivered = newest_position.should_deliver(event, *position).unwrap();
+                let is_delivered = newest_by_key.should_deliver(event, *position).unwrap();
                 let is_latest = event.key.as_ref().is_none_or(|key| expected_newest[key] == *position);
                 let is_old_tombstone =
                     starts_empty && was_stored && event.key.is_some() && event.value.is_none();

@@ -138,8 +138,8 @@ fn is_mirrored(
     target_ends: &mut LaneEnds,
 ) -> bool {
     let mut is_mirrored = true;
-    for (&lane, &target_end) in origin_ends.iter().filter(|(lane, _)| lane.partition.0 < increase.old_count) {
-        let target_end = *target_ends.entry(lane).or_insert(target_end);
+    for (&lane, &origin_end) in origin_ends.iter().filter(|(lane, _)| lane.partition.0 < increase.old_count) {
+        let target_end = *target_ends.entry(lane).or_insert(origin_end);
         is_mirrored &= local_ends.get(&lane).is_some_and(|local_ends| *local_ends >= target_end);
     }
     is_mirrored

@@ -81,7 +81,7 @@ impl QueueHandle {
                 queue.settings.dead_letter_stream.clone(),
             )
         })?;
-        let Some((mut letter_leases, retried_batch)) = pending else { return Ok(()) };
+        let Some((mut letters, retried_batch)) = pending else { return Ok(()) };
         let dead_letter_stream = match &retried_batch {
             None => self.ensure_dead_letter_stream(&name).await?,
             Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
@@ -95,16 +95,16 @@ impl QueueHandle {
         };
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
-        let positions = letter_leases.iter().map(|letter| letter.position).collect();
+        let positions = letters.iter().map(|letter| letter.position).collect();
         let FetchedEvents { contents, unavailable_lanes, deferred_positions } =
             self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
-            letter_leases.retain(|letter| {
+            letters.retain(|letter| {
                 !unavailable_lanes.contains(&letter.position.lane)
                     && !deferred_positions.contains(&letter.position)
             });
         }
-        if letter_leases.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
+        if letters.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
             return Err(ApiError::new(
                 Reason::NotReady,
                 "cannot move failed events to the dead-letter stream yet: the events are temporarily \
@@ -133,17 +133,17 @@ impl QueueHandle {
             stream: &stream,
             queue: &self.id.name,
             producer: batch_producer,
-            failed_jobs: &letter_leases,
+            failed_jobs: &letters,
             original_events,
         };
         let limits = batch_limits(self.manager.gateway(), &dead_letter_stream, BatchSource::Client(None));
         let encode_result =
             if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_for_retry(limits) };
-        let (encode_result, count) = encode_result.map_err(batch_error)?;
+        let (encoded_batch, count) = encode_result.map_err(batch_error)?;
         // Free the events before waiting for the batch to be stored.
         drop(draft);
-        letter_leases.truncate(count);
-        let letter_leases = letter_leases.iter().map(|letter| (letter.position, letter.lease_id)).collect();
+        letters.truncate(count);
+        let letter_leases = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
         let batch =
             DeadLetterBatch { stream: dead_letter_stream.id, producer, sequence, job_leases: letter_leases };
         if retried_batch.is_none() {
@@ -157,7 +157,7 @@ impl QueueHandle {
         let checked_batch = manager.gateway().check_internal_batch(
             &dead_letter_stream,
             Partition(0),
-            encode_result,
+            encoded_batch,
             ack_policy,
         )?;
         match manager.gateway().finish_publish(manager.gateway().enqueue(checked_batch).await?).await {

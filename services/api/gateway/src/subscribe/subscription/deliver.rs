@@ -143,13 +143,13 @@ impl Subscription {
             .await?;
         }
         let batch_selections = self.format.time_filter().select(batches);
-        let selection_bytes = |batch_selections: &BatchSelection| match batch_selections {
+        let selection_bytes = |selection: &BatchSelection| match selection {
             BatchSelection::Deliver(batch, _) => batch.batch.len(),
             BatchSelection::Skipped { .. } => 0,
         };
         let bytes = batch_selections
             .iter()
-            .map(|batch_selections| selection_bytes(batch_selections) + RESPONSE_OVERHEAD_BYTES)
+            .map(|selection| selection_bytes(selection) + RESPONSE_OVERHEAD_BYTES)
             .sum();
         self.packer.start_lane(permit, bytes);
         self.pack_batches(due_read.lane, batch_selections, out).await?;

@@ -37,7 +37,7 @@ impl Site {
         Self { region, address: IpAddr::V4(Ipv4Addr::LOCALHOST), namespace: None }
     }
 
-    /// Builds a command that runs at this site, writes its output to `log` and is killed on drop.
+    /// Builds a command that runs at this site, writes its output to `log_path` and is killed on drop.
     ///
     /// # Errors
     /// Fails if the log cannot be created.

@@ -62,7 +62,7 @@ impl PendingForwards {
             .forwards_by_node
             .lock()
             .get_mut(&node)
-            .and_then(|pending_forward| pending_forward.remove(&id));
+            .and_then(|node_forwards| node_forwards.remove(&id));
         if let (Some(pending_forward), Some(result)) = (pending_forward, result) {
             let _ = pending_forward.reply.send(result);
         }

@@ -143,13 +143,13 @@ impl GapRegistry {
         let previous_gaps = stored_gaps.clone();
         for mut gap in gaps {
             let lane = gap.lane;
-            let adjacent_gap_starts = stored_gaps.range((lane, Offset::ZERO)..=(lane, gap.end_offset));
+            let adjacent_gaps = stored_gaps.range((lane, Offset::ZERO)..=(lane, gap.end_offset));
             let is_mergeable =
                 |other: &Gap| other.cause == gap.cause || other.start_offset == gap.start_offset;
-            let adjacent_gap_starts = adjacent_gap_starts
+            let adjacent_gaps = adjacent_gaps
                 .filter(|(_, other)| other.end_offset >= gap.start_offset && is_mergeable(other));
             let adjacent_gap_starts: Vec<Offset> =
-                adjacent_gap_starts.map(|((_, start_offset), _)| *start_offset).collect();
+                adjacent_gaps.map(|((_, start_offset), _)| *start_offset).collect();
             for start_offset in adjacent_gap_starts {
                 if let Some(other) = stored_gaps.remove(&(lane, start_offset)) {
                     gap.merge(other);

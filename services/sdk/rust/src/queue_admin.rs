@@ -109,18 +109,18 @@ impl Admin {
     /// Returns a cursor that points, in each lane, at the first batch with an event at or after `time_ms`. A queue can
     /// only start at a cursor, so this method opens a subscription to convert the time into one.
     async fn cursor_at_time(&self, stream: &v1::StreamRef, time_ms: u64) -> Result<Bytes, SdkError> {
-        let subscribe_start_message = v1::SubscribeStart {
+        let start = v1::SubscribeStart {
             stream: Some(stream.clone()),
             from: Some(subscribe_start::From::TimeMs(time_ms)),
             credit_bytes: 1,
             ..v1::SubscribeStart::default()
         };
-        let subscribe_start_message = v1::SubscribeRequest {
-            request: Some(subscribe_request::Request::Start(subscribe_start_message)),
+        let start_request = v1::SubscribeRequest {
+            request: Some(subscribe_request::Request::Start(start)),
         };
         let call = |channel| {
             // Keep the request stream open until the response arrives.
-            let requests = stream::iter([subscribe_start_message.clone()]).chain(stream::pending());
+            let requests = stream::iter([start_request.clone()]).chain(stream::pending());
             async move {
                 let mut responses = events(channel).subscribe(requests).await?.into_inner();
                 match responses.message().await?.and_then(|response| response.response) {

@@ -29,14 +29,14 @@ pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>
     }
     let mut chain_indexes = BTreeSet::new();
     let mut next_index = reachable_packs.len().checked_sub(1);
-    while let Some(next_pack_index) = next_index {
-        chain_indexes.insert(next_pack_index);
-        next_index = reachable_packs[next_pack_index].0;
+    while let Some(index) = next_index {
+        chain_indexes.insert(index);
+        next_index = reachable_packs[index].0;
     }
     reachable_packs
         .into_iter()
         .enumerate()
-        .filter(|(next_pack_index, _)| chain_indexes.contains(next_pack_index))
+        .filter(|(index, _)| chain_indexes.contains(index))
         .map(|(_, (_, pack))| pack)
         .collect()
 }

@@ -129,9 +129,9 @@ pub async fn create(
         idle_timeout,
     )
     .await?;
-    for incremental_base_entry in &inaccessible_entries {
-        if let Some(missing_pack_message) = archive.find_missing_pack(incremental_base_entry, &stored_packs) {
-            let (tenant, name) = (&incremental_base_entry.tenant, &incremental_base_entry.name);
+    for entry in &inaccessible_entries {
+        if let Some(missing_pack_message) = archive.find_missing_pack(entry, &stored_packs) {
+            let (tenant, name) = (&entry.tenant, &entry.name);
             return Err(BackupError::Damaged(format!(
                 "{missing_pack_message}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
                  again. Run `meridian backup create --full` with credentials that can access the stream"
@@ -141,8 +141,8 @@ pub async fn create(
     tenants.extend(
         inaccessible_entries
             .iter()
-            .filter(|incremental_base_entry| !incremental_base_entry.is_usage_stream())
-            .map(|incremental_base_entry| incremental_base_entry.tenant.clone()),
+            .filter(|entry| !entry.is_usage_stream())
+            .map(|entry| entry.tenant.clone()),
     );
     tenants.extend(billing_terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
@@ -272,8 +272,8 @@ pub async fn create(
     // restore.
     let tenants_with_streams: BTreeSet<String> = streams
         .iter()
-        .filter(|incremental_base_entry| !incremental_base_entry.is_usage_stream())
-        .map(|incremental_base_entry| incremental_base_entry.tenant.clone())
+        .filter(|entry| !entry.is_usage_stream())
+        .map(|entry| entry.tenant.clone())
         .collect();
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
@@ -285,17 +285,17 @@ pub async fn create(
             ));
             continue;
         };
-        for incremental_base_entry in
-            streams.iter_mut().filter(|incremental_base_entry| incremental_base_entry.tenant == tenant)
+        for entry in
+            streams.iter_mut().filter(|entry| entry.tenant == tenant)
         {
-            incremental_base_entry.groups =
-                saved_groups.remove(&incremental_base_entry.name).unwrap_or_default();
+            entry.groups =
+                saved_groups.remove(&entry.name).unwrap_or_default();
         }
     }
 
     summary.inaccessible_stream_count = inaccessible_entries
         .iter()
-        .filter(|incremental_base_entry| !incremental_base_entry.is_usage_stream())
+        .filter(|entry| !entry.is_usage_stream())
         .count();
     streams.extend(inaccessible_entries);
     let manifest = Manifest {
@@ -316,7 +316,7 @@ pub async fn create(
     archive.commit_backup(&manifest).await?;
     summary.stream_count = manifest.streams.len();
     summary.group_count =
-        manifest.streams.iter().map(|incremental_base_entry| incremental_base_entry.groups.len()).sum();
+        manifest.streams.iter().map(|entry| entry.groups.len()).sum();
     summary.event_count = manifest.streams.iter().map(StreamEntry::events).sum();
     summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;

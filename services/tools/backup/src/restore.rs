@@ -204,9 +204,9 @@ pub async fn plan_restore(
         let earlier_backup_numbers =
             archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
         let mut earlier_manifests = std::pin::pin!(archive.manifests(earlier_backup_numbers));
-        while let Some(earlier_manifests) = earlier_manifests.next().await {
+        while let Some(earlier_manifest) = earlier_manifests.next().await {
             if let Some(Manifest { number, .. }) =
-                earlier_manifests.ok().filter(|earlier_manifests| has_stream(earlier_manifests, name))
+                earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name))
             {
                 return Err(BackupError::Input(format!(
                     "backup {} in {} has {missing_item_phrase} {name}; to restore the stream from backup {number}, add \
@@ -541,11 +541,11 @@ pub async fn restore(
     if let Some(terms) = &plan.manifest.terms {
         summary.rejection_messages = Box::pin(terms.put(&admin)).await?;
     }
-    for (tenant, group_restore) in &plan.manifest.share_groups {
+    for (tenant, groups) in &plan.manifest.share_groups {
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();
         summary
             .rejection_messages
-            .extend(Box::pin(crate::share_groups::restore_missing_settings(&admin, group_restore)).await?);
+            .extend(Box::pin(crate::share_groups::restore_missing_settings(&admin, groups)).await?);
     }
     if let Some(usage) = &plan.usage_stream {
         let mut invoice_history = InvoiceHistory::default();
@@ -563,13 +563,13 @@ pub async fn restore(
 /// Publishes the backup's events that the target stream does not have yet. Returns `None` on success, or the reason why
 /// some events could not be restored.
 async fn publish_missing_events(
-    events_to_skip: &RestoreTarget<'_>,
+    target: &RestoreTarget<'_>,
     stream: &StreamPlan,
     size_limit: &mut SizeLimitOverride<'_>,
     progress: &mut BackupProgress,
     on_progress: ProgressCallback<'_>,
 ) -> Result<Option<StreamFailure>, BackupError> {
-    let RestoreTarget { archive, stream_entry, client, idle_timeout, .. } = *events_to_skip;
+    let RestoreTarget { archive, stream_entry, client, idle_timeout, .. } = *target;
     let mut batches = MergedBatches::new(archive, stream_entry);
     let mut next_batch = batches.next().await;
     if let Err(BackupError::Damaged(reason)) = &next_batch {

@@ -83,9 +83,9 @@ impl RestoreTarget<'_> {
             let remote_lanes_with_events = lane_retention.iter().filter(|(lane, retention)| {
                 retention.kept_from < retention.next && lane.origin.region != stream_end.confirmed.region
             });
-            let remote_lanes_with_events: BTreeSet<&str> =
+            let other_regions: BTreeSet<&str> =
                 remote_lanes_with_events.map(|(_, retention)| retention.origin_region.as_str()).collect();
-            return conflict_result(foreign_events_message(has_local_events, &remote_lanes_with_events));
+            return conflict_result(foreign_events_message(has_local_events, &other_regions));
         }
         let deleted_events: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
         if deleted_events > 0
@@ -118,13 +118,13 @@ impl RestoreTarget<'_> {
         let first_event_only_counts: EventCountByPartition =
             existing_counts.keys().map(|partition| (*partition, 1)).collect();
         for events in [&first_event_only_counts, &existing_counts] {
-            let lane_retention = match self.backup_digests(events, progress, on_progress).await {
+            let expected_digests = match self.backup_digests(events, progress, on_progress).await {
                 Err(BackupError::Damaged(reason)) => {
                     return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
                 }
-                lane_retention => lane_retention?,
+                expected_digests => expected_digests?,
             };
-            if self.cluster_digests(events, &from).await? != lane_retention {
+            if self.cluster_digests(events, &from).await? != expected_digests {
                 return conflict_result("the stream already contains other events".to_owned());
             }
         }

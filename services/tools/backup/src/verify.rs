@@ -78,7 +78,7 @@ pub async fn verify(
         let mut findings = Vec::new();
         let mut positions = LanePositions::default();
         let mut packs = std::pin::pin!(archive.read_packs(entry).enumerate());
-        while let Some((backup_number, pack)) = packs.next().await {
+        while let Some((pack_index, pack)) = packs.next().await {
             let pack = match pack? {
                 Ok(pack) => pack,
                 Err(reason) => {
@@ -94,7 +94,7 @@ pub async fn verify(
                         report.bytes += batch.bytes.len() as u64;
                         range_hasher.add(&batch);
                     }
-                    Err(reason) => findings.push(format!("backup file {}: {reason}", backup_number + 1)),
+                    Err(reason) => findings.push(format!("backup file {}: {reason}", pack_index + 1)),
                 }
             }
             let (events, bytes) = (report.event_count, report.bytes);

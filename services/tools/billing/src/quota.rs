@@ -290,13 +290,13 @@ fn render_list(response: &v1::ListQuotasResponse) -> Page {
     let mut rows = Vec::new();
     for status in &response.quotas {
         let Some(quota) = &status.quota else { continue };
-        for (field, usage_text) in
+        for (field, used) in
             quota_fields(quota).into_iter().zip(quota_fields(&status.used.clone().unwrap_or_default()))
         {
             let Some(limit) = field.limit.map(field.formatter) else { continue };
             let status_label =
                 if status.reached.iter().any(|name| name == field.api_name) { "reached" } else { "" };
-            let usage_text = usage_text.limit.map(field.formatter).unwrap_or_default();
+            let usage_text = used.limit.map(field.formatter).unwrap_or_default();
             rows.push(vec![
                 subject_name(quota),
                 field.cli_flag.to_owned(),
@@ -306,9 +306,9 @@ fn render_list(response: &v1::ListQuotasResponse) -> Page {
             ]);
         }
     }
-    let usage_text = format!("used in {}", response.region);
+    let usage_heading = format!("used in {}", response.region);
     table::table_page(
-        &[Text("subject"), Text("quota"), Number("limit"), Number(&usage_text), Text("state")],
+        &[Text("subject"), Text("quota"), Number("limit"), Number(&usage_heading), Text("state")],
         rows,
     )
 }

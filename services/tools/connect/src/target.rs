@@ -314,13 +314,13 @@ impl Target {
                     .collect());
             }
         };
-        let connect_to_nodes = |endpoint| {
+        let connect_to_node = |endpoint| {
             let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
             Ok(connect(&settings, vec![endpoint], options)?.admin())
         };
         let connect_to_region = |region: &RegionEntry| {
             let nodes =
-                region.endpoints().into_iter().map(connect_to_nodes).collect::<Result<_, Failure>>()?;
+                region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
             Ok((region.name.clone(), nodes))
         };
         file.regions.iter().map(connect_to_region).collect()

@@ -60,12 +60,12 @@ impl LocalCluster {
         let dir = options.cluster_dir.canonicalize().map_err(io_error(&options.cluster_dir))?;
         let dir_lock = DirLock::acquire(&dir, LOCK_FILE)?;
         let options = DevOptions { cluster_dir: dir.clone(), ..options };
-        let PreparedCluster { plan, configs, recreated_ca_path: ca_recreated_event } =
+        let PreparedCluster { plan, configs, recreated_ca_path } =
             ClusterPlan::load_or_create(&options)?.prepare(&dir)?;
 
         let warnings =
             plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
-        let ca_recreated_event = ca_recreated_event.map(|certificate| DevEvent::CaRecreated { certificate });
+        let ca_recreated_event = recreated_ca_path.map(|certificate| DevEvent::CaRecreated { certificate });
         for event in warnings.chain(ca_recreated_event) {
             // Ignore send errors, because the receiver may have been dropped.
             let _ = events.send(event);

@@ -234,26 +234,26 @@ impl ClusterPlan {
                 });
             }
         }
-        if let Some(requested_regions) = options.nodes_per_region {
+        if let Some(requested_nodes) = options.nodes_per_region {
             for PlannedRegion { name, .. } in &self.regions {
-                let existing_region_names = self.nodes_in(name).count();
-                if existing_region_names != requested_regions as usize {
+                let existing_nodes = self.nodes_in(name).count();
+                if existing_nodes != requested_nodes as usize {
                     let (dir, region) = (options.cluster_dir.clone(), name.clone());
                     return Err(DevError::NodeCountMismatch {
                         dir,
                         region,
-                        existing: existing_region_names,
-                        requested: requested_regions,
+                        existing: existing_nodes,
+                        requested: requested_nodes,
                     });
                 }
             }
         }
         match (options.base_port, self.nodes.first()) {
-            (Some(requested_regions), Some(first_node)) if first_node.client_port != requested_regions => {
+            (Some(requested_port), Some(first_node)) if first_node.client_port != requested_port => {
                 Err(DevError::BasePortMismatch {
                     dir: options.cluster_dir.clone(),
                     existing: first_node.client_port,
-                    requested: requested_regions,
+                    requested: requested_port,
                 })
             }
             _ => Ok(()),

@@ -292,7 +292,7 @@ impl NodeSupervisor {
         let log_tail = self
             .log
             .as_ref()
-            .map(|log_tail| read_tail(&log_tail.file, log_tail.start_byte_offset))
+            .map(|log| read_tail(&log.file, log.start_byte_offset))
             .unwrap_or_default();
         let detailed_reason = last_error(&log_tail).map(|line| format!("{reason}; last error: {line}"));
         self.state.send_replace(SupervisedNodeState::Dead(reason.clone(), log_tail));

@@ -188,9 +188,9 @@ async fn kafka_listeners_stay_enabled() {
 async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
     let (original_dir, moved_dir) = (dir.path().join("first"), dir.path().join("second"));
-    let run_with_events = async |cluster_dir: &Path, secure_cluster| {
+    let run_with_events = async |cluster_dir: &Path, secure| {
         let dev_options = DevOptions {
-            secure: secure_cluster,
+            secure,
             regions: region_names(&["us", "eu"]),
             ..test_options(cluster_dir)
         };
@@ -203,8 +203,8 @@ async fn secure_cluster_stays_secure_after_move() {
         }
         (cluster, was_ca_recreated)
     };
-    let run_once = async |cluster_dir: &Path, secure_cluster| {
-        let (cluster, was_ca_recreated) = run_with_events(cluster_dir, secure_cluster).await;
+    let run_once = async |cluster_dir: &Path, secure| {
+        let (cluster, was_ca_recreated) = run_with_events(cluster_dir, secure).await;
         assert!(!was_ca_recreated, "nobody relied on another CA");
         cluster
     };

@@ -71,7 +71,7 @@ impl RegionAndStreamNames {
         let shard_no = shard_no.parse().map(meridian_types::ShardNo).map_err(|_| invalid_shard_error())?;
         let mut origins = self.regions.iter().flat_map(|(region, (_, current_incarnation))| {
             (1..=current_incarnation.0)
-                .map(|shard_no| Origin { region: *region, incarnation: Incarnation(shard_no) })
+                .map(|number| Origin { region: *region, incarnation: Incarnation(number) })
         });
         match origins.find(|candidate| self.format_origin(*candidate) == origin) {
             Some(origin) => Ok(ShardId { origin, no: shard_no }),

@@ -388,8 +388,8 @@ async fn check_streams_exist(
 ) -> Result<(), ImportError> {
     let admin = context.client.admin();
     let stream_ids: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
-    for imported_topics in imported_topics.values() {
-        let Some(copier) = imported_topics.partitions.first() else { continue };
+    for imported_topic in imported_topics.values() {
+        let Some(copier) = imported_topic.partitions.first() else { continue };
         let id = copier.lane.stream.0;
         if stream_ids.contains(&id) {
             continue;

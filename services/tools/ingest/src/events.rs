@@ -420,11 +420,11 @@ mod tests {
         assert_eq!(events, [Event::new(&b"hello, w\xf6rld"[..]), Event::new("{\"a\":")]);
         assert_eq!(input_error, None);
         let has_text_hint =
-            |text_options: &str| read(text_options).1.unwrap().reason.ends_with(PLAIN_TEXT_HINT);
-        for text_options in
+            |text: &str| read(text).1.unwrap().reason.ends_with(PLAIN_TEXT_HINT);
+        for text in
             ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"]
         {
-            assert!(has_text_hint(text_options), "{text_options}");
+            assert!(has_text_hint(text), "{text}");
         }
         for json in
             ["{\"a\":1,}\n", "{a: 1}\n", "'{\"a\":1}'\n", "[1,2\n", "\"a\n", "1\nhello\n", "PAR1\u{0}"]

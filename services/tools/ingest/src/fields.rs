@@ -69,18 +69,18 @@ impl FieldNames {
             return Ok(FieldValues::default());
         }
         let mut deserializer = serde_json::Deserializer::from_str(json_text);
-        let [key, parsed_time] = FieldsVisitor(field_names)
+        let [key, time] = FieldsVisitor(field_names)
             .deserialize(&mut deserializer)
             .map_err(|error| from_json_error(&error))?;
         let mut field_values =
-            FieldValues { has_key: key.is_some(), has_time: parsed_time.is_some(), ..FieldValues::default() };
+            FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
         if let (Some(raw), Some(name)) = (key, &self.key_field) {
             field_values.key = raw_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {
                 return Err(ValueError::Key(name.clone()));
             }
         }
-        if let (Some(raw), Some(name)) = (parsed_time, &self.time_field) {
+        if let (Some(raw), Some(name)) = (time, &self.time_field) {
             let to_time_error = |reason| ValueError::Time(name.clone(), reason);
             let json_text = raw_to_bytes(raw)?;
             let parsed_time = json_text

@@ -90,11 +90,11 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
             for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
                 let target_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (node_index, waiter) in waiters.into_iter().enumerate() {
-                    let response_index = (
+                    let position = (
                         target_partition.lane.partition.0,
                         target_partition.first_offset.0 + node_index as u64,
                     );
-                    assert!(positions.insert(waiter, response_index).is_none(), "seed {seed}: two outcomes");
+                    assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
@@ -208,11 +208,11 @@ fn stores_each_event_once_in_order_across_leader_changes() {
             for ResolvedBatch { waiters, result } in harness.core.take_outcomes() {
                 let target_partition = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (node_index, waiter) in waiters.into_iter().enumerate() {
-                    let response_index = (
+                    let position = (
                         target_partition.lane.partition.0,
                         target_partition.first_offset.0 + node_index as u64,
                     );
-                    assert!(positions.insert(waiter, response_index).is_none(), "seed {seed}: two outcomes");
+                    assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }

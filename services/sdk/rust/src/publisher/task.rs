@@ -103,7 +103,7 @@ pub(super) async fn refresh_partition_count(
             }
             Err(error) => tracing::debug!(%error, stream, "failed to refresh the partition count"),
         }
-        shared.refresh_count.send_modify(|partition_count| *partition_count += 1);
+        shared.refresh_count.send_modify(|count| *count += 1);
         tokio::time::sleep(PARTITION_REFRESH_INTERVAL).await;
     }
 }

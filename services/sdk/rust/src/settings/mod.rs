@@ -277,12 +277,12 @@ fn find_ignored_context(
     env: &dyn Fn(&str) -> Option<String>,
     load_contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Option<ContextName> {
-    let load_contexts = load_contexts().ok()?;
+    let contexts = load_contexts().ok()?;
     let name = match env(CONTEXT_VAR) {
         Some(name) => name.parse().ok()?,
-        None => load_contexts.current().ok()??.clone(),
+        None => contexts.current().ok()??.clone(),
     };
-    let has_credentials = load_contexts.get(&name).ok()?.credentials != CredentialFiles::default();
+    let has_credentials = contexts.get(&name).ok()?.credentials != CredentialFiles::default();
     has_credentials.then_some(name)
 }
 

@@ -500,7 +500,7 @@ fn manual_links_resolve() {
             assert!(!finding.advice.is_empty() && !finding.advice.ends_with('.'), "{finding:?}");
             let manual_link = finding.manual.unwrap();
             let (file, heading) = manual_link.split_once('#').unwrap_or((manual_link, ""));
-            let heading_text = std::fs::read_to_string(repo_root.join(file))
+            let manual_text = std::fs::read_to_string(repo_root.join(file))
                 .unwrap_or_else(|error| panic!("{file}: {error}"));
             let heading_to_anchor = |line: &str| {
                 let heading_text = line.trim_start_matches('#').trim().to_lowercase();
@@ -508,7 +508,7 @@ fn manual_links_resolve() {
                     heading_text.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c)).collect();
                 heading_text.replace(' ', "-")
             };
-            let headings = heading_text.lines().filter(|line| line.starts_with('#'));
+            let headings = manual_text.lines().filter(|line| line.starts_with('#'));
             assert!(
                 heading.is_empty() || headings.map(heading_to_anchor).any(|candidate| candidate == heading),
                 "{manual_link}"

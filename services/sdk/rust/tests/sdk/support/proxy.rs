@@ -75,12 +75,12 @@ async fn forward_until_cut(mut client: TcpStream, mut server: TcpStream, mut rem
 }
 
 async fn forward_chunk(
-    read_len: std::io::Result<usize>,
+    read_result: std::io::Result<usize>,
     bytes: &[u8],
     destination: &mut TcpStream,
     remaining_bytes: &mut usize,
 ) -> bool {
-    let read_len = match read_len {
+    let read_len = match read_result {
         Ok(read_len) if read_len > 0 => read_len.min(*remaining_bytes),
         _ => return false,
     };

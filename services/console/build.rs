@@ -30,9 +30,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut table_code = "&[\n".to_owned();
     for (index, file) in files.iter().enumerate() {
         let bytes = fs::read(file)?;
-        let mut gzip_bytes = GzEncoder::new(Vec::new(), Compression::best());
-        gzip_bytes.write_all(&bytes)?;
-        let gzip_bytes = gzip_bytes.finish()?;
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(&bytes)?;
+        let gzip_bytes = encoder.finish()?;
         fs::write(out_dir.join(format!("{index}")), &bytes)?;
         let generate_include =
             |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");

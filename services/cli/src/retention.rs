@@ -226,18 +226,18 @@ pub async fn confirm_settings(
         let regions = target.all_region_clients(PREVIEW_TIMEOUT).await?;
         query_retention(&regions, stream, Some(&what_if), PREVIEW_TIMEOUT).await
     };
-    let preview_future = match preview_future.await {
-        Ok(preview_future) => preview_future,
+    let preview = match preview_future.await {
+        Ok(preview) => preview,
         Err(failure) if shortens_retention => return Err(failure),
         // Ignore a failed preview, because retention is not being shortened and so no events are deleted.
         Err(_) => return Ok(()),
     };
-    for response in &preview_future.responses {
+    for response in &preview.responses {
         if let Some(full_at_ms) = response.disk_full_at_ms {
             eprintln!("meridian: warning: {}", disk_full_warning(&response.region, full_at_ms));
         }
     }
-    match describe_losses(&preview_future).filter(|_| shortens_retention) {
+    match describe_losses(&preview).filter(|_| shortens_retention) {
         Some(losses) => {
             confirm(&format!("the new retention of stream {stream} will delete {losses}"), assume_yes)
         }

@@ -187,11 +187,11 @@ async fn skip(args: Skip) -> Outcome {
         };
         let response = admin.skip_transactions(&args.stream, request).await;
         let response = suggest::with_stream_suggestions(admin, &args.stream, response).await?;
-        let dry_run_rows = response
+        let rows = response
             .transactions
             .iter()
             .map(|transaction| TransactionRow::new(&response.region, transaction));
-        Ok::<Vec<_>, Failure>(dry_run_rows.collect())
+        Ok::<Vec<_>, Failure>(rows.collect())
     };
     let no_match_message =
         format!("stream {} has no matching stalled transaction in this region", args.stream);
@@ -208,11 +208,11 @@ async fn skip(args: Skip) -> Outcome {
     } else if !args.yes {
         prompt::abort_on_piped_no()?;
     }
-    let mut dry_run_rows = send_skip(false).await?;
-    for row in &mut dry_run_rows {
+    let mut skipped_rows = send_skip(false).await?;
+    for row in &mut skipped_rows {
         (row.state, row.age_ms) = ("skipped", 0);
     }
-    print(&dry_run_rows, args.json, &no_match_message)
+    print(&skipped_rows, args.json, &no_match_message)
 }
 
 fn print(rows: &[TransactionRow], as_json: bool, empty_message: &str) -> Outcome {

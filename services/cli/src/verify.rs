@@ -137,8 +137,8 @@ pub fn print_report(report: &Report) -> Result<(), Failure> {
         for copy in &lane.copies {
             row += &format!(" {}", status_tone(copy).paint(format_args!("{:>16}", status_cell(copy))));
         }
-        let short_digest = lane.copies.iter().find_map(|copy| copy.digest.as_deref()).unwrap_or_default();
-        let short_digest = if lane.agree { short_digest.get(..16).unwrap_or_default() } else { "-" };
+        let digest = lane.copies.iter().find_map(|copy| copy.digest.as_deref()).unwrap_or_default();
+        let short_digest = if lane.agree { digest.get(..16).unwrap_or_default() } else { "-" };
         output::print_line(format_args!("{row}  {short_digest}"))?;
     }
     for region in &report.regions {

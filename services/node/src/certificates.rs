@@ -334,10 +334,10 @@ mod tests {
         assert_eq!(issue_certificate().1, None, "it is good no more");
 
         let node = NodeName { cluster: ClusterUuid::default(), node: NodeId(3) };
-        let issued_certificate =
+        let node_certificates =
             ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();
         assert!(
-            issued_certificate.iter().all(|issued_certificate| issued_certificate.capped_expiry.is_some()),
+            node_certificates.iter().all(|issued_certificate| issued_certificate.capped_expiry.is_some()),
             "they end with their CA"
         );
         assert_eq!(revoke_and_list_serials(&ca, "node-3").len(), 2);

@@ -53,10 +53,10 @@ pub(crate) fn limit_connections(
             )
         })
     });
-    let handshakes = admitted_connections.map(move |admitted_connections| {
+    let handshakes = admitted_connections.map(move |admitted_connection| {
         let tls = tls.clone();
         async move {
-            let (peer_address, stream) = admitted_connections?;
+            let (peer_address, stream) = admitted_connection?;
             Some((tls.accept(stream, peer_address).await.ok()?, peer_address))
         }
     });

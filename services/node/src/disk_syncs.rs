@@ -118,7 +118,7 @@ impl DiskSyncLatencies {
         // Concurrent callers wait, and then reuse this probe's samples.
         let _guard = self.probe_lock.lock();
         let existing_sample_count =
-            self.latency_summary().map_or(0, |existing_sample_count| existing_sample_count.count);
+            self.latency_summary().map_or(0, |summary| summary.count);
         if existing_sample_count >= MIN_LATENCY_SAMPLES {
             return Ok(());
         }

@@ -591,9 +591,9 @@ mod tests {
     async fn falls_back_when_address_times_out() {
         use tower::Service as _;
 
-        let black_hole_listener = tokio::net::TcpSocket::new_v4().unwrap();
-        black_hole_listener.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let black_hole_listener = black_hole_listener.listen(1).unwrap();
+        let black_hole_socket = tokio::net::TcpSocket::new_v4().unwrap();
+        black_hole_socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let black_hole_listener = black_hole_socket.listen(1).unwrap();
         let black_hole_address = black_hole_listener.local_addr().unwrap();
         // Nothing accepts on this socket, so connections time out once its backlog is full.
         let mut backlog = Vec::new();

@@ -327,7 +327,7 @@ fn collect_past_shards(
                 highest_seq_by_shard
                     .iter()
                     .zip(applied)
-                    .map(|(highest_seq_by_shard, seq)| highest_seq_by_shard - seq)
+                    .map(|(highest_seq, seq)| highest_seq - seq)
                     .collect::<Vec<u64>>()
             };
             let non_founder_applied_seqs: Vec<u64> =

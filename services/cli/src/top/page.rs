@@ -83,7 +83,7 @@ fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
         .append_at(36, format_region_risk(region));
     let at_risk = region.at_risk.filter(|_| region.unreachable.is_empty());
     let unknown_shard_count = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
-    let unknown_shard_count = (unknown_shard_count > 0).then(|| {
+    let unknown_shards_line = (unknown_shard_count > 0).then(|| {
         let text = format!("unknown for {}", human::pluralise(unknown_shard_count.into(), "shard"));
         StyledLine::default().append_at(36, StyledLine::styled(Tone::Warning, text))
     });
@@ -94,7 +94,7 @@ fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
     };
     let unreachable_notice =
         unreachable_notice.map(|unreachable_notice| StyledLine::styled(Tone::Error, unreachable_notice));
-    [Some(row), unknown_shard_count, unreachable_notice].into_iter().flatten().collect()
+    [Some(row), unknown_shards_line, unreachable_notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of

@@ -569,9 +569,9 @@ fn prints_cursor_on_sigterm() {
     // The process dies from SIGTERM as if it had not caught the signal.
     assert_eq!(output.status.signal(), Some(15), "{}", stderr(&output));
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
-    let resumed_output =
+    let resume_args =
         ["consume", "s", "--until-caught-up", "--from", stderr(&output).trim()].map(str::to_owned);
-    let resumed_output = run_against(&server, &resumed_output.each_ref().map(String::as_str));
+    let resumed_output = run_against(&server, &resume_args.each_ref().map(String::as_str));
     assert_eq!(stdout(&resumed_output), "1\n2\n3\n", "{}", stderr(&resumed_output));
 }
 
@@ -683,8 +683,8 @@ fn previews_retention_and_trim_deletions() {
         preview.starts_with("would delete 3 events in us (received before 2") && preview.ends_with("Z)\n")
     );
     let last_trim_offset = || {
-        let trim_args = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
-        Cursor::from_bytes(&trim_args.before).unwrap().lanes().next().map(|(_, next)| next.0)
+        let last_trim = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
+        Cursor::from_bytes(&last_trim.before).unwrap().lanes().next().map(|(_, next)| next.0)
     };
     assert_eq!(last_trim_offset(), None);
     assert!(output_of(&trim_args).contains("trimmed stream s"));

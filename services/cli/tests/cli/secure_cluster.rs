@@ -286,13 +286,13 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     let (files, redacted_files) = (unpack_bundle(&user, "b.tar.gz"), unpack_bundle(&user, "hidden.tar.gz"));
     let secrets = collect_secrets(&dir);
     assert!(secrets.len() > 6, "{secrets:?}");
-    for (name, cluster_file_bytes) in files.iter().chain(&redacted_files) {
-        let leaked_secret = secrets.iter().find(|secret| cluster_file_bytes.contains(secret.as_str()));
+    for (name, text) in files.iter().chain(&redacted_files) {
+        let leaked_secret = secrets.iter().find(|secret| text.contains(secret.as_str()));
         assert_eq!(leaked_secret, None, "{name}");
     }
     let file_text = |files: &[(String, String)], name: &str| {
         let entry = files.iter().find(|(file, _)| file.ends_with(name));
-        entry.map(|(_, cluster_file_bytes)| cluster_file_bytes.clone()).unwrap_or_else(|| panic!("no {name}"))
+        entry.map(|(_, text)| text.clone()).unwrap_or_else(|| panic!("no {name}"))
     };
     assert!(file_text(&files, "README.txt").contains("Nodes that did not report: eu-1 (2)"));
     assert!(!file_text(&files, "node-2/silent.txt").is_empty());
@@ -305,13 +305,13 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     assert!(file_text(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
     assert!(file_text(&redacted_files, "node-1/metrics.txt").contains("stream=\"stream-"));
     assert!(
-        redacted_files.iter().all(|(_, cluster_file_bytes)| !cluster_file_bytes.contains("paint-orders"))
+        redacted_files.iter().all(|(_, text)| !text.contains("paint-orders"))
     );
     for json in ["check", "world", "lag", "nodes", "shards", "node-1/node"] {
-        let cluster_file_bytes = file_text(&files, &format!("{json}.json"));
+        let text = file_text(&files, &format!("{json}.json"));
         assert!(
-            serde_json::from_str::<serde_json::Value>(&cluster_file_bytes).is_ok(),
-            "{cluster_file_bytes}"
+            serde_json::from_str::<serde_json::Value>(&text).is_ok(),
+            "{text}"
         );
     }
     dev_cluster.stop();

@@ -109,8 +109,8 @@ impl BatchBuilder {
             return Err(BatchError::TooManyHeaders { index: event_index, headers, limit });
         }
         if event.payload_bytes() > self.limits.event_bytes {
-            let (new_batch_bytes, limit) = (event.payload_bytes(), self.limits.event_bytes);
-            return Err(BatchError::EventTooLarge { index: event_index, bytes: new_batch_bytes, limit });
+            let (bytes, limit) = (event.payload_bytes(), self.limits.event_bytes);
+            return Err(BatchError::EventTooLarge { index: event_index, bytes, limit });
         }
         if event_index as usize >= self.limits.events {
             return Err(BatchError::TooManyEvents {

@@ -95,8 +95,8 @@ fn compress_gzip(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 fn compress_snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut encoder = snap::raw::Encoder::new();
     out.extend_from_slice(&XERIAL_HEADER);
-    for compressed_block in records.chunks(XERIAL_BLOCK_BYTES) {
-        let compressed_block = encoder.compress_vec(compressed_block)?;
+    for block in records.chunks(XERIAL_BLOCK_BYTES) {
+        let compressed_block = encoder.compress_vec(block)?;
         out.extend_from_slice(&(compressed_block.len() as u32).to_be_bytes());
         out.extend_from_slice(&compressed_block);
     }

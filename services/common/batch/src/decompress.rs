@@ -192,14 +192,14 @@ fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, 
             records.truncate(filled_len);
             return reject_trailing_bytes(Codec::Lz4, rest, records);
         }
-        let (is_uncompressed, block_header) =
+        let (is_uncompressed, block_len) =
             (block_header & LZ4_UNCOMPRESSED_FLAG != 0, (block_header & !LZ4_UNCOMPRESSED_FLAG) as usize);
         // Reject oversized blocks, and also empty uncompressed blocks, because Kafka would treat those as the end mark
         // and miss the rest of the batch.
-        if block_header > LZ4_BLOCK_BYTES || block_header == 0 {
-            return Err(decompress_error(Codec::Lz4, format_args!("invalid block of {block_header} bytes")));
+        if block_len > LZ4_BLOCK_BYTES || block_len == 0 {
+            return Err(decompress_error(Codec::Lz4, format_args!("invalid block of {block_len} bytes")));
         }
-        let (block, rest) = rest.split_at_checked(block_header).ok_or_else(truncation_error)?;
+        let (block, rest) = rest.split_at_checked(block_len).ok_or_else(truncation_error)?;
         let max_block_len = LZ4_BLOCK_BYTES.min(max_bytes - filled_len);
         // Zero the space once rather than per block, because there may be many one-byte blocks.
         if records.len() < filled_len + max_block_len {

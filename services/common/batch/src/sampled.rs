@@ -83,9 +83,9 @@ mod tests {
             vec![traceparent_header(4, 3), traceparent_header(9, 1)],
             vec![traceparent_header(5, 1)],
         ];
-        for (time, headers_per_event) in (0..).zip(headers_per_event) {
+        for (time, headers) in (0..).zip(headers_per_event) {
             let event = Event {
-                headers: headers_per_event,
+                headers,
                 timestamp: Timestamp(time),
                 value: Some("v".into()),
                 key: None,

@@ -287,7 +287,7 @@ impl CertificateAuthority {
         };
         revocation_list_params
             .signed_by(&self.issuer)
-            .and_then(|revocation_list_params| revocation_list_params.pem())
+            .and_then(|signed_list| signed_list.pem())
             .map_err(generation_error)
     }
 }

@@ -341,12 +341,12 @@ impl TlsError {
                 Self::WrongKeyUsage { owner }
             }
             TlsCertificateError::NotValidForNameContext { expected, presented } => {
-                let presented_names_text: Vec<&str> =
+                let presented_names: Vec<&str> =
                     presented.iter().map(|name| extract_san_name(name)).collect();
-                let presented_names_text = if presented_names_text.is_empty() {
+                let presented_names_text = if presented_names.is_empty() {
                     "no host".to_owned()
                 } else {
-                    presented_names_text.join(", ")
+                    presented_names.join(", ")
                 };
                 Self::WrongHost { host: expected.to_str().into_owned(), names: presented_names_text }
             }

@@ -52,9 +52,9 @@ impl Service<Uri> for HttpDialer {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let (tcp_stream, tls) = (self.tcp.call(uri), self.tls.clone());
+        let (tcp_connect, tls) = (self.tcp.call(uri), self.tls.clone());
         Box::pin(async move {
-            let tcp_stream = tcp_stream.await?.into_inner();
+            let tcp_stream = tcp_connect.await?.into_inner();
             let stream = match tls {
                 Some(tls) => tls.connect(tcp_stream, &ServerIdentity::Host(host)).await?,
                 None => MaybeTlsStream::plain(tcp_stream),

@@ -208,8 +208,8 @@ impl CertificateStore {
             Ok((load_config(self.role, &self.files, &contents, trust_generation)?, contents))
         });
         let error = match load_result {
-            Ok((load_result, contents)) => {
-                self.loaded_config.store(Arc::new(load_result));
+            Ok((new_config, contents)) => {
+                self.loaded_config.store(Arc::new(new_config));
                 reload_state.active_contents = contents;
                 reload_state.invalid_contents = None;
                 self.successful_reloads.fetch_add(1, Ordering::Relaxed);

@@ -200,8 +200,8 @@ impl DigestPass {
         true
     }
 
-    fn digest_frame(&mut self, extent: &Extent, range_state: usize, row: &IndexedFrame) {
-        let range_state = &mut self.ranges[range_state];
+    fn digest_frame(&mut self, extent: &Extent, range_slot: usize, row: &IndexedFrame) {
+        let range_state = &mut self.ranges[range_slot];
         if range_state.has_stopped() {
             return;
         }

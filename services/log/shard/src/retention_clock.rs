@@ -63,13 +63,13 @@ impl RetentionClock {
         self.last_reading = Some((now, instant));
         index.put_cursor(CursorKind::Clock, &[], &now.0.to_be_bytes())?;
         if self.distrusted_for != previously_distrusted_for {
-            let distrust_duration = self
+            let encoded_duration = self
                 .distrusted_for
                 .map(|distrust_duration| duration_to_millis(distrust_duration).to_be_bytes().to_vec());
             index.put_cursor(
                 CursorKind::Clock,
                 DISTRUST_DURATION_KEY,
-                &distrust_duration.unwrap_or_default(),
+                &encoded_duration.unwrap_or_default(),
             )?;
         }
         Ok(now)

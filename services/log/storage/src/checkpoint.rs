@@ -405,10 +405,10 @@ mod tests {
             .collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
         assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
-        let remaining_header =
+        let remaining_run =
             decoded.trim_for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
-        let start_offsets: Vec<_> = remaining_header.lanes().map(|(_, _, lane)| lane.start.0).collect();
-        let remaining_header = remaining_header.to_checkpoint().header;
+        let start_offsets: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start.0).collect();
+        let remaining_header = remaining_run.to_checkpoint().header;
         assert_eq!(
             (remaining_header.seq, remaining_header.last_seq(), start_offsets),
             (Seq(2), Seq(3), vec![3, 1])

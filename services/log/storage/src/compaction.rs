@@ -248,12 +248,12 @@ impl ShardCompaction {
     ) -> Result<(), CompactionError> {
         let load_neighbour =
             |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
-                let Some((first, previous_run, location)) = index.dropped_range(shard, seq)? else {
+                let Some((first, last, location)) = index.dropped_range(shard, seq)? else {
                     return Ok(None);
                 };
                 // Do not merge with a checkpoint that is not yet durable in the index. After a crash, recovery would
                 // replay that checkpoint as well as the merged one, and so duplicate its range.
-                if index.durable_mark(shard).is_none_or(|mark| mark.seq < previous_run) {
+                if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
                     return Ok(None);
                 }
                 let is_worth_merging = location.len as usize

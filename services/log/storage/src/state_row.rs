@@ -73,13 +73,13 @@ impl StateRow {
             return None;
         }
         let row_count = remaining_bytes.try_get_u16_le().ok()?;
-        let take_bytes = |value_len: usize, remaining_bytes: &mut Bytes| {
-            (value_len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(value_len))
+        let take_bytes = |len: usize, remaining_bytes: &mut Bytes| {
+            (len <= remaining_bytes.len()).then(|| remaining_bytes.split_to(len))
         };
         let mut rows = Vec::with_capacity(usize::from(row_count).min(remaining_bytes.len() / 6));
         for _ in 0..row_count {
-            let value_len = usize::from(remaining_bytes.try_get_u16_le().ok()?);
-            let key = take_bytes(value_len, &mut remaining_bytes)?;
+            let key_len = usize::from(remaining_bytes.try_get_u16_le().ok()?);
+            let key = take_bytes(key_len, &mut remaining_bytes)?;
             let value_len = usize::try_from(remaining_bytes.try_get_u32_le().ok()?).ok()?;
             rows.push(Self { key, value: take_bytes(value_len, &mut remaining_bytes)? });
         }

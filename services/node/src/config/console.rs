@@ -41,11 +41,11 @@ impl ConsoleSection {
         if !hex_digits.is_some_and(|hex_digits| hex_digits.bytes().all(|byte| byte.is_ascii_hexdigit())) {
             return Some(("colour", format!("invalid colour {colour:?}: expected #rrggbb, such as #b3261e")));
         }
-        let is_host_name = |invalid_host: &String| {
+        let is_host_name = |host: &String| {
             let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-            !invalid_host.is_empty() && invalid_host.bytes().all(is_host_byte)
+            !host.is_empty() && host.bytes().all(is_host_byte)
         };
-        let invalid_host = hosts.iter().find(|invalid_host| !is_host_name(invalid_host))?;
+        let invalid_host = hosts.iter().find(|host| !is_host_name(host))?;
         Some(("hosts", format!("invalid host name {invalid_host:?}: omit the scheme (http://) and the port")))
     }
 }

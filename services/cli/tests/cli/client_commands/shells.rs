@@ -19,9 +19,9 @@ fn completes_matching_names() {
     assert_eq!(complete_line(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
     assert!(complete_line(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
     assert!(complete_line(&["str"]).starts_with("stream\t"));
-    for completion_command in ["bash", "zsh", "fish"] {
-        let script = run(&["completions", completion_command]);
-        assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{completion_command}: {}", stderr(&script));
+    for shell in ["bash", "zsh", "fish"] {
+        let script = run(&["completions", shell]);
+        assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{shell}: {}", stderr(&script));
     }
 }
 

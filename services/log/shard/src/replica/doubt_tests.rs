@@ -448,8 +448,8 @@ impl SimCluster {
                     let is_intact =
                         |(i, node): (usize, &SimNode)| i == node_index || node.replica.doubt_from().is_none();
                     let are_other_nodes_intact = self.nodes.iter().enumerate().all(is_intact);
-                    let should_damage = if are_other_nodes_intact { 0.6 } else { 0.01 };
-                    let should_damage = self.rng.random_bool(should_damage);
+                    let damage_probability = if are_other_nodes_intact { 0.6 } else { 0.01 };
+                    let should_damage = self.rng.random_bool(damage_probability);
                     self.restart(node_index, should_damage);
                 }
             }
@@ -478,7 +478,7 @@ fn leader_has_all_committed_frames_despite_log_loss() {
             coverage.committed_frames,
         ];
         assert!(
-            coverage_counts.into_iter().all(|seed_multiplier| seed_multiplier > SEED_COUNT),
+            coverage_counts.into_iter().all(|count| count > SEED_COUNT),
             "{coverage:?}"
         );
         assert!(

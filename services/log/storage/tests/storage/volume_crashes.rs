@@ -443,13 +443,13 @@ fn truncated_frame_never_reappears() {
         for step in 1..40 {
             let disk = formatted_disk(seed);
             let (mut volume, _) = Volume::open(disk.clone(), config, &applied_seq_of).unwrap();
-            let mut in_flight_model = VolumeModel::default();
+            let mut model = VolumeModel::default();
             let mut epoch = 1;
             let mut in_flight = None;
             disk.crash_at_operation(disk.op_count() + step);
             'writes: for _ in 0..4 {
                 let mut rounds = Vec::new();
-                let mut updated_model = in_flight_model.clone();
+                let mut updated_model = model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
                     let frame = Entry::Frame(updated_model.next_frame(
@@ -474,10 +474,10 @@ fn truncated_frame_never_reappears() {
                     rounds.extend([vec![truncation], vec![replacement]]);
                 }
                 for round in rounds {
-                    let mut updated_model = in_flight_model.clone();
+                    let mut updated_model = model.clone();
                     updated_model.apply(&round, None);
                     match volume.write_round(&round) {
-                        Ok(locations) => in_flight_model.apply(&round, Some(&locations)),
+                        Ok(locations) => model.apply(&round, Some(&locations)),
                         Err(_) => {
                             in_flight = Some(updated_model);
                             break 'writes;
@@ -487,7 +487,7 @@ fn truncated_frame_never_reappears() {
             }
             disk.lose_power(PowerLossMode::KeepRandom);
             let (volume, recovered) = Volume::open(disk.clone(), config, &applied_seq_of).unwrap();
-            let difference = in_flight_model.first_difference(&recovered, &volume.reader(), &applied_seq_of);
+            let difference = model.first_difference(&recovered, &volume.reader(), &applied_seq_of);
             if let Some(difference) = difference {
                 let in_flight_model =
                     in_flight.unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));

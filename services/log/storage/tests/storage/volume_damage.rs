@@ -147,9 +147,9 @@ fn inspect(disk: &SimDisk) -> StoredVolume {
     let dir = tempfile::tempdir().unwrap();
     copy_files_to_dir(disk, dir.path());
     let snapshot_before = snapshot_dir(dir.path());
-    let stored_volume = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
+    let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
     let stored_volume =
-        StoredVolume::read(&stored_volume, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
+        StoredVolume::read(&read_only_disk, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
     assert!(snapshot_before == snapshot_dir(dir.path()), "a look changes nothing");
     stored_volume
 }

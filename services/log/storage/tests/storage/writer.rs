@@ -239,7 +239,7 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     let mut model = VolumeModel::default();
     model.apply(&old_frames[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
     let replacement = model.next_frame(shard(0), LogEpoch(2), vec![9; 50]);
-    let truncation_ack_locations = submit(
+    let truncation_ack = submit(
         &fixture.handle,
         shard(0),
         vec![
@@ -252,7 +252,7 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     let third_ack = third_ack.recv_timeout(WAIT_TIMEOUT).unwrap().locations;
     assert!(matches!(third_ack[..], [Some(_), None, None]), "{third_ack:?}");
     assert!(other_shard_ack.recv_timeout(WAIT_TIMEOUT).unwrap().locations.iter().all(Option::is_some));
-    let truncation_ack_locations = truncation_ack_locations.recv_timeout(WAIT_TIMEOUT).unwrap().locations;
+    let truncation_ack_locations = truncation_ack.recv_timeout(WAIT_TIMEOUT).unwrap().locations;
     assert!(matches!(truncation_ack_locations[..], [None, None, Some(_)]), "{truncation_ack_locations:?}");
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();

@@ -253,10 +253,10 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
     for offset in (0..end_offset + 2).step_by(1 + end_offset as usize / 40).map(Offset) {
         let contains_offset =
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
-        let expected_offset = indexed_frames.iter().find(contains_offset).copied();
+        let expected_frame = indexed_frames.iter().find(contains_offset).copied();
         assert_eq!(
             index.find_frame(lane, offset).expect("a frame"),
-            expected_offset,
+            expected_frame,
             "{context}, offset {offset}"
         );
         let following_frames: Vec<IndexedFrame> = indexed_frames

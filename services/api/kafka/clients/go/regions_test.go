@@ -50,6 +50,38 @@ func TestRegions(t *testing.T) {
 	}
 }
 
+// A consumer that stores its own offsets reads us.TOPIC in us, and continues under the same name in eu.
+func TestOwnOffsetsMoveBetweenRegions(t *testing.T) {
+	ctx := testContext(t)
+	us := connect(t, "us")
+	topic := createTopic(ctx, t, us)
+	alias := "us." + topic
+	start := kgo.NewOffset().At(0)
+	offsets := map[int32]kgo.Offset{0: start, 1: start, 2: start, 3: start}
+	produce(ctx, t, us, numberedRecords(topic, 0, 100)...)
+	for _, record := range read(ctx, t, newConsumer(t, "us", alias, kgo.ReadUncommitted()), 100) {
+		offsets[record.Partition] = kgo.NewOffset().At(record.Offset + 1)
+	}
+	produce(ctx, t, us, numberedRecords(topic, 100, 150)...)
+
+	// Wait for the mirror, because franz-go moves a start offset back to the end of a partition that is shorter.
+	awaitTopic(ctx, t, connect(t, "eu"), alias)
+	read(ctx, t, newConsumer(t, "eu", "us-v1."+topic, kgo.ReadUncommitted()), 150)
+	moved := connect(t, "eu", kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{alias: offsets}))
+	expectRecords(ctx, t, moved, numberedRecords(topic, 100, 150))
+
+	pattern := `^((us|eu)(-v[0-9]+)?\.)?` + topic + `$`
+	reader := connect(t, "us", kgo.ConsumeRegex(), kgo.ConsumeTopics(pattern), kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()))
+	expectRecords(ctx, t, reader, numberedRecords(topic, 0, 150))
+	listed, err := kadm.NewClient(reader).ListTopics(ctx)
+	if err != nil || listed.Has(alias) || listed.Has("us-v1."+topic) {
+		t.Errorf("expected a topic list without aliases, got %v, %v", listed.Names(), err)
+	}
+
+	_, err = us.ProduceSync(ctx, &kgo.Record{Topic: alias, Value: []byte("1")}).First()
+	expectError(t, err, kerr.InvalidTopicException)
+}
+
 // A global group fails over to a standby member in another region. That member resumes at the committed positions, and also gets the
 // first region's later events.
 func TestGlobalGroupFailover(t *testing.T) {

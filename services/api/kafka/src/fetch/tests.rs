@@ -202,6 +202,22 @@ async fn reports_stalled_or_skipped_transaction_once_without_losing_events() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn alias_has_the_offsets_of_the_local_topic() {
+    let client = TestClient::new();
+    client.append(0, &["a", "b"]);
+    for name in ["us.orders", "us-v1.orders"] {
+        assert_eq!(client.fetch_partitions(fetch_request(name, &[(0, 0)])).await[0].offsets, [0, 1]);
+        let past_end = client.fetch_partitions(fetch_request(name, &[(0, 3)])).await;
+        assert_eq!(past_end[0].error, Some(ResponseError::OffsetOutOfRange));
+        let mut request = fetch_request("", &[(0, 0)]);
+        request.topics[0].topic_id = find::by_name_locally(&client.caller, name).unwrap().id();
+        let (mut response, _) =
+            handle_fetch(&client.caller, &client.sessions, &GapNotices::default(), 13, request).await;
+        assert_eq!(decode_partition(response.responses[0].partitions.remove(0)).offsets, [0, 1]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn resolves_topics_by_id() {
     let client = TestClient::new();
     client.append(0, &["a"]);

@@ -133,16 +133,20 @@ async fn handle_heartbeat<C: Caller>(
     let all_topics: Vec<&str> = all_topics.map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, member, &all_topics).await?;
     let caller = session.caller();
-    let (mut partition_counts, mut readable_topics) = (BTreeMap::new(), HashSet::new());
+    let (mut topics, mut readable_topics) = (Vec::new(), HashSet::new());
     for name in all_topics {
-        let topic_id = names::resolve(name, |stream| caller.cached_stream(stream));
-        if let Some(topic_id) = topic_id
-            .filter(|topic_id| topic_id.is_internal() || context.streams.contains_key(&topic_id.stream().id))
+        let topic = names::resolve(name, |stream| caller.cached_stream(stream));
+        if let Some(topic) =
+            topic.filter(|topic| topic.is_internal() || context.streams.contains_key(&topic.stream().id))
         {
-            partition_counts.insert(topic_id.id(), topic_id.stream().partition_count.cast_signed());
+            topics.push(topic);
             readable_topics.insert(name);
         }
     }
+    // A group has one position per lane, so assign each lane under one name only.
+    names::remove_redundant_aliases(&mut topics);
+    let partition_counts =
+        topics.iter().map(|topic| (topic.id(), topic.stream().partition_count.cast_signed())).collect();
     // Remove the topics that the member may see but not read from the pattern's matches, so that their permissions are
     // not checked again until the metadata changes.
     let pattern_match = pattern_match.as_ref().map(|pattern_match| {

@@ -24,6 +24,7 @@ use crate::coordinator::GroupName;
 use crate::coordinator::group::ProtocolMembership;
 use crate::messages;
 use crate::session::Session;
+use crate::topic::names;
 
 /// Session timeouts that clients may request.
 const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 1_000..=1_800_000;
@@ -138,6 +139,7 @@ async fn handle_join<C: Caller>(
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut context =
         permissions::authorize_member(session, &name, &join_request.identity.member, &topics).await?;
+    check_no_redundant_alias(session.caller(), &name, &topics)?;
     if *join_request.protocol_type != *CONSUMER_PROTOCOL_TYPE {
         context.claims.insert(Claim::Protocol(join_request.protocol_type.clone()));
     }
@@ -158,6 +160,28 @@ fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
     let subscription =
         protocol_metadata.try_get_i16().ok().and_then(|_| messages::read(protocol_metadata, 0).ok());
     subscription.map(|subscription: ConsumerProtocolSubscription| subscription.topics).unwrap_or_default()
+}
+
+/// Rejects a subscription to two names for the same lanes. The client's assignor would assign both, so the group would
+/// process each event twice and the two topics would overwrite each other's committed offsets.
+fn check_no_redundant_alias<C: Caller>(
+    caller: &C,
+    group: &GroupName,
+    topic_names: &[&str],
+) -> Result<(), ResponseError> {
+    let mut topics: Vec<_> = topic_names
+        .iter()
+        .filter_map(|name| names::resolve(name, |stream| caller.cached_stream(stream)))
+        .collect();
+    let Some(alias) = names::remove_redundant_aliases(&mut topics).pop() else { return Ok(()) };
+    // A JoinGroup response has no error message.
+    tracing::warn!(
+        group = %group.name,
+        topic = %alias.name(),
+        "rejected a Kafka consumer that subscribes to the same events under two topic names; remove one of the \
+         names from its subscription"
+    );
+    Err(ResponseError::InvalidTopicException)
 }
 
 /// Handles SyncGroup. Responds when the leader has sent the assignments.

@@ -113,9 +113,14 @@ impl Fixture {
     }
 
     async fn join(&self, group: &str, member: &str) -> JoinGroupResponse {
+        self.join_with_topics(group, member, &["orders"]).await
+    }
+
+    async fn join_with_topics(&self, group: &str, member: &str, topics: &[&str]) -> JoinGroupResponse {
         let mut metadata = BytesMut::new();
         metadata.put_i16(0);
-        let subscription = ConsumerProtocolSubscription::default().with_topics(vec![str_bytes("orders")]);
+        let subscription =
+            ConsumerProtocolSubscription::default().with_topics(topics.iter().map(str_bytes).collect());
         subscription.encode(&mut metadata, 0).unwrap();
         let range_protocol = JoinGroupRequestProtocol::default()
             .with_name(str_bytes("range"))
@@ -305,6 +310,53 @@ async fn uncommitted_lane_resumes_at_group_start() {
     let response =
         offset_fetch(&fixture.session, 8, OffsetFetchRequest::default().with_groups(vec![group])).await;
     assert_eq!(response.groups[0].error_code, ResponseError::NotCoordinator.code(), "positions are unknown");
+}
+
+#[tokio::test]
+async fn offset_committed_under_alias_is_fetched_under_any_name() {
+    let fixture = Fixture::new();
+    let partition = OffsetCommitRequestPartition::default().with_committed_offset(7);
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(TopicName(str_bytes("us.orders")))
+        .with_partitions(vec![partition]);
+    let request = OffsetCommitRequest::default()
+        .with_group_id(group_id("billing"))
+        .with_generation_id_or_member_epoch(-1)
+        .with_topics(vec![topic]);
+    assert_eq!(offset_commit(&fixture.session, 8, request).await.topics[0].partitions[0].error_code, 0);
+    for name in ["us.orders", "us-v1.orders", "orders"] {
+        assert_eq!(fixture.fetch(Some(&[name])).await[0], (name.to_owned(), 0, 7, String::new()));
+    }
+    assert_eq!(fixture.fetch(None).await, [("orders".to_owned(), 0, 7, String::new())]);
+}
+
+#[tokio::test]
+async fn classic_member_cannot_subscribe_to_two_names_for_one_lane() {
+    let fixture = Fixture::new();
+    let rejection = fixture.join_with_topics("billing", "", &["orders", "us.orders"]).await;
+    assert_eq!(rejection.error_code, ResponseError::InvalidTopicException.code());
+    let response = fixture.join_with_topics("billing", "", &["us.orders", "eu.orders", "us.orders"]).await;
+    assert_eq!(response.error_code, ResponseError::MemberIdRequired.code());
+}
+
+#[tokio::test]
+async fn consumer_protocol_assigns_each_lane_under_one_name() {
+    for (names, expected) in
+        [(["us-v1.orders", "us.orders"], "us.orders"), (["us.orders", "orders"], "orders")]
+    {
+        let fixture = Fixture::new();
+        let request = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group_id("billing"))
+            .with_member_id(str_bytes("m"))
+            .with_rebalance_timeout_ms(1000)
+            .with_subscribed_topic_names(Some(names.map(|name| TopicName(str_bytes(name))).into()))
+            .with_topic_partitions(Some(Vec::new()));
+        let assignment = consumer_group_heartbeat(&fixture.session, 1, request).await.assignment.unwrap();
+        let assigned = assignment.topic_partitions.iter();
+        let assigned =
+            assigned.map(|topic| topic_by_id(fixture.session.caller(), topic.topic_id).unwrap().name());
+        assert_eq!(assigned.collect::<Vec<_>>(), [expected]);
+    }
 }
 
 #[tokio::test]

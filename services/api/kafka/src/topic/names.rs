@@ -2,12 +2,16 @@
 //!
 //! As in MirrorMaker 2, the events that this region writes to stream `orders` form topic `orders`, and the events that
 //! region `eu` writes form topic `eu.orders`. If a stream named `eu.orders` also exists, that stream gets the topic
-//! name, and the events that `eu` writes to `orders` have no topic.
+//! name, and the events that `eu` writes to `orders` have no listed topic.
+//!
+//! Two kinds of read-only [`Alias`] give the same lanes a name that is valid in every region. They resolve by name and
+//! by id but are never listed, so a pattern subscription matches each lane once. Each name has its own topic id,
+//! because clients map ids to names.
 //!
 //! This module does no I/O; [`super::find`] queries the backend.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
@@ -24,6 +28,17 @@ pub(crate) struct Topic {
     stream: Arc<StreamView>,
     /// Index of the topic's origin in the stream's list of writing regions. Index 0 is this region.
     writer_region_index: usize,
+    /// `None` for the topic under which the lanes are listed.
+    alias: Option<Alias>,
+}
+
+/// An unlisted name for the lanes of a region's current incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Alias {
+    /// `us.orders` in region `us`: the name that the other regions list.
+    Region,
+    /// `us-v1.orders` in any region: the name and id that the lanes will be listed under if `us` is restored.
+    Incarnation,
 }
 
 impl Topic {
@@ -39,7 +54,7 @@ impl Topic {
 
     /// Returns the synthetic `__consumer_offsets` topic.
     fn internal() -> Self {
-        Self { stream: internal::stream(), writer_region_index: 0 }
+        Self { stream: internal::stream(), writer_region_index: 0, alias: None }
     }
 
     /// Whether this is the internal topic, which the Kafka listener emulates and the backend does not store.
@@ -57,7 +72,19 @@ impl Topic {
         predicate: impl Fn(&WriterRegion) -> bool,
     ) -> Option<Self> {
         let writer_region_index = stream.writer_regions.iter().position(predicate)?;
-        Some(Self { stream, writer_region_index })
+        Some(Self { stream, writer_region_index, alias: None })
+    }
+
+    /// Returns the aliases of the topic's lanes.
+    fn aliases(self) -> impl Iterator<Item = Self> {
+        let WriterRegion { region, origin, is_closed } = self.writer_region();
+        let has_incarnation_name =
+            !is_closed && WriterRegion::for_closed_incarnation(region, *origin).is_some();
+        let aliases = [
+            self.is_written_here().then_some(Alias::Region),
+            has_incarnation_name.then_some(Alias::Incarnation),
+        ];
+        aliases.into_iter().flatten().map(move |alias| Self { alias: Some(alias), ..self.clone() })
     }
 
     pub(crate) fn stream(&self) -> &Arc<StreamView> {
@@ -69,26 +96,37 @@ impl Topic {
         &self.stream.writer_regions[self.writer_region_index]
     }
 
-    /// Whether this region writes the topic. All other topics are read-only here.
+    /// Whether this is the topic with the stream's name, which clients can write and change. All other topics,
+    /// including its aliases, are read-only.
     pub(crate) fn is_local(&self) -> bool {
+        self.is_written_here() && self.alias.is_none()
+    }
+
+    /// Whether this region writes the topic's lanes, so that they are not mirrors.
+    pub(crate) fn is_written_here(&self) -> bool {
         self.writer_region_index == 0 && !self.is_internal()
     }
 
     pub(crate) fn name(&self) -> String {
-        let stream = &self.stream.name;
-        if self.writer_region_index == 0 {
-            stream.to_string()
-        } else {
-            remote_name(&self.writer_region().region, stream)
+        let (stream, WriterRegion { region, origin, .. }) = (&self.stream.name, self.writer_region());
+        match self.alias {
+            None if self.writer_region_index == 0 => stream.to_string(),
+            None | Some(Alias::Region) => remote_name(region, stream),
+            Some(Alias::Incarnation) => format!("{region}-v{}.{stream}", origin.incarnation.0),
         }
     }
 
-    /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
+    /// Returns the Kafka topic id. It changes when the name comes to mean other lanes: when the region is restored or
+    /// the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
         // Lanes from before a region's restore get a different id prefix. Otherwise a client with a cached topic id
         // would mistake them for the live topic.
-        let id_prefix = if self.writer_region().is_closed { CLOSED_TOPIC_ID_PREFIX } else { TOPIC_ID_PREFIX };
+        let id_prefix = match self.alias {
+            None if !self.writer_region().is_closed => TOPIC_ID_PREFIX,
+            None | Some(Alias::Incarnation) => INCARNATION_TOPIC_ID_PREFIX,
+            Some(Alias::Region) => REGION_ALIAS_ID_PREFIX,
+        };
         Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer_region().origin.to_u32()))
     }
 
@@ -129,25 +167,35 @@ impl Topic {
     }
 }
 
-/// Returns the name, `REGION.STREAM`, of the Kafka topic that holds the events that another region wrote to a stream.
+/// Returns the name, `REGION.STREAM`, of the Kafka topic that holds the events that a region wrote to a stream.
 fn remote_name(region: &RegionName, stream: &StreamName) -> String {
     [region.as_str(), stream.as_str()].join(".")
 }
 
+/// Whether `name` starts with `REGION.` or `REGION-vINCARNATION.`, so that a stream with that name could hide a topic.
+pub(crate) fn has_region_prefix(name: &str, region: &RegionName) -> bool {
+    let suffix = name.strip_prefix(region.as_str()).and_then(|rest| rest.split_once('.'));
+    suffix.is_some_and(|(suffix, _)| {
+        suffix.is_empty() || suffix.strip_prefix("-v").is_some_and(|number| number.parse::<u16>().is_ok())
+    })
+}
+
 /// The first bytes of each topic id. Never 0, because Kafka reserves the lowest ids.
 const TOPIC_ID_PREFIX: u128 = 0x6d65_7231;
-/// The first bytes of the id of a topic whose lanes date from before a restore of their region.
-const CLOSED_TOPIC_ID_PREFIX: u128 = 0x6d65_7232;
+/// The first bytes of the id of a topic whose name includes an incarnation, such as `us-v1.orders`.
+const INCARNATION_TOPIC_ID_PREFIX: u128 = 0x6d65_7232;
+/// The first bytes of the id of an [`Alias::Region`].
+const REGION_ALIAS_ID_PREFIX: u128 = 0x6d65_7233;
 
 /// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
 pub(crate) fn parse_topic_id(id: Uuid) -> Option<(StreamId, Origin)> {
     let id = id.as_u128();
-    matches!(id >> 96, TOPIC_ID_PREFIX | CLOSED_TOPIC_ID_PREFIX)
+    matches!(id >> 96, TOPIC_ID_PREFIX | INCARNATION_TOPIC_ID_PREFIX | REGION_ALIAS_ID_PREFIX)
         .then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
 }
 
-/// Resolves a topic name to a local stream, another region's lanes of a stream (`REGION.STREAM`) or the internal topic,
-/// in that order. `find_stream` looks up a stream by name.
+/// Resolves a topic name to a local stream, another region's lanes of a stream (`REGION.STREAM`), an alias or the
+/// internal topic, in that order. `find_stream` looks up a stream by name.
 pub(crate) fn resolve(name: &str, find_stream: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
     let find_remote_topic = || {
         name.match_indices('.').find_map(|(dot, _)| {
@@ -156,10 +204,45 @@ pub(crate) fn resolve(name: &str, find_stream: impl Fn(&str) -> Option<Arc<Strea
                 .filter(|topic| !topic.is_local())
         })
     };
+    let find_alias = || {
+        let streams = name.match_indices('.').filter_map(|(dot, _)| find_stream(&name[dot + 1..]));
+        streams.flat_map(stream_topics).flat_map(Topic::aliases).find(|alias| alias.name() == name)
+    };
     find_stream(name)
         .and_then(Topic::local)
         .or_else(find_remote_topic)
+        .or_else(find_alias)
         .or_else(|| (name == internal::TOPIC_NAME).then(Topic::internal))
+}
+
+/// Returns the alias of `stream` that has this id, unless the alias's name refers to another topic.
+pub(crate) fn resolve_alias_id(
+    id: Uuid,
+    stream: Arc<StreamView>,
+    find_stream: impl Fn(&str) -> Option<Arc<StreamView>>,
+) -> Option<Topic> {
+    let alias = stream_topics(stream).flat_map(Topic::aliases).find(|alias| alias.id() == id)?;
+    resolve(&alias.name(), find_stream).filter(|topic| topic.id() == id)
+}
+
+/// Removes from a subscription each topic whose lanes another of its topics also has. A listed topic is kept in
+/// preference to an alias. Returns the aliases that were removed.
+pub(crate) fn remove_redundant_aliases(topics: &mut Vec<Topic>) -> Vec<Topic> {
+    topics.sort_by_key(|topic| (topic.stream.id, topic.writer_region().origin, topic.alias));
+    topics.dedup_by_key(|topic| topic.id());
+    let mut seen_writers = BTreeSet::new();
+    topics
+        .extract_if(.., |topic| !seen_writers.insert((topic.stream.id, topic.writer_region().origin)))
+        .collect()
+}
+
+/// Returns a stream's topics, without aliases.
+fn stream_topics(stream: Arc<StreamView>) -> impl Iterator<Item = Topic> {
+    (0..stream.writer_regions.len()).map(move |writer_region_index| Topic {
+        stream: stream.clone(),
+        writer_region_index,
+        alias: None,
+    })
 }
 
 /// Returns the names of the topics in [`listed_topics`], unordered and possibly with duplicates.
@@ -178,12 +261,11 @@ pub(crate) fn listed_topics(streams: &[Arc<StreamView>]) -> BTreeMap<String, Top
     topics
 }
 
-/// Returns all topics of `streams` by name, omitting names that are too long for Kafka.
+/// Returns all topics of `streams` by name, omitting aliases and names that are too long for Kafka.
 pub(crate) fn topics_by_name(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = BTreeMap::new();
     for stream in streams {
-        for writer_region_index in 0..stream.writer_regions.len() {
-            let topic = Topic { stream: stream.clone(), writer_region_index };
+        for topic in stream_topics(stream.clone()) {
             let name = topic.name();
             if name.len() > NAME_BYTES {
                 continue;
@@ -244,10 +326,61 @@ mod tests {
         assert_eq!(lookup("eu.orders"), Some((7, "eu".into())));
         assert_eq!(lookup("ap.east.orders"), Some((7, "ap.east".into())));
         assert_eq!(lookup("eu.web.clicks"), Some((8, "eu".into())));
-        for unknown in ["", ".", "eu.", ".orders", "clicks", "mars.orders", "eu.eu.orders", "us.orders", "eu"]
+        for unknown in
+            ["", ".", "eu.", ".orders", "clicks", "mars.orders", "eu.eu.orders", "us.us.orders", "eu"]
         {
             assert_eq!(lookup(unknown), None, "{unknown}");
         }
+    }
+
+    fn find_topic(streams: &[Arc<StreamView>], name: &str) -> Option<Topic> {
+        resolve(name, |name| streams.iter().find(|stream| stream.name.as_str() == name).cloned())
+    }
+
+    #[test]
+    fn aliases_are_read_only_and_unlisted_and_have_their_own_ids() {
+        let streams = [stream(7, "orders")];
+        let mut ids: BTreeSet<Uuid> = topics_by_name(&streams).values().map(Topic::id).collect();
+        for (name, listed_name) in [
+            ("us.orders", "orders"),
+            ("us-v1.orders", "orders"),
+            ("eu-v3.orders", "eu.orders"),
+            ("ap.east-v1.orders", "ap.east.orders"),
+        ] {
+            let [alias, listed] = [name, listed_name].map(|name| find_topic(&streams, name).unwrap());
+            assert_eq!((alias.name().as_str(), alias.is_local()), (name, false));
+            assert_eq!((alias.lane(1), alias.leader_epoch()), (listed.lane(1), listed.leader_epoch()));
+            assert_eq!(parse_topic_id(alias.id()), parse_topic_id(listed.id()));
+            assert!(ids.insert(alias.id()) && !listed_topics(&streams).contains_key(name), "{name}");
+        }
+        for unknown in ["us-v2.orders", "us-v01.orders", "us-v1-v1.orders", "us.__consumer_offsets"] {
+            assert_eq!(find_topic(&streams, unknown), None, "{unknown}");
+        }
+    }
+
+    #[test]
+    fn incarnation_name_keeps_its_id_and_lanes_after_restore() {
+        let original = stream(7, "orders");
+        let (mut restored, us) = (StreamView::clone(&original), &original.writer_regions[0]);
+        restored.writer_regions.extend(WriterRegion::for_closed_incarnation(&us.region, us.origin));
+        restored.writer_regions[0].origin.incarnation = Incarnation(2);
+        let (before, after) = ([original], [Arc::new(restored)]);
+        let identity = |streams: &[Arc<StreamView>], name: &str| {
+            find_topic(streams, name).map(|topic| (topic.id(), topic.lane(0).unwrap())).unwrap()
+        };
+        assert_eq!(identity(&before, "us-v1.orders"), identity(&after, "us-v1.orders"));
+        assert_ne!(identity(&before, "us.orders").0, identity(&after, "us.orders").0);
+        for name in ["us.orders", "us-v2.orders"] {
+            assert_eq!(identity(&after, name).1, identity(&after, "orders").1, "{name}");
+        }
+        assert_eq!(find_topic(&after, "us-v1-v1.orders"), None);
+    }
+
+    #[test]
+    fn region_prefix_may_include_incarnation() {
+        let us = RegionName::new("us").unwrap();
+        let names = ["us.a", "us-v12.a.b", "us", "usa.b", "us-vip.a", "a.us.b"];
+        assert_eq!(names.map(|name| has_region_prefix(name, &us)), [true, true, false, false, false, false]);
     }
 
     #[test]

@@ -387,7 +387,8 @@ async fn trim_topic<C: Caller>(
     if !topic.is_local() {
         return Err(TopicError::read_only_topic(
             &topic,
-            "to delete records, connect to the region that published them",
+            "to delete records, connect to the region that published them, and use the topic that has the \
+             same name as the stream",
         ));
     }
     if topic.stream().topic_rules.is_compacted
@@ -541,12 +542,14 @@ mod tests {
             delete_state_by_name("eu.orders"),
             delete_state_by_name("none"),
             delete_by_id(Uuid::from_u128(7)),
+            delete_state_by_name("us.orders"),
+            delete_by_id(find::by_name_locally(&backend.caller(), "us-v1.orders").unwrap().id()),
         ];
         let request = DeleteTopicsRequest::default().with_topics(topics).with_timeout_ms(500);
         let response = delete_requested_topics(&backend.caller(), request).await;
         response.encode(&mut BytesMut::new(), 6).unwrap();
         let results = response.responses.iter().map(|entry| entry.error_code);
-        assert_eq!(results.collect::<Vec<_>>(), [0, 29, 3, 100]);
+        assert_eq!(results.collect::<Vec<_>>(), [0, 29, 3, 100, 29, 29]);
         assert_eq!(response.responses[0].name, Some(topic_name("orders")));
         let names = vec![topic_name("orders")];
         let request = DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(500);

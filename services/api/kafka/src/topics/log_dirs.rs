@@ -31,11 +31,11 @@ pub(crate) async fn describe_log_dirs<C: Caller>(
 }
 
 async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let (cluster, visible_topics) = (caller.cluster_info(), names::topics_by_name(&caller.streams()));
+    let cluster = caller.cluster_info();
     let mut size_lookups = Vec::new();
     match request.topics {
         None => {
-            for topic in visible_topics.values() {
+            for topic in names::topics_by_name(&caller.streams()).into_values() {
                 let partitions = (0..topic.stream().partition_count.cast_signed()).collect();
                 size_lookups.push(partition_sizes(caller, &cluster, topic, partitions));
             }
@@ -43,8 +43,9 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
         Some(requested_topics) => {
             let mut seen_topic_ids = HashSet::new();
             for entry in requested_topics {
+                let topic = names::resolve(&entry.topic, |stream| caller.cached_stream(stream));
                 if let Some(topic) =
-                    visible_topics.get(entry.topic.as_str()).filter(|topic| seen_topic_ids.insert(topic.id()))
+                    topic.filter(|topic| !topic.is_internal() && seen_topic_ids.insert(topic.id()))
                 {
                     size_lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
                 }
@@ -62,14 +63,14 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
 async fn partition_sizes<C: Caller>(
     caller: &C,
     cluster: &ClusterInfo,
-    topic: &Topic,
+    topic: Topic,
     partitions: Vec<i32>,
 ) -> DescribeLogDirsTopic {
     let extents = extents_by_lane(caller.extents(topic.stream(), None).await.unwrap_or_default());
     let partitions = partitions.into_iter().filter_map(|index| {
         let extent = extents.get(&topic.lane(index)?)?;
         let is_local =
-            replica_nodes(topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
+            replica_nodes(&topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
         let partition = DescribeLogDirsPartition::default().with_partition_index(index);
         is_local.then(|| partition.with_partition_size(extent.retained_bytes.cast_signed()))
     });

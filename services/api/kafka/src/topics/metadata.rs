@@ -104,8 +104,7 @@ async fn find_or_create<C: Caller>(
     // the events from `eu` of a stream `orders` that is created later. One of Kafka's internal topics, such as
     // `__transaction_state`, would never contain what its readers expect.
     let is_reserved = |name: &TopicName| {
-        let prefix = name.split_once('.').map(|(prefix, _)| prefix);
-        name.starts_with("__") || cluster.regions.iter().any(|region| Some(region.as_str()) == prefix)
+        name.starts_with("__") || cluster.regions.iter().any(|region| names::has_region_prefix(name, region))
     };
     let Some(name) = requested.name.clone().filter(|name| auto_create && is_missing && !is_reserved(name))
     else {
@@ -384,6 +383,8 @@ mod tests {
             topic_summaries(&backend, 12, Some(vec![request_topic("__transaction_state")])).await,
             ["__transaction_state 3"]
         );
+        let aliases = Some(["us.bills", "us-v1.bills"].map(request_topic).to_vec());
+        assert_eq!(topic_summaries(&backend, 12, aliases).await, ["us.bills 3", "us-v1.bills 3"]);
     }
 
     #[tokio::test]
@@ -394,6 +395,22 @@ mod tests {
             build_metadata(&backend.caller(), 12, MetadataRequest::default().with_topics(None)).await.topics;
         assert_eq!(topics.iter().map(|topic| topic.is_internal).collect::<Vec<_>>(), [true, false, false]);
         assert_eq!((topics[0].partitions.len(), topics[0].partitions[0].error_code), (1, 0));
+    }
+
+    #[tokio::test]
+    async fn alias_resolves_by_name_and_id_until_a_stream_takes_its_name() {
+        let backend = FakeBackend::default();
+        backend.create_stream("orders", 2);
+        for name in ["us.orders", "us-v1.orders", "eu-v1.orders"] {
+            let request = MetadataRequest::default().with_topics(Some(vec![request_topic(name)]));
+            let topic = build_metadata(&backend.caller(), 12, request).await.topics.remove(0);
+            assert_eq!((topic.name, topic.partitions.len()), (Some(topic_name(name)), 2));
+            let by_id = MetadataRequestTopic::default().with_topic_id(topic.topic_id).with_name(None);
+            assert_eq!(topic_summaries(&backend, 12, Some(vec![by_id])).await, [format!("{name} 0")]);
+            backend.create_stream(name, 1);
+            assert!(find::by_name_locally(&backend.caller(), name).unwrap().is_local());
+            assert_eq!(find::topic_by_id(&backend.caller(), topic.topic_id), None);
+        }
     }
 
     #[tokio::test]

@@ -27,7 +27,7 @@ pub(super) fn broker_id(node: NodeId) -> BrokerId {
 pub(super) fn replica_nodes(topic: &Topic, partition: u32, cluster: &ClusterInfo) -> Vec<BrokerId> {
     let brokers = &cluster.brokers;
     let leader = topic.stream().partition_leaders.get(partition as usize).copied().flatten();
-    let leader = leader.filter(|_| topic.is_local());
+    let leader = leader.filter(|_| topic.is_written_here());
     let leader_index = brokers.iter().position(|broker| Some(broker.node) == leader);
     // Without a leader, spread the partitions over the brokers to share the load.
     let first_broker_index = leader_index.unwrap_or_else(|| partition as usize % brokers.len().max(1));

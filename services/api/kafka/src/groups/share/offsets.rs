@@ -22,7 +22,7 @@ use kafka_protocol::messages::{
     DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
     TopicName,
 };
-use meridian_types::{Cursor, Lane, Offset};
+use meridian_types::{Cursor, Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 use uuid::Uuid;
 
@@ -233,7 +233,7 @@ async fn delete_offsets<C: Caller>(
     }
     let has_queue =
         |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
-    let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Uuid, Topic>)> = BTreeMap::new();
+    let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Origin, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
     for requested_topic in request.topics {
         let not_consumed_error = || {
@@ -254,7 +254,7 @@ async fn delete_offsets<C: Caller>(
         if let Ok(topic) = topic {
             let stream_entry =
                 streams.entry(topic.stream().id).or_insert((topic.stream().clone(), BTreeMap::new()));
-            stream_entry.1.insert(topic.id(), topic);
+            stream_entry.1.insert(topic.writer_region().origin, topic);
         }
     }
     for (stream, stream_topics) in streams.into_values() {

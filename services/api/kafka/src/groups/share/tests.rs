@@ -7,12 +7,14 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
+use kafka_protocol::messages::delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 use kafka_protocol::messages::share_fetch_request::{AcknowledgementBatch, FetchPartition, FetchTopic};
 use kafka_protocol::messages::{
-    AlterShareGroupOffsetsRequest, DeleteGroupsRequest, DescribeShareGroupOffsetsRequest, GroupId,
-    ListGroupsRequest, ShareAcknowledgeRequest, ShareFetchRequest, ShareFetchResponse,
-    ShareGroupDescribeRequest, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, TopicName,
+    AlterShareGroupOffsetsRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
+    DescribeShareGroupOffsetsRequest, GroupId, ListGroupsRequest, ShareAcknowledgeRequest, ShareFetchRequest,
+    ShareFetchResponse, ShareGroupDescribeRequest, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+    TopicName,
 };
 use kafka_protocol::protocol::Encodable as _;
 use kafka_protocol::records::RecordBatchDecoder;
@@ -498,4 +500,24 @@ async fn altering_one_partition_leaves_others_unchanged() {
         alter_share_group_offsets(&session, 0, request).await.error_code,
         ResponseError::NonEmptyGroup.code()
     );
+}
+
+#[tokio::test]
+async fn delivers_each_event_once_if_two_names_are_fetched() {
+    let fixture = Fixture::new();
+    let session = fixture.connect();
+    fixture.enqueue_events("orders", &[(0, 1, "a")]);
+    let response = fetch(&session, fixture.fetch_request(0, &["us.orders", "us-v1.orders"], &[])).await;
+    assert_eq!(delivered_events(&response), ["a 0/1"]);
+}
+
+#[tokio::test]
+async fn deleting_offsets_under_two_names_keeps_other_regions_offsets() {
+    let fixture = Fixture::new();
+    let topics = ["orders", "us.orders"]
+        .map(|name| DeleteShareGroupOffsetsRequestTopic::default().with_topic_name(TopicName(name.into())));
+    let request =
+        DeleteShareGroupOffsetsRequest::default().with_group_id(group_id()).with_topics(topics.into());
+    assert_eq!(delete_share_group_offsets(&fixture.connect(), 0, request).await.error_code, 0);
+    assert!(!fixture.backend.calls().iter().any(|path| path.ends_with("DeleteGroup")));
 }

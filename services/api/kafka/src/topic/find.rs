@@ -47,7 +47,9 @@ pub(crate) fn topic_by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
         return names::resolve(internal::TOPIC_NAME, |stream| caller.cached_stream(stream))
             .filter(|topic| topic.id() == id);
     }
-    topic_for_lane(caller, stream, origin).filter(|topic| topic.id() == id)
+    topic_for_lane(caller, stream, origin).filter(|topic| topic.id() == id).or_else(|| {
+        names::resolve_alias_id(id, caller.cached_stream_by_id(stream)?, |name| caller.cached_stream(name))
+    })
 }
 
 /// Returns the topic for one origin's lanes. Returns `None` if the client may not see the stream, or if the topic is

@@ -17,10 +17,7 @@ const STREAM: &str = "stored";
 ///
 /// # Errors
 /// Fails if the node does not restart or has lost acknowledged events.
-pub async fn measure_recovery(
-    bench: &BenchRunner<'_>,
-    bytes: u64,
-) -> Result<CaseOutcome, BenchError> {
+pub async fn measure_recovery(bench: &BenchRunner<'_>, bytes: u64) -> Result<CaseOutcome, BenchError> {
     let dir = bench.dir.to_path_buf();
     let (system, sites) = (SystemUnderTest::Meridian(SecurityMode::Off), [Site::loopback_sites("us")]);
     let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.binaries, dir).await?;

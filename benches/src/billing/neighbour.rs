@@ -48,11 +48,8 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         let mut p99_pair = [0.0; 2];
         for variant in alternating_run_order(turn) {
             let region = &cluster.as_meridian()?.regions()[0];
-            let mut noisy_clients = if variant == 0 {
-                spawn_noisy_clients(region, &stored_bytes).await?
-            } else {
-                JoinSet::new()
-            };
+            let mut noisy_clients =
+                if variant == 0 { spawn_noisy_clients(region, &stored_bytes).await? } else { JoinSet::new() };
             let publish_stats = bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
             if let Some(result) = noisy_clients.try_join_next() {
                 result??;

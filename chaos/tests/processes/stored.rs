@@ -105,8 +105,7 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
         credit_bytes: CREDIT_BYTES,
         ..v1::SubscribeStart::default()
     };
-    let start_requests =
-        tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start)) });
+    let start_requests = tokio_stream::once(v1::SubscribeRequest { request: Some(Request::Start(start)) });
     let mut responses = client.subscribe(start_requests).await.expect("the subscription starts").into_inner();
     let mut last_batches = BTreeMap::new();
     loop {

@@ -513,9 +513,9 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     for (region, overrides) in &row.region_retention {
         // Print only the limits that this region overrides.
         let time_limit = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
-        let size_limit_text = overrides.retention_bytes.map(|bytes| {
-            format!("size limit per lane: {}", retention::format_size_limit(Some(bytes)))
-        });
+        let size_limit_text = overrides
+            .retention_bytes
+            .map(|bytes| format!("size limit per lane: {}", retention::format_size_limit(Some(bytes))));
         let overrides: Vec<String> = time_limit.into_iter().chain(size_limit_text).collect();
         output::print_line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }

@@ -117,8 +117,7 @@ impl DiskSyncLatencies {
     pub fn probe_if_needed(&self, dir: &Path) -> io::Result<()> {
         // Concurrent callers wait, and then reuse this probe's samples.
         let _guard = self.probe_lock.lock();
-        let existing_sample_count =
-            self.latency_summary().map_or(0, |summary| summary.count);
+        let existing_sample_count = self.latency_summary().map_or(0, |summary| summary.count);
         if existing_sample_count >= MIN_LATENCY_SAMPLES {
             return Ok(());
         }

@@ -86,7 +86,8 @@ impl NodeTls {
             None => Ok(ServerTls::disabled(audience)),
         };
         let [client, peer_files, admin] = listener_files(config);
-        let peer_tls = load_listener_tls(peer_files, tls.effective_peer_mode() != Some(PeerTlsMode::Require))?;
+        let peer_tls =
+            load_listener_tls(peer_files, tls.effective_peer_mode() != Some(PeerTlsMode::Require))?;
         let dials_tls = matches!(tls.effective_peer_mode(), Some(PeerTlsMode::Prefer | PeerTlsMode::Require));
         Ok(Self {
             client: load_listener_tls(client, tls.effective_client_mode() == Some(ClientMode::Allow))?,

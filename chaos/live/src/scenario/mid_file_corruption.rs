@@ -79,9 +79,10 @@ fn check_not_truncated(
 ) -> Result<(), ChaosError> {
     let current_extents = harness.extents(victim)?;
     for (lane, previous) in extents_before {
-        if current_extents.get(lane).is_none_or(|current| {
-            current.end < previous.end || current.start > previous.start
-        }) {
+        if current_extents
+            .get(lane)
+            .is_none_or(|current| current.end < previous.end || current.start > previous.start)
+        {
             let (name, current) = (harness.node_name(victim), current_extents.get(lane));
             return Err(ChaosError::violation(format!(
                 "{name} held {previous:?} of {lane}, and after the damage {current:?}"

@@ -44,9 +44,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let deadline = Instant::now() + Duration::from_secs(4);
             while Instant::now() < deadline {
                 let currently_led_shards = harness.cluster.leadership(US_REGION)?.shards_led_by(leader);
-                let stale_leadership = currently_led_shards.iter().find(|(shard, epoch)| {
-                    led_before.get(shard).is_some_and(|old_epoch| old_epoch >= epoch)
-                });
+                let stale_leadership = currently_led_shards
+                    .iter()
+                    .find(|(shard, epoch)| led_before.get(shard).is_some_and(|old_epoch| old_epoch >= epoch));
                 if let Some((shard, epoch)) = stale_leadership {
                     return Err(ChaosError::violation(format!(
                         "{name} leads shard {shard} in epoch {epoch} again, as before it died"

@@ -135,9 +135,8 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
                 .values()
                 .filter(|node| node.placement_group == cluster.current_placement_group_indexes[region]);
             let most_current_node = current_nodes.max_by_key(|node| node.applied_placement_commands);
-            let members = most_current_node
-                .and_then(|node| node.placement.shard(shard))
-                .map(|row| row.members.clone());
+            let members =
+                most_current_node.and_then(|node| node.placement.shard(shard)).map(|row| row.members.clone());
             for id in members.unwrap_or_default() {
                 let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
                 if process.is_some_and(|process| {

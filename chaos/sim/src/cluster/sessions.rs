@@ -62,8 +62,7 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
                 .for_shard(shard)
                 .into_iter()
                 .find(|(region_name, _)| *region_name == name);
-            let reported_mark =
-                reported_mark.map(|(_, mark)| mark).unwrap_or_default();
+            let reported_mark = reported_mark.map(|(_, mark)| mark).unwrap_or_default();
             let result = cluster.checkers.durable_marks.check_mark(
                 (pid.node, pid.generation, shard, region),
                 mark,

@@ -154,11 +154,8 @@ impl QueueSim {
             lanes: LaneFilter::default(),
         };
         for leased in self.queue.lease_events(&request, env.current_times()).0 {
-            let (position, lease_id, expires_at_ms) = (
-                leased.position,
-                leased.lease_id,
-                env.to_simulated_ms(leased.expires_at),
-            );
+            let (position, lease_id, expires_at_ms) =
+                (leased.position, leased.lease_id, env.to_simulated_ms(leased.expires_at));
             let key = self.queue.settings.ordered_by_key.then(|| ordering_key(position.offset.0));
             let lease_message =
                 Message::Leased(Lease { position, lease_id, key, granted_at_ms: env.now_ms, expires_at_ms });

@@ -347,9 +347,9 @@ impl GroupApi {
         let (mut resume_key, mut locations) =
             (last_complete_key.map(|last_key| last_key.to_vec()), Vec::new());
         for (key, record) in groups {
-            let Some(id) = GroupId::from_group_key(&key).filter(|id| {
-                stream_filter.is_none_or(|stream_id| stream_id == id.stream)
-            }) else {
+            let Some(id) = GroupId::from_group_key(&key)
+                .filter(|id| stream_filter.is_none_or(|stream_id| stream_id == id.stream))
+            else {
                 continue;
             };
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {

@@ -76,8 +76,7 @@ impl LaneWatch {
             if previous_seq == progress.applied {
                 continue;
             }
-            let Some(changed_lanes) = self.reader.lanes_written_after(shard, previous_seq)
-            else {
+            let Some(changed_lanes) = self.reader.lanes_written_after(shard, previous_seq) else {
                 return Some(NewEvents::AnyOf(shard));
             };
             let lanes: Vec<Lane> =

@@ -191,11 +191,7 @@ pub fn accept(
                 if let Some(rejected) = limit_tracker.on_admitted(free_slots) {
                     tracing::info!(max_connections, rejected, "accepting new connections again");
                 }
-                return Some(NewConnection {
-                    stream,
-                    connection_slot: slot,
-                    exceeded_limit: None,
-                });
+                return Some(NewConnection { stream, connection_slot: slot, exceeded_limit: None });
             }
             metrics.refused_connections.inc();
             if limit_tracker.record_rejection() {

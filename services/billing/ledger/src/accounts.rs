@@ -277,9 +277,8 @@ impl Accounts {
                     .iter()
                     .filter_map(|tenants| tenants.get(&tenant))
                     .for_each(|window_sums| sums.add(window_sums));
-                for (meter, quantity) in sums
-                    .usage_between(levels, span_start, span_end)
-                    .filter(|(_, quantity)| *quantity > 0)
+                for (meter, quantity) in
+                    sums.usage_between(levels, span_start, span_end).filter(|(_, quantity)| *quantity > 0)
                 {
                     emit(UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity });
                 }

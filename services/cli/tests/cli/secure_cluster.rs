@@ -304,15 +304,10 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     );
     assert!(file_text(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
     assert!(file_text(&redacted_files, "node-1/metrics.txt").contains("stream=\"stream-"));
-    assert!(
-        redacted_files.iter().all(|(_, text)| !text.contains("paint-orders"))
-    );
+    assert!(redacted_files.iter().all(|(_, text)| !text.contains("paint-orders")));
     for json in ["check", "world", "lag", "nodes", "shards", "node-1/node"] {
         let text = file_text(&files, &format!("{json}.json"));
-        assert!(
-            serde_json::from_str::<serde_json::Value>(&text).is_ok(),
-            "{text}"
-        );
+        assert!(serde_json::from_str::<serde_json::Value>(&text).is_ok(), "{text}");
     }
     dev_cluster.stop();
 }

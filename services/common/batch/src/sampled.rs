@@ -84,12 +84,7 @@ mod tests {
             vec![traceparent_header(5, 1)],
         ];
         for (time, headers) in (0..).zip(headers_per_event) {
-            let event = Event {
-                headers,
-                timestamp: Timestamp(time),
-                value: Some("v".into()),
-                key: None,
-            };
+            let event = Event { headers, timestamp: Timestamp(time), value: Some("v".into()), key: None };
             batch.push(&event).unwrap();
         }
         batch.build().unwrap()

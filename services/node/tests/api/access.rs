@@ -289,8 +289,7 @@ async fn forwarded_calls_keep_caller_permissions() {
     // A node may make a call without credentials if the call needs no permission. Nodes do this before restoring a
     // region.
     let peer_url = format!("http://{}", nodes[1].config.listen.peer);
-    let mut peer_client =
-        ClusterServiceClient::new(Endpoint::from_shared(peer_url).unwrap().connect_lazy());
+    let mut peer_client = ClusterServiceClient::new(Endpoint::from_shared(peer_url).unwrap().connect_lazy());
     let cluster = nodes[0].config.cluster.uuid.to_string();
     peer_client.list_shards(peer_request(v1::ListShardsRequest { durable: true }, &cluster)).await.unwrap();
     let drain_request = peer_request(v1::DrainNodeRequest { node: 2, undo: false }, &cluster);
@@ -439,9 +438,7 @@ pub async fn http_get(
     path: &str,
     key: Option<&str>,
 ) -> (u16, String) {
-    let authorization_header = key
-        .map(|key| format!("authorization: Bearer {key}\r\n"))
-        .unwrap_or_default();
+    let authorization_header = key.map(|key| format!("authorization: Bearer {key}\r\n")).unwrap_or_default();
     let request =
         format!("GET {path} HTTP/1.1\r\nhost: x\r\n{authorization_header}connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -212,8 +212,7 @@ async fn seals_verifies_and_credits_invoice() {
     let check_response =
         rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
     assert_eq!((check_response.differences, check_response.replayed_digest), (vec![], summary.digest));
-    let line_number =
-        sealed_invoice.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
+    let line_number = sealed_invoice.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
     let line_frames =
         rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: line_number })
             .unwrap();
@@ -379,8 +378,7 @@ async fn owners_and_viewers_see_only_own_billing() {
     ] {
         let rows = rpc!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
         assert!(rows.iter().map(|row| &row.name).eq(organisations), "{rows:?}");
-        let rows =
-            rpc!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
+        let rows = rpc!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
         assert!(
             rows.iter().map(|row| &row.budget.as_ref().unwrap().organisation).eq(organisations),
             "{rows:?}"

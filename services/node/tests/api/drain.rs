@@ -162,11 +162,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
             end: end_offset,
         };
         let digest = node.cluster().digest_lane(digest_request).await.unwrap().into_inner();
-        assert_eq!(
-            (digest.events, digest.damaged_at),
-            (end_offset, None),
-            "every one reads back"
-        );
+        assert_eq!((digest.events, digest.damaged_at), (end_offset, None), "every one reads back");
     }
     node.publish_values("a", 0, &["after"]).await;
 }

@@ -74,8 +74,7 @@ async fn forwards_call_to_named_node() {
     }
     // The peer listener does not forward a second time, and rejects requests from other clusters.
     let peer_url = format!("http://{}", nodes[1].config.listen.peer);
-    let mut peer_client =
-        ClusterServiceClient::new(Endpoint::from_shared(peer_url).unwrap().connect_lazy());
+    let mut peer_client = ClusterServiceClient::new(Endpoint::from_shared(peer_url).unwrap().connect_lazy());
     let cluster = local_response.get_ref().cluster_uuid.clone();
     for (target, cluster, reason) in [
         ("2", Some(cluster.as_str()), None),

@@ -316,8 +316,7 @@ fn prioritises_nearly_caught_up_shards_without_starving_others() {
         let frames = log[from_seq.0 as usize - 1..from_seq.0 as usize].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
     }
-    let count_reads_of =
-        |s| shards_in_read_order.iter().filter(|read| **read == s).count();
+    let count_reads_of = |s| shards_in_read_order.iter().filter(|read| **read == s).count();
     assert_eq!(shards_in_read_order[0], live_shard);
     assert!(count_reads_of(live_shard) > 40, "{}", count_reads_of(live_shard));
     assert!(

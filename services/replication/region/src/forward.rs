@@ -58,11 +58,8 @@ impl PendingForwards {
 
     /// Delivers a node's response. `None` means that the node is stopping.
     pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, PublishRejection>>) {
-        let pending_forward = self
-            .forwards_by_node
-            .lock()
-            .get_mut(&node)
-            .and_then(|node_forwards| node_forwards.remove(&id));
+        let pending_forward =
+            self.forwards_by_node.lock().get_mut(&node).and_then(|node_forwards| node_forwards.remove(&id));
         if let (Some(pending_forward), Some(result)) = (pending_forward, result) {
             let _ = pending_forward.reply.send(result);
         }

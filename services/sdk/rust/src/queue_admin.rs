@@ -115,9 +115,7 @@ impl Admin {
             credit_bytes: 1,
             ..v1::SubscribeStart::default()
         };
-        let start_request = v1::SubscribeRequest {
-            request: Some(subscribe_request::Request::Start(start)),
-        };
+        let start_request = v1::SubscribeRequest { request: Some(subscribe_request::Request::Start(start)) };
         let call = |channel| {
             // Keep the request stream open until the response arrives.
             let requests = stream::iter([start_request.clone()]).chain(stream::pending());

@@ -270,11 +270,8 @@ pub async fn create(
 
     // Save the groups after the events, so that the saved positions are recent and few events are redelivered after a
     // restore.
-    let tenants_with_streams: BTreeSet<String> = streams
-        .iter()
-        .filter(|entry| !entry.is_usage_stream())
-        .map(|entry| entry.tenant.clone())
-        .collect();
+    let tenants_with_streams: BTreeSet<String> =
+        streams.iter().filter(|entry| !entry.is_usage_stream()).map(|entry| entry.tenant.clone()).collect();
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
         let Some(mut saved_groups) =
@@ -285,18 +282,13 @@ pub async fn create(
             ));
             continue;
         };
-        for entry in
-            streams.iter_mut().filter(|entry| entry.tenant == tenant)
-        {
-            entry.groups =
-                saved_groups.remove(&entry.name).unwrap_or_default();
+        for entry in streams.iter_mut().filter(|entry| entry.tenant == tenant) {
+            entry.groups = saved_groups.remove(&entry.name).unwrap_or_default();
         }
     }
 
-    summary.inaccessible_stream_count = inaccessible_entries
-        .iter()
-        .filter(|entry| !entry.is_usage_stream())
-        .count();
+    summary.inaccessible_stream_count =
+        inaccessible_entries.iter().filter(|entry| !entry.is_usage_stream()).count();
     streams.extend(inaccessible_entries);
     let manifest = Manifest {
         number: backup_number,
@@ -315,8 +307,7 @@ pub async fn create(
     };
     archive.commit_backup(&manifest).await?;
     summary.stream_count = manifest.streams.len();
-    summary.group_count =
-        manifest.streams.iter().map(|entry| entry.groups.len()).sum();
+    summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
     summary.event_count = manifest.streams.iter().map(StreamEntry::events).sum();
     summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;

@@ -289,11 +289,8 @@ impl NodeSupervisor {
     }
 
     fn report_death(&self, reason: String) {
-        let log_tail = self
-            .log
-            .as_ref()
-            .map(|log| read_tail(&log.file, log.start_byte_offset))
-            .unwrap_or_default();
+        let log_tail =
+            self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
         let detailed_reason = last_error(&log_tail).map(|line| format!("{reason}; last error: {line}"));
         self.state.send_replace(SupervisedNodeState::Dead(reason.clone(), log_tail));
         self.emit_event(DevEvent::Died {

@@ -189,11 +189,8 @@ async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
     let (original_dir, moved_dir) = (dir.path().join("first"), dir.path().join("second"));
     let run_with_events = async |cluster_dir: &Path, secure| {
-        let dev_options = DevOptions {
-            secure,
-            regions: region_names(&["us", "eu"]),
-            ..test_options(cluster_dir)
-        };
+        let dev_options =
+            DevOptions { secure, regions: region_names(&["us", "eu"]), ..test_options(cluster_dir) };
         let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let cluster = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
         local_cluster.stop().await;

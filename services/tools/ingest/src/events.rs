@@ -419,11 +419,8 @@ mod tests {
         let events: Vec<Event> = lines.into_iter().map(|line| line.event).collect();
         assert_eq!(events, [Event::new(&b"hello, w\xf6rld"[..]), Event::new("{\"a\":")]);
         assert_eq!(input_error, None);
-        let has_text_hint =
-            |text: &str| read(text).1.unwrap().reason.ends_with(PLAIN_TEXT_HINT);
-        for text in
-            ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"]
-        {
+        let has_text_hint = |text: &str| read(text).1.unwrap().reason.ends_with(PLAIN_TEXT_HINT);
+        for text in ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"] {
             assert!(has_text_hint(text), "{text}");
         }
         for json in

@@ -319,8 +319,6 @@ fn deletion_to_wire(
                 next: ranges_after_deletion.end_offset.0,
             })
             .collect(),
-        recreated_as: catalog
-            .stream_by_name(stream_row.tenant, &stream_row.name)
-            .map_or(0, |row| row.id.0),
+        recreated_as: catalog.stream_by_name(stream_row.tenant, &stream_row.name).map_or(0, |row| row.id.0),
     }
 }

@@ -17,9 +17,7 @@ fn lane_filter_applies_to_new_events_and_retries() {
     leased_events.extend(lease_events(&mut queue, 10, now));
     leased_events.sort_by_key(|leased| (leased.position.offset, leased.position.lane));
     for leased in leased_events {
-        queue
-            .settle(leased.position, leased.lease_id, retry_outcome(Some(0), false), now)
-            .unwrap();
+        queue.settle(leased.position, leased.lease_id, retry_outcome(Some(0), false), now).unwrap();
     }
     assert_eq!(leased_positions(&lease_from(&mut queue, &[1], now)), [(1, 0), (1, 1)]);
     assert_eq!(leased_positions(&lease_events(&mut queue, 10, now)), [(0, 0), (2, 0), (0, 1), (2, 1)]);

@@ -48,8 +48,7 @@ impl Queue {
                 key.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
                 key.push((chunk % MAX_CHUNKS_PER_LANE) as u8);
                 let losses = lane_state.progress.losses().to_stored();
-                let stored_settled =
-                    v1::StoredSettled { term, chunk, floor, settled: bitmap.into(), losses };
+                let stored_settled = v1::StoredSettled { term, chunk, floor, settled: bitmap.into(), losses };
                 rows.push(encode_row(key, &stored_settled));
             }
         }

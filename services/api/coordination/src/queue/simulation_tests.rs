@@ -239,9 +239,8 @@ impl Simulation {
         queue.jobs.check_invariants();
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
         let keyed_positions = jobs.filter_map(|(position, job)| Some((position, job.key?)));
-        let keyed_positions = keyed_positions.chain(
-            queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)),
-        );
+        let keyed_positions = keyed_positions
+            .chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)));
         let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
             self.is_ordered_by_key && queue.key_order.active_event_by_key(*key) != Some(*position)
         };

@@ -107,10 +107,8 @@ fn add_computed_values(
             let region_row = meridian_wire::parse_origin(origin.as_ref())
                 .ok()
                 .and_then(|origin| catalog.region(origin.region));
-            *target = format!(
-                "shard {}/{number}",
-                region_row.map_or("?", |region_row| region_row.name.as_str())
-            );
+            *target =
+                format!("shard {}/{number}", region_row.map_or("?", |region_row| region_row.name.as_str()));
         }
         "SetReplication" => *target = format!("region {region}"),
         "DeleteTenant" => {

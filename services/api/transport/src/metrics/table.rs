@@ -313,10 +313,7 @@ mod tests {
             }
             let unit_in_name = ["bytes", "seconds"].iter().find(|unit| name.contains(**unit));
             let base_name = name.trim_end_matches("_total");
-            assert!(
-                unit_in_name.is_none_or(|unit| base_name.ends_with(unit)),
-                "{name}: the unit comes last"
-            );
+            assert!(unit_in_name.is_none_or(|unit| base_name.ends_with(unit)), "{name}: the unit comes last");
         }
         // In OpenMetrics the `_total` suffix is not part of a counter's name.
         let base_names: BTreeSet<&str> = names.iter().map(|name| name.trim_end_matches("_total")).collect();

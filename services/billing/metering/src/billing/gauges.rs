@@ -145,11 +145,7 @@ mod tests {
     #[test]
     fn exports_budgets_with_highest_spend_ratio() {
         let status = |spent: String| v1::BudgetStanding {
-            budget: Some(v1::Budget {
-                name: spent.clone(),
-                amount: "1000.00".into(),
-                ..Default::default()
-            }),
+            budget: Some(v1::Budget { name: spent.clone(), amount: "1000.00".into(), ..Default::default() }),
             spent,
             reached: 80,
             ..Default::default()

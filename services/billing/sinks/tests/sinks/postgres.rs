@@ -109,8 +109,7 @@ async fn sslmode_matches_libpq() {
         CertificateAuthority::new("other.test", Validity::from_now_for(Duration::from_secs(3600))).unwrap();
     fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
     let assert_sink_check = async |host: &str, mode: &str, ca_name: &str, expected: &str| {
-        let ca_setting =
-            if ca_name.is_empty() { String::new() } else { format!("tls_ca = '{ca_name}.crt'") };
+        let ca_setting = if ca_name.is_empty() { String::new() } else { format!("tls_ca = '{ca_name}.crt'") };
         fixture.write_file(
             "sinks.toml",
             &sink_config(&database, host, &format!("sslmode = '{mode}'\n{ca_setting}")),

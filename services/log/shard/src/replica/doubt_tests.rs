@@ -477,10 +477,7 @@ fn leader_has_all_committed_frames_despite_log_loss() {
             coverage.elected_leader_count,
             coverage.committed_frames,
         ];
-        assert!(
-            coverage_counts.into_iter().all(|count| count > SEED_COUNT),
-            "{coverage:?}"
-        );
+        assert!(coverage_counts.into_iter().all(|count| count > SEED_COUNT), "{coverage:?}");
         assert!(
             coverage.committed_frame_losses > SEED_COUNT / 4
                 && coverage.elected_after_damage > SEED_COUNT / 4,

@@ -148,8 +148,8 @@ fn inspect(disk: &SimDisk) -> StoredVolume {
     copy_files_to_dir(disk, dir.path());
     let snapshot_before = snapshot_dir(dir.path());
     let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).unwrap());
-    let stored_volume =
-        StoredVolume::read(&read_only_disk, &StoredIndex::default(), &|_| {}).expect("inspect damaged volume");
+    let stored_volume = StoredVolume::read(&read_only_disk, &StoredIndex::default(), &|_| {})
+        .expect("inspect damaged volume");
     assert!(snapshot_before == snapshot_dir(dir.path()), "a look changes nothing");
     stored_volume
 }

@@ -41,8 +41,7 @@ async fn preserves_key_order_across_partition_increase() {
                 .entry(leased.event.as_ref().unwrap().key.clone())
                 .or_default()
                 .push(leased_value(&leased).to_vec());
-            settlements
-                .push(v1::Settlement { lease: leased.lease, outcome: Some(Outcome::Done(true)) });
+            settlements.push(v1::Settlement { lease: leased.lease, outcome: Some(Outcome::Done(true)) });
         }
         let (stream, group) = (Some(stream_ref("jobs")), "billing".to_owned());
         queue_client(&node)

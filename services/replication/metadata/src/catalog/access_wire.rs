@@ -127,8 +127,7 @@ fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
             server_key: wire_verifier.server_key.to_vec(),
         })
     };
-    let scram_verifiers =
-        verifier_from_wire(&wire.scram_sha256).zip(verifier_from_wire(&wire.scram_sha512));
+    let scram_verifiers = verifier_from_wire(&wire.scram_sha256).zip(verifier_from_wire(&wire.scram_sha512));
     Ok(StoredKey {
         id: KeyId(wire.id),
         principal: parse_field(&wire.principal)?,

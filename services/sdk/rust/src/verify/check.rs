@@ -253,9 +253,9 @@ async fn read_common_ranges<C: Copies>(
     let report_progress = |region: usize, digested: Digested| {
         let mut progress_by_region = progress_by_region.lock();
         progress_by_region[region] = digested;
-        let (events, bytes) = progress_by_region.iter().fold((0, 0), |sum, progress| {
-            (sum.0 + progress.events, sum.1 + progress.bytes)
-        });
+        let (events, bytes) = progress_by_region
+            .iter()
+            .fold((0, 0), |sum, progress| (sum.0 + progress.events, sum.1 + progress.bytes));
         drop(progress_by_region);
         on_progress(Progress { events, of: total_events, bytes });
     };

@@ -74,8 +74,7 @@ async fn dials_target_node_directly_without_forwarding() {
     nodes[0].control.lock().placement.endpoints.insert(3, wrong_endpoint);
     let short_retry_options =
         ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
-    let short_retry_admin =
-        Client::connect(vec![nodes[0].endpoint()], short_retry_options).unwrap().admin();
+    let short_retry_admin = Client::connect(vec![nodes[0].endpoint()], short_retry_options).unwrap().admin();
     let result = short_retry_admin.at([NodeId(3)]).drain_node(NodeId(2), false).await;
     let Err(SdkError::Unreachable { last, .. }) = result else { panic!("{result:?}") };
     assert!(last.contains("belongs to node 1"), "{last}");

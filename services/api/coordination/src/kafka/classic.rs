@@ -255,12 +255,10 @@ impl<W> ClassicGroup<W> {
     /// Returns when [`ClassicGroup::tick`] must next be called.
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let session_deadlines = self.members.values().filter_map(Member::session_deadline);
-        let pending_member_deadlines = self.pending_members.values().flat_map(|pending| {
-            [
-                pending.pending_since + PENDING_MEMBER_WAIT,
-                pending.expires_at,
-            ]
-        });
+        let pending_member_deadlines = self
+            .pending_members
+            .values()
+            .flat_map(|pending| [pending.pending_since + PENDING_MEMBER_WAIT, pending.expires_at]);
         let phase = match self.phase {
             Phase::Empty => None,
             Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),

@@ -41,9 +41,8 @@ impl<'a> Scram<'a> {
             SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
         };
-        let hmac_sign = |key: &[u8], text: &str| {
-            hmac::sign(&hmac::Key::new(hmac_algorithm, key), text.as_bytes())
-        };
+        let hmac_sign =
+            |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac_algorithm, key), text.as_bytes());
         let mut salted_password = vec![0; hmac_algorithm.digest_algorithm().output_len()];
         pbkdf2::derive(
             pbkdf2_algorithm,

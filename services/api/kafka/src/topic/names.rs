@@ -102,6 +102,11 @@ impl Topic {
         self.is_written_here() && self.alias.is_none()
     }
 
+    /// Whether the topic is an alias, which does not reserve its name: a new stream can take it.
+    pub(crate) fn is_alias(&self) -> bool {
+        self.alias.is_some()
+    }
+
     /// Whether this region writes the topic's lanes, so that they are not mirrors.
     pub(crate) fn is_written_here(&self) -> bool {
         self.writer_region_index == 0 && !self.is_internal()

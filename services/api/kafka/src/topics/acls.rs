@@ -141,7 +141,9 @@ async fn create_acl<C: Caller>(
     tenant: &Result<String, TopicError>,
 ) -> Result<(), TopicError> {
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
-    let topic = names::resolve(&acl.resource_name, |stream| caller.cached_stream(stream));
+    // An ACL on the name of an alias is for a topic that may be created under that name later.
+    let topic = names::resolve(&acl.resource_name, |stream| caller.cached_stream(stream))
+        .filter(|topic| !topic.is_alias());
     if let Some(topic) = topic.filter(|topic| acl.resource_type == RESOURCE_TOPIC && !topic.is_local()) {
         return Err(TopicError::read_only_topic(
             &topic,
@@ -308,5 +310,8 @@ mod tests {
         assert_eq!(delete_matching_grants(&caller, &filter).await.unwrap().len(), 1);
         assert_eq!(grants.lock()[0].resource, "shop/other");
         assert_eq!(delete_matching_grants(&caller, &filter).await, Ok(Vec::new()));
+
+        let alias_result = create_all_acls(&caller, &[build_acl_creation("us.orders", 3)]).await;
+        assert_eq!(alias_result.results[0].error_code, 0);
     }
 }

@@ -94,7 +94,8 @@ async fn create_topic<C: Caller>(
     let (cluster, name) = (caller.cluster_info(), requested_topic.name.as_str());
     StreamName::new(name)
         .map_err(|error| TopicError::new(ResponseError::InvalidTopicException, error.to_string()))?;
-    match names::resolve(name, |stream| caller.cached_stream(stream)) {
+    // An alias gives way to a new topic, such as the `us.orders` that MirrorMaker 2 creates for a source named `us`.
+    match names::resolve(name, |stream| caller.cached_stream(stream)).filter(|topic| !topic.is_alias()) {
         Some(topic) if topic.is_local() => return Err(already_exists_error(name)),
         Some(topic) => {
             let rejection = TopicError::read_only_topic(&topic, "choose another name");
@@ -513,6 +514,11 @@ mod tests {
             duplicate_topic_results.iter().map(|topic| topic.error_code).collect::<Vec<_>>(),
             [36, 36]
         );
+        for alias in ["us.orders", "us-v1.orders"] {
+            let results = send_create(vec![orders_topic().with_name(topic_name(alias))]).await;
+            assert_eq!(results[0].error_code, 0, "{alias}");
+            assert!(find::by_name_locally(&backend.caller(), alias).unwrap().is_local(), "{alias}");
+        }
     }
 
     #[tokio::test]

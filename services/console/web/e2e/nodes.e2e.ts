@@ -6,6 +6,9 @@ import { afterAll, beforeAll, expect, test } from 'vitest';
 import { launch, open, screenshot } from './browser';
 import { TestCluster } from './test-cluster';
 
+/** The shards in each region: 16 of its own and 16 mirrors. */
+const SHARD_COUNT = 32;
+
 let browser: Browser;
 let cluster: TestCluster;
 
@@ -36,6 +39,12 @@ test('a dead node is replaced, a replica moves, a node is drained and removed', 
   const { page, errors } = await open(browser, `${cluster.console}/regions/us`);
   const dialog = page.getByRole('dialog');
   const { id, disk, peer, client } = await cluster.prepareNode('us');
+  // A new cluster's replica sets grow one node at a time. A shard with only two replicas would lose its majority in the kill.
+  await page
+    .getByRole('row', { name: /^(us|eu)\/\d+ (?=.*us-1)(?=.*us-2)(?=.*us-3)/ })
+    .filter({ hasNotText: /joining|reconfiguring/ })
+    .nth(SHARD_COUNT - 1)
+    .waitFor();
   cluster.kill('us', 1);
   await page.getByRole('button', { name: 'Replace us-3' }).click();
   await dialog.getByLabel('Disk UUID').fill(disk);

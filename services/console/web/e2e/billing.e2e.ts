@@ -228,8 +228,8 @@ test('seals, downloads, replays, traces and credits an invoice', async () => {
   await row('CN-000001').waitFor();
 
   await tab('Reconciliation');
-  await page.getByText('No alarms').waitFor();
-  await row('gateways').first().waitFor();
+  await page.getByText(/^(No differences|\d+ differences?, no action needed)$/).waitFor();
+  await row('Received vs stored').first().waitFor();
   await checkPage('reconciliation');
 });
 

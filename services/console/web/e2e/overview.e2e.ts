@@ -90,7 +90,7 @@ test('shows a failed region as unreachable in its card and its links', async () 
   cluster.kill('ap');
   const killedAtMs = Date.now();
   await card.getByText('Unreachable', { exact: true }).waitFor();
-  await page.getByRole('link', { name: /^us to ap: not reporting/ }).waitFor();
+  await page.getByRole('link', { name: /^us to ap: ap unreachable/ }).waitFor();
   await card.getByText('unknown').first().waitFor();
   console.info(`a region that died was seen after ${Date.now() - killedAtMs} ms`);
   await screenshot(page, 'world-without-ap');

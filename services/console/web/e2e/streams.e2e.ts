@@ -103,7 +103,7 @@ test('creates, publishes to, reads, verifies, trims and deletes a stream', async
 
   await page.getByRole('button', { name: 'Edit…' }).click();
   await dialog.getByRole('checkbox', { name: 'eu', exact: true }).check();
-  await dialog.getByLabel('Retention time in eu').fill('forever');
+  await dialog.getByLabel('Retention time in eu').fill('unlimited');
   await dialog.getByLabel('Retention size in eu').fill('1B');
   const regionFlags = '--region-retention eu=forever --region-retention-bytes eu=1B';
   await dialog.getByText(`meridian stream update orders ${regionFlags} --endpoint`).waitFor();

@@ -36,6 +36,7 @@ test('formats usage in the unit of its meter', () => {
     formatQuantity('requests', 12_345n),
   ]).toEqual(['1.5 KiB', '-10 B', '12,345']);
   expect(formatQuantity('storage', 3600n << 30n)).toBe('1.0 GiB-hours');
+  expect(formatQuantity('storage', 7200n)).toBe('2 byte-hours');
   expect([0n, 1n, 5400n].map((seconds) => formatQuantity('streams', seconds))).toEqual([
     '0.0 stream-hours',
     '<0.1 stream-hours',

@@ -22,10 +22,11 @@ export function parseCount(text: string | undefined): bigint {
   return text !== undefined && /^-?\d+$/.test(text) ? BigInt(text) : 0n;
 }
 
-/** Formats a rounded count as the CLI does: `1.5 GiB`, `2.0 MiB-hours`. */
+/** Formats a rounded count with its unit: `1.5 GiB`, `2.0 MiB-hours`, `12 byte-hours`. */
 export function formatQuantity(meter: string, counted: bigint): string {
   if (counted < 0n) return `-${formatQuantity(meter, -counted)}`;
-  if (meter === 'storage') return `${formatBytes((counted + HOUR - 1n) / HOUR)}-hours`;
+  if (meter === 'storage')
+    return `${formatBytes((counted + HOUR - 1n) / HOUR).replace(/ B$/, ' byte')}-hours`;
   if (meter !== 'streams') return UNITS[meter] === 'bytes' ? formatBytes(counted) : formatCount(counted);
   const tenths = (counted * 10n + HOUR / 2n) / HOUR;
   return `${tenths === 0n && counted > 0n ? '<0.1' : `${formatCount(tenths / 10n)}.${tenths % 10n}`} stream-hours`;
@@ -34,6 +35,12 @@ export function formatQuantity(meter: string, counted: bigint): string {
 /** Formats a count without rounding: `1,536 bytes`. */
 export function formatExactCount(meter: string, counted: string): string {
   return `${groupDigits(counted)} ${UNITS[meter] ?? ''}`.trim();
+}
+
+/** Returns a meter's display name. An unknown meter is shown as it is. */
+export function meterLabel(meter: string): string {
+  if (meter === 'transfer') return 'Cross-region transfer';
+  return Object.hasOwn(UNITS, meter) ? capitalise(meter) : meter;
 }
 
 /** `ingress` → `Ingress`. */

@@ -4,6 +4,7 @@ import { principalError } from '../access/roles';
 import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
 import { useHasPermission } from '../api/permissions';
+import { formatList } from '../cluster/node-names';
 import { nameError } from '../streams/settings';
 import { SYSTEM_TENANT, useTenants } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
@@ -40,6 +41,17 @@ const enforcement = ({ limit, isReached }: LimitRow) =>
   isReached ? (isRate(limit) ? 'requests throttled' : 'requests rejected') : '';
 const searchTexts = (row: LimitRow) => [key(row), enforcement(row)];
 
+const MAX_NAMED_HOLDERS = 10;
+
+function quotaNotice(holders: readonly string[]): string {
+  const names = holders
+    .slice(0, MAX_NAMED_HOLDERS)
+    .map((holder) => `${isPrincipal(holder) ? 'principal' : 'tenant'} ${holder}`);
+  if (holders.length > names.length) names.push(`${holders.length - names.length} more`);
+  const [verb, possessive] = holders.length === 1 ? ['reached', 'its'] : ['each reached', 'their'];
+  return `${capitalise(formatList(names))} ${verb} a quota. Some of ${possessive} requests were throttled or rejected in the last 10 seconds.`;
+}
+
 /** Lists the quotas of tenants and principals, and shows which are being enforced. */
 export function QuotasPage() {
   const {
@@ -74,9 +86,7 @@ export function QuotasPage() {
     >
       {limitedHolders.length > 0 && (
         <p className="notice" role="status">
-          Quotas throttled or rejected requests in the last 10 seconds for:{' '}
-          {limitedHolders.slice(0, 10).join(', ')}
-          {limitedHolders.length > 10 && ` and ${limitedHolders.length - 10} more`}.
+          {quotaNotice(limitedHolders)}
         </p>
       )}
       <ListPanel

@@ -14,10 +14,35 @@ import { Time } from '../ui/time';
 import styles from './billing.module.css';
 import { BillingFrame } from './billing-frame';
 import { Loaded, MonthFilter } from './components';
-import { groupDigits } from './decimal';
+import { formatExactCount, meterLabel } from './meters';
 import { BILLING, USAGE_QUERY_OPTIONS } from './queries';
 import { RequireMetering } from './require-metering';
 import { useBillingSearch } from './use-billing-search';
+
+const CHECK_NAMES = new Map([
+  ['gateways', 'Received vs stored'],
+  ['regions', 'Written vs mirrored'],
+  ['reports', 'Node usage reports'],
+  ['invoices', 'Metered vs invoiced'],
+]);
+
+const SOURCE_NAMES = new Map([
+  ['bytes that gateways counted', 'Received by gateways'],
+  ['bytes in the log', 'Stored in the log'],
+  ['bytes written', 'Written at the origin'],
+  ['bytes fetched', 'Fetched by the mirror'],
+  ['log', 'Metered'],
+  ['invoices', 'Invoiced'],
+]);
+
+const checkName = (check: string) => CHECK_NAMES.get(check) ?? check;
+const sourceName = (source: string) => SOURCE_NAMES.get(source) ?? source;
+
+/** Formats a count with its unit. The scope of an invoice check is a meter. */
+function formatSum({ check, place }: ReconciledSum, count: string): string {
+  if (check === 'gateways' || check === 'regions') return formatExactCount('ingress', count);
+  return formatExactCount(check === 'invoices' ? place : '', count);
+}
 
 /** Shows whether the usage counts of gateways, logs, regions and invoices agree. */
 export function ReconciliationPage() {
@@ -57,17 +82,23 @@ function ReconciliationReport({
   return (
     <>
       <Panel
-        title="Discrepancies"
+        title="Differences"
         headerExtra={
           alarms > 0 ? (
-            <StatusBadge tone="bad">{pluralise(alarms, 'alarm')}</StatusBadge>
+            <StatusBadge tone="bad">
+              {pluralise(listed.length, 'difference')}, {pluralise(alarms, 'needs', 'need')} attention
+            </StatusBadge>
           ) : (
-            <StatusBadge tone="good">No alarms</StatusBadge>
+            <StatusBadge tone="good">
+              {listed.length === 0
+                ? 'No differences'
+                : `${pluralise(listed.length, 'difference')}, no action needed`}
+            </StatusBadge>
           )
         }
       >
         {listed.length === 0 ? (
-          <EmptyState>No discrepancies found in {month}.</EmptyState>
+          <EmptyState>No differences found in {month}.</EmptyState>
         ) : (
           <ul className={`stack ${styles.bare}`}>
             {listed.map((entry) => (
@@ -98,16 +129,20 @@ function ReconciliationReport({
 
 function Difference({ difference }: { difference: UsageDifference }) {
   const { check, region, tenant, stream, node, windowMs, message, alarm } = difference;
-  const place = Object.entries({ check, region, tenant, stream, node })
+  const place = Object.entries({ region, tenant, stream, node })
     .filter(([, name]) => name)
-    .map((pair) => pair.join(': '));
+    .map((pair) => pair.join(' '));
   return (
     <li>
       <p className="row">
-        <StatusBadge tone={alarm ? 'bad' : 'quiet'}>{alarm ? 'Alarm' : 'Known cause'}</StatusBadge>
-        <span className="muted">
-          {place.join(', ')} {windowMs > 0n && <Time at={windowMs} />}
-        </span>
+        <strong>
+          {checkName(check)}
+          {place.length > 0 && ` (${place.join(', ')})`}
+        </strong>
+        {windowMs > 0n && <Time at={windowMs} />}
+        <StatusBadge tone={alarm ? 'bad' : 'quiet'}>
+          {alarm ? 'Needs attention' : 'No action needed'}
+        </StatusBadge>
       </p>
       <p>{message}</p>
     </li>
@@ -115,12 +150,16 @@ function Difference({ difference }: { difference: UsageDifference }) {
 }
 
 const SUMS: Column<ReconciledSum>[] = [
-  { id: 'check', header: 'Check', cell: ({ check }) => check },
-  { id: 'place', header: 'Scope', cell: ({ place }) => place },
-  { id: 'left-name', header: 'Source A', cell: ({ leftName }) => leftName },
-  { id: 'left', header: 'Count A', numeric: true, cell: ({ left }) => groupDigits(left) },
-  { id: 'right-name', header: 'Source B', cell: ({ rightName }) => rightName },
-  { id: 'right', header: 'Count B', numeric: true, cell: ({ right }) => groupDigits(right) },
+  { id: 'check', header: 'Check', cell: ({ check }) => checkName(check) },
+  {
+    id: 'place',
+    header: 'Scope',
+    cell: ({ check, place }) => (check === 'invoices' ? meterLabel(place) : place),
+  },
+  { id: 'left-name', header: 'Source A', cell: ({ leftName }) => sourceName(leftName) },
+  { id: 'left', header: 'Count A', numeric: true, cell: (sum) => formatSum(sum, sum.left) },
+  { id: 'right-name', header: 'Source B', cell: ({ rightName }) => sourceName(rightName) },
+  { id: 'right', header: 'Count B', numeric: true, cell: (sum) => formatSum(sum, sum.right) },
   {
     id: 'same',
     header: 'Result',

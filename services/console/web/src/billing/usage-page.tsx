@@ -25,7 +25,7 @@ import {
   Quantity,
 } from './components';
 import { DayChart, type DayValue } from './day-chart';
-import { capitalise, formatQuantity, METERS, parseCount } from './meters';
+import { capitalise, formatQuantity, METERS, meterLabel, parseCount } from './meters';
 import { monthBounds } from './months';
 import { BILLING, PAGE_SIZE, USAGE_QUERY_OPTIONS, withoutPlaceholder } from './queries';
 import { RequireMetering } from './require-metering';
@@ -88,7 +88,7 @@ function Usage({ metering, regions }: { metering: Metering; regions: readonly Re
             >
               <DescriptionList
                 rows={METERS.map((meter) => [
-                  capitalise(meter),
+                  meterLabel(meter),
                   <Quantity key={meter} meter={meter} counted={all?.counted[meter]} />,
                 ])}
               />
@@ -155,13 +155,13 @@ function DailyUsage({ requested }: { requested: Filters }) {
         <ChoiceField
           label="Chart metric"
           value={meter}
-          choices={METERS.map((entry) => [entry, entry])}
+          choices={METERS.map((entry) => [entry, meterLabel(entry).toLowerCase()])}
           onChange={(to) => replaceSearch({ meter: to })}
         />
       </div>
       <Loaded query={days}>
         {({ month, rows }) => (
-          <DayChart label={capitalise(meter)} month={month} values={new Map(rows.map(valueOfDay))} />
+          <DayChart label={meterLabel(meter)} month={month} values={new Map(rows.map(valueOfDay))} />
         )}
       </Loaded>
     </>
@@ -196,7 +196,7 @@ function Rows({ requested }: { requested: Filters }) {
       ...METERS.map(
         (id): Column<UsageRow> => ({
           id,
-          header: capitalise(id),
+          header: meterLabel(id),
           numeric: true,
           sortBy: ({ counted }) => parseCount(counted[id]),
           cell: ({ counted }) => <Quantity meter={id} counted={counted[id]} />,

@@ -41,9 +41,9 @@ function isKnown({ known, state, relay }: Link): boolean {
   return known ?? (isConnected && relay === '');
 }
 
-/** `up to date`, `1,204 events behind`, `lag unknown`. */
-export function formatReplicationLag({ events, atLeast }: ReplicationLag): string {
-  if (events === 0n) return 'up to date';
+/** `up to date`, `1,204 events behind`, `lag unknown`. A link that is not working is never `up to date`. */
+export function formatReplicationLag({ events, atLeast }: ReplicationLag, tone: Tone = 'good'): string {
+  if (events === 0n) return tone === 'bad' || tone === 'unknown' ? '0 events waiting' : 'up to date';
   if (events !== undefined) return `${pluralise(events, 'event')} behind`;
   return atLeast > 0n ? `at least ${pluralise(atLeast, 'event')} behind` : 'lag unknown';
 }
@@ -85,11 +85,12 @@ export function linkState(
 ): { word: string; tone: Tone } {
   // Nothing arrives from an unreachable origin, whichever route the mirror is trying.
   if (origin !== undefined && unreachable.has(origin) && SEEKING_STATES.includes(state)) {
-    return { word: 'origin unreachable', tone: 'unknown' };
+    return { word: `${origin} unreachable`, tone: 'unknown' };
   }
-  // The origin reports on behalf of a mirror that is not reporting, and does not know its state.
+  // The origin reports on behalf of an unreachable mirror, and does not know its state.
   const isUnreachable = reportedBy !== '' && reportedBy !== region;
-  if (isUnreachable && state === WorldLink_State.UNSPECIFIED) return { word: 'not reporting', tone: 'bad' };
+  if (isUnreachable && state === WorldLink_State.UNSPECIFIED)
+    return { word: `${region} unreachable`, tone: 'bad' };
   const [word, tone] = STATES[state] ?? STATES[WorldLink_State.UNSPECIFIED];
   return { word, tone };
 }

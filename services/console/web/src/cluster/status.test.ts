@@ -48,15 +48,20 @@ test('shows no number for an unknown lag', () => {
   expect(of({ backlog, state: Link_State.CONNECTING })).toBe('at least 7 events behind');
 });
 
+test('a broken link with no backlog is not up to date', () => {
+  const lag = { events: 0n, bytes: 0n, oldestMs: undefined, atLeast: 0n };
+  expect(formatReplicationLag(lag, 'bad')).toBe('0 events waiting');
+});
+
 test('shows states of newer nodes as unknown', () => {
   const link = { region: 'eu', reportedBy: 'eu' };
   expect(linkState({ ...link, state: 99 as never })).toEqual({ word: 'unknown', tone: 'unknown' });
 });
 
-test('a mirror reported by its origin is not reporting', () => {
+test('a mirror reported by its origin is named as unreachable', () => {
   const link = { region: 'eu', reportedBy: 'us' };
   expect(linkState({ ...link, state: WorldLink_State.UNSPECIFIED })).toEqual({
-    word: 'not reporting',
+    word: 'eu unreachable',
     tone: 'bad',
   });
   expect(linkState({ ...link, state: WorldLink_State.UNREACHABLE }).word).toBe('unreachable');

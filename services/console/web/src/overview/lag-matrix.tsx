@@ -79,7 +79,7 @@ function Cell({ link, isOwn, unreachable, isDense }: CellProps) {
   const linkLag = replicationLag(link);
   return (
     <td className={tone === 'bad' ? styles.bad : undefined}>
-      <Link to="/" search={{ link: linkKey(link) }} title={`${word}, ${formatReplicationLag(linkLag)}`}>
+      <Link to="/" search={{ link: linkKey(link) }} title={`${word}, ${formatReplicationLag(linkLag, tone)}`}>
         <span className="visually-hidden">
           {link.origin} to {link.region}: {isDense && word}
         </span>
@@ -91,7 +91,7 @@ function Cell({ link, isOwn, unreachable, isDense }: CellProps) {
         ) : (
           <>
             <StatusBadge tone={tone}>{word}</StatusBadge>
-            <span>{formatReplicationLag(linkLag)}</span>
+            <span>{formatReplicationLag(linkLag, tone)}</span>
             <span className="muted">
               {linkLag.events !== undefined && linkLag.events > 0n
                 ? [

@@ -52,7 +52,7 @@ export default function LinkDialog({ link, overview, onClose }: LinkDialogProps)
                 {word}
               </StatusBadge>,
             ],
-            ['Replication lag', formatReplicationLag(linkLag)],
+            ['Replication lag', formatReplicationLag(linkLag, tone)],
             ['Lag in bytes', linkLag.bytes === undefined ? undefined : formatBytes(linkLag.bytes)],
             [
               'Oldest pending event',
@@ -76,7 +76,7 @@ export default function LinkDialog({ link, overview, onClose }: LinkDialogProps)
             ],
             ['Reconnects', linkStatus === undefined ? undefined : formatCount(linkStatus.reconnects)],
             [
-              'Reported by',
+              'Measured by',
               link.reportedBy === '' ? undefined : `${link.reportedBy}, ${formatDuration(link.ageMs)} ago`,
             ],
           ]}

@@ -44,7 +44,7 @@ export function forecastDrain(
   ];
   if (stuck.length === 0) return { effects };
   return {
-    effects,
+    effects: [],
     rejection: `No other node can take the replicas of ${pluralise(stuck.length, 'shard')}. Without ${nameOf(node)}, the region has only ${pluralise(others.length, 'active node')}. Add a node first.`,
   };
 }

@@ -56,12 +56,12 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
       onClose={onClose}
     >
       <p>
-        Restore a region that has lost a majority of its disks. The region resumes with the data held by the
-        surviving nodes and other regions. If enough nodes can restart with their disks, restart them instead:
-        no data is lost that way.
+        Restore a region that has lost a majority of its disks. The region will resume with the data held by
+        the surviving nodes and other regions. If enough nodes can restart with their disks, restart them
+        instead: no data is lost that way.
       </p>
       <fieldset>
-        <legend>Nodes whose disks are permanently lost</legend>
+        <legend>Nodes whose disks will be permanently lost</legend>
         {state.nodes.map(({ id }) => (
           <label key={id} className="check">
             <input
@@ -145,18 +145,18 @@ function PlanText({
   return (
     <>
       <p>
-        {atSentenceStart(formatList(request.lost.map(nameOf)))} and their disks are permanently excluded from
-        the cluster.{' '}
+        {atSentenceStart(formatList(request.lost.map(nameOf)))} and their disks will be permanently excluded
+        from the cluster.{' '}
         {founders.length === 0
           ? 'No nodes would remain. Add a node first.'
-          : `The region resumes with ${formatList(founders.map(nameOf))}.`}{' '}
-        Publishing resumes for each shard once the data below has been recovered.
+          : `The region will resume with ${formatList(founders.map(nameOf))}.`}{' '}
+        Publishing will resume for each shard once the data below has been recovered.
       </p>
       <table className="data">
         <thead>
           <tr>
             <th scope="col">Shard</th>
-            <th scope="col">Recovered</th>
+            <th scope="col">Will recover</th>
             <th scope="col">Source</th>
           </tr>
         </thead>

@@ -76,7 +76,10 @@ test('predicts the rejections of placement', () => {
   const known = { nodes: [node(1), node(2)], shards, replication: 2, nameOf: numberedName };
   expect(forecastDrain(1, known).rejection).toContain('Add a node first');
   expect(forecastDrain(1, { ...known, nodes: [node(1), node(2), node(3)] }).rejection).toBeUndefined();
-  expect(forecastDrain(1, known).effects[0]).toContain('has 1 replica and leads 1 shard');
+  expect(forecastDrain(1, known).effects).toEqual([]);
+  expect(forecastDrain(1, { ...known, replication: 1 }).effects[0]).toContain(
+    'has 1 replica and leads 1 shard',
+  );
   expect(forecastRemoval(1, known).rejection).toContain('Drain it and wait');
   expect(forecastRemoval(3, { ...known, nodes: [node(3)] }).rejection).toContain('Drain it first');
   expect(forecastRemoval(3, { ...known, nodes: [node(3, true)] }).rejection).toBeUndefined();

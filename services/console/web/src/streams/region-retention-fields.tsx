@@ -38,7 +38,7 @@ export function RegionRetentionFields({ value, onChange }: RegionRetentionFields
               <div className="fields">
                 <TextField
                   label={`Retention time in ${region}`}
-                  hint="For example 1d. Enter “forever” for no limit."
+                  hint="For example 1d. Enter “unlimited” for no limit."
                   placeholder="stream default"
                   error={ageError(regionOverride.age, true)}
                   value={regionOverride.age}
@@ -46,7 +46,7 @@ export function RegionRetentionFields({ value, onChange }: RegionRetentionFields
                 />
                 <TextField
                   label={`Retention size in ${region}`}
-                  hint="Per lane. For example 1GiB. Enter “all” for no limit."
+                  hint="Per lane. For example 1GiB. Enter “unlimited” for no limit."
                   placeholder="stream default"
                   error={sizeError(regionOverride.size, true)}
                   value={regionOverride.size}

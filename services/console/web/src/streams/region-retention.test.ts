@@ -14,7 +14,7 @@ const eu = (age: string, size = ''): RetentionSettings => ({
 });
 
 test('round-trips region overrides', () => {
-  for (const searchTexts of [inputText('1d'), inputText('', '1GiB'), inputText('forever', 'all')])
+  for (const searchTexts of [inputText('1d'), inputText('', '1GiB'), inputText('unlimited', 'unlimited')])
     expect(overrideForms(parseOverrides(searchTexts))).toEqual(searchTexts);
   expect(parseOverrides(inputText('forever'))?.eu?.retentionMs).toBe(2n ** 64n - 1n);
   expect(parseOverrides(inputText(' '))).toEqual({});

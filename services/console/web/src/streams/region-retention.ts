@@ -5,6 +5,7 @@ import { type RegionRetention, RegionRetentionSchema } from '../gen/meridian/v1/
 import {
   ageError,
   ageText,
+  overrideText,
   parseRetention,
   type Retention,
   reducesRetention,
@@ -29,7 +30,7 @@ export function overrideForms(regionOverride: RegionOverrides = {}): OverrideFor
   return new Map(
     Object.entries(regionOverride).map(([region, { retentionMs, retentionBytes }]) => [
       region,
-      { age: ageText(retentionMs), size: sizeText(retentionBytes) },
+      { age: overrideText(ageText(retentionMs)), size: overrideText(sizeText(retentionBytes)) },
     ]),
   );
 }

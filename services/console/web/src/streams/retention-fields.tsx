@@ -14,8 +14,8 @@ export function RetentionFields({ age, onAge, size, onSize }: RetentionFieldsPro
     <>
       <TextField
         label="Retention time"
-        hint="Measured from when the cluster received the event, for example 7d, 36h or 90m. Leave empty to retain events forever."
-        placeholder="forever"
+        hint="Measured from when the cluster received the event, for example 7d, 36h or 90m. Leave empty for no limit."
+        placeholder="unlimited"
         error={ageError(age)}
         value={age}
         onChange={onAge}
@@ -23,7 +23,7 @@ export function RetentionFields({ age, onAge, size, onSize }: RetentionFieldsPro
       <TextField
         label="Retention size"
         hint="Limit per lane (one region's events in one partition), for example 10GiB. Leave empty for no limit."
-        placeholder="no limit"
+        placeholder="unlimited"
         error={sizeError(size)}
         value={size}
         onChange={onSize}

@@ -8,6 +8,8 @@ export type Retention = Pick<StreamSettings, 'retentionMs' | 'retentionBytes'>;
 
 /** The value with which a region override removes a limit. */
 const UNLIMITED = 2n ** 64n - 1n;
+/** The word for no limit in an override field. The CLI's words, `forever` and `all`, are also accepted. */
+const NO_LIMIT = 'unlimited';
 const FOREVER = 'forever';
 const ALL = 'all';
 const MIN_RETENTION_MS = 60_000n;
@@ -16,22 +18,31 @@ const DURATION_UNITS = { d: 86_400_000n, h: 3_600_000n, m: 60_000n, s: 1000n, ms
 const SIZE_UNITS = { TiB: 1n << 40n, GiB: 1n << 30n, MiB: 1n << 20n, KiB: 1n << 10n, B: 1n };
 
 /**
- * Returns an error message if the retention time is invalid. Empty input is valid, and so is `forever` in an
+ * Returns an error message if the retention time is invalid. Empty input is valid, and so is `unlimited` in an
  * override.
  */
 export function ageError(text: string, isOverride = false): string | undefined {
-  if (isOverride && text.trim() === FOREVER) return undefined;
+  if (isOverride && isNoLimit(text, FOREVER)) return undefined;
   const ms = parseWithUnit(text, DURATION_UNITS);
   if (ms === undefined && text.trim() !== '') return 'Enter a duration such as 7d, 36h or 90m.';
   return ms !== undefined && ms < MIN_RETENTION_MS ? 'Must be at least 1m.' : undefined;
 }
 
-/** Returns an error message if the retention size is invalid. An override also accepts `all`. */
+/** Returns an error message if the retention size is invalid. An override also accepts `unlimited`. */
 export function sizeError(text: string, isOverride = false): string | undefined {
-  if (isOverride && text.trim() === ALL) return undefined;
+  if (isOverride && isNoLimit(text, ALL)) return undefined;
   const size = parseWithUnit(text, SIZE_UNITS);
   if (size === undefined && text.trim() !== '') return 'Enter a size such as 10GiB or 500MiB.';
   return size === 0n ? 'Must be greater than 0.' : undefined;
+}
+
+function isNoLimit(text: string, cliWord: string): boolean {
+  return [NO_LIMIT, cliWord].includes(text.trim());
+}
+
+/** Converts the result of `ageText` or `sizeText` for an override field. */
+export function overrideText(text: string): string {
+  return text === FOREVER || text === ALL ? NO_LIMIT : text;
 }
 
 /** Parses a duration such as `90m` into milliseconds. `undefined` if invalid. */
@@ -46,8 +57,8 @@ export function parseSize(text: string): bigint | undefined {
 
 /** Parses a retention time and size that have already been validated. */
 export function parseRetention(age: string, size: string): Retention {
-  const ms = age.trim() === FOREVER ? UNLIMITED : parseWithUnit(age, DURATION_UNITS);
-  const max = size.trim() === ALL ? UNLIMITED : parseWithUnit(size, SIZE_UNITS);
+  const ms = isNoLimit(age, FOREVER) ? UNLIMITED : parseWithUnit(age, DURATION_UNITS);
+  const max = isNoLimit(size, ALL) ? UNLIMITED : parseWithUnit(size, SIZE_UNITS);
   return {
     ...(ms !== undefined && { retentionMs: ms }),
     ...(max !== undefined && { retentionBytes: max }),

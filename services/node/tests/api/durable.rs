@@ -120,5 +120,5 @@ async fn stream_min_regions_overrides_publisher() {
     let error = api_error(
         nodes[0].streams().create_stream(create_request("b", &three_region_settings)).await.unwrap_err(),
     );
-    assert!(error.message.contains("number of regions (us, eu)"), "{error}");
+    assert!(error.message.contains("number of regions in the cluster (us, eu)"), "{error}");
 }

@@ -210,6 +210,6 @@ mod tests {
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
         assert_eq!(read_text(&utf16[..]).unwrap(), text);
         assert_eq!(read_text(format!("\u{feff}{text}").as_bytes()).unwrap(), text);
-        assert!(read_text(io::repeat(b'#')).unwrap_err().to_string().contains("too long"));
+        assert!(read_text(io::repeat(b'#')).unwrap_err().to_string().contains("too large"));
     }
 }

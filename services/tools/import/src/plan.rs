@@ -503,7 +503,7 @@ mod tests {
                 positions: BTreeMap::new(),
             },
         );
-        assert!(share_group_warning(&groups).unwrap().contains(": idle, workers. "));
+        assert!(share_group_warning(&groups).unwrap().contains("not imported (idle, workers)"));
         assert_eq!(share_group_warning(&groups[..1]), None);
     }
 

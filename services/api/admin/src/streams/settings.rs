@@ -162,7 +162,7 @@ mod tests {
             validate_settings(Some(settings_with_min_regions(2)), &[&eu])
                 .unwrap_err()
                 .message
-                .contains("number of regions (eu)")
+                .contains("number of regions in the cluster (eu)")
         );
     }
 

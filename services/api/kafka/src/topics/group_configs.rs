@@ -297,7 +297,11 @@ mod tests {
         let message = QueueChanges::default()
             .record_change(OFFSET_RESET_CONFIG, OPERATION_SET, Some("latest"))
             .unwrap_err();
-        for part in ["queue create --from", "--max-tries for share.delivery", "--lease for share.record"] {
+        for part in [
+            "queue create --from",
+            "--max-tries (instead of share.delivery",
+            "--lease (instead of share.record",
+        ] {
             assert!(message.contains(part), "{message}");
         }
     }

@@ -97,7 +97,8 @@ fn missing_acknowledged_bytes_raise_alarm_unless_stream_deleted() {
         })
     };
     assert!(
-        expect_single_difference(&run_with_missing_bytes(None), "gateways", "acknowledged 9 bytes").alarm
+        expect_single_difference(&run_with_missing_bytes(None), "gateways", "acknowledged 9 published bytes")
+            .alarm
     );
     assert_eq!(
         run_with_missing_bytes(Some(lifecycle_frame(1, MARCH_START_MS + 6 * HOUR_MS, true))).differences(),

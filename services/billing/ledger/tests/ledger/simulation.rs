@@ -139,7 +139,7 @@ fn kills_and_restore_lose_only_unreported_usage() {
             .concat();
         for (_, _, frame) in cluster.regions.iter().flat_map(|sim_region| &sim_region.log.frames) {
             let Some(Frame::Counts(report)) = &frame.frame else { continue };
-            let message_prefix = format!("boot {} of node {} ", report.boot, report.node);
+            let message_prefix = format!("node {} (boot {}) ", report.node, report.boot);
             let is_reported =
                 differences.iter().any(|difference| difference.message.starts_with(&message_prefix));
             assert_eq!(

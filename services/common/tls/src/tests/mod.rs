@@ -156,7 +156,7 @@ fn assert_contains_all(text: &str, parts: &[&str]) {
 /// Asserts that an error reports a local time between `since` and now.
 #[track_caller]
 fn assert_reports_local_clock(text: &str, since: SystemTime) {
-    let (_, reported_time) = text.split_once(" (the local clock reads ").expect(text);
+    let (_, reported_time) = text.split_once("the local clock reads ").expect(text);
     let (earliest, latest) = (crate::error::format_time(since), crate::error::format_time(SystemTime::now()));
     // RFC 3339 times in UTC sort as text.
     assert!((earliest.as_str()..=latest.as_str()).contains(&&reported_time[..earliest.len()]), "{text}");

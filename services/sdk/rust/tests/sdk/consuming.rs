@@ -287,7 +287,10 @@ async fn does_not_mistake_same_named_stream_for_deleted_one() {
     let mut consumer =
         client.consumer_of_deleted("s", StreamId(99), options(StartFrom::Start, 1 << 20)).unwrap();
     let error = consumer.next().await.unwrap_err();
-    assert!(matches!(&error, ConsumeError::Protocol(message) if message.contains("stream 99")), "{error}");
+    assert!(
+        matches!(&error, ConsumeError::Protocol(message) if message.contains("deleted stream (id 99)")),
+        "{error}"
+    );
 }
 
 #[tokio::test]

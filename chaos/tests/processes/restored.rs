@@ -95,7 +95,7 @@ fn run_region_restore(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<
         args.extend(extra_args);
         cluster.run_cli(&args)
     };
-    let _ = run_restore(&first_lost_id.to_string(), &[]).failed_with(&["is a majority"]);
+    let _ = run_restore(&first_lost_id.to_string(), &[]).failed_with(&["still has a majority"]);
     let _ =
         run_restore(&format!("{first_lost_id},{survivor}"), &[]).failed_with(&["cannot be declared lost"]);
     let _ = run_restore("99", &[]).failed_with(&["node 99 is not in region us"]);

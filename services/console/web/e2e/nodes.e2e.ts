@@ -86,7 +86,7 @@ test('restores a region that lost most of its disks', async () => {
   await page.getByRole('button', { name: 'Replace eu-3' }).waitFor();
   await page.getByRole('button', { name: 'Replace eu-2' }).waitFor();
   await page.getByRole('button', { name: 'Restore…' }).click();
-  await page.getByText('The region resumes with eu-1.').waitFor();
+  await page.getByText('The region will resume with eu-1.').waitFor();
   await screenshot(page, 'restore');
   await confirm(page, 'Restore', 'eu');
   // The restore starts the region's next incarnation.

@@ -27,8 +27,8 @@ const CHECK_NAMES = new Map([
 ]);
 
 const SOURCE_NAMES = new Map([
-  ['bytes that gateways counted', 'Received by gateways'],
-  ['bytes in the log', 'Stored in the log'],
+  ['bytes that gateways counted', 'Received from clients'],
+  ['bytes in the log', 'Stored on disk'],
   ['bytes written', 'Written at the origin'],
   ['bytes fetched', 'Fetched by the mirror'],
   ['log', 'Metered'],
@@ -110,7 +110,7 @@ function ReconciliationReport({
       <Panel title="Cross-checks">
         <p className="muted">
           Each row compares two independent counts of the same usage. The counts are read at different times,
-          so they can differ while events are flowing. Invoices are based on the counts from the log.
+          so they can differ while events are flowing. Invoices use the bytes stored, not the bytes received.
         </p>
         {sums.length === 0 ? (
           <EmptyState>No usage recorded in {month}.</EmptyState>

@@ -126,7 +126,7 @@ export function RegionPage() {
                 `${state.nameOf(full.node.id)} ${formatDiskFull(full.usage, nowMs)}, at the current rate`,
             ],
             ['Incarnation (increases with each restore)', region.incarnation],
-            ['Replication factor', topology.data?.replication],
+            ['Replication factor', describeReplication(topology.data?.replication, region.nodes.length)],
           ]}
         />
         <Suspense fallback={<div />}>
@@ -209,4 +209,10 @@ function stored(sizes: readonly (bigint | undefined)[]): string | undefined {
   return known.length === 0
     ? undefined
     : `${formatBytes(known.reduce((all, size) => all + size, 0n))} across all nodes`;
+}
+
+/** A shard has at most one replica on each node, so a small region has fewer replicas than are configured. */
+function describeReplication(factor: number | undefined, nodeCount: number): string | number | undefined {
+  if (factor === undefined || factor <= nodeCount) return factor;
+  return `${factor} configured, ${nodeCount} in use (one replica per node)`;
 }

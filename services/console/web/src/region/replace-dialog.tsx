@@ -92,12 +92,15 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
       onClose={onClose}
     >
       <ForecastText forecast={forecast} state={state} />
-      <p>
-        First create <code>node.toml</code> on the new machine and run <code>meridian format</code> there.
-        Then fill in the fields below, or run{' '}
-        <code>meridian node add --config node.toml --replaces {node}</code> on that machine, which finds these
-        values automatically.
-      </p>
+      <ol>
+        <li>
+          On the new machine, create <code>node.toml</code> and run <code>meridian format</code>.
+        </li>
+        <li>
+          Submit this form. Or skip the form, and run{' '}
+          <code>meridian node add --config node.toml --replaces {node}</code> on the new machine.
+        </li>
+      </ol>
       {FIELDS.map(([name, label, hint]) => (
         <TextField
           key={name}

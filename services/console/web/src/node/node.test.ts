@@ -5,12 +5,13 @@ import { parseSettings } from './settings';
 
 test('parses settings with their sections and multi-line lists', () => {
   const toml =
-    '[node]\nid = 1 \n\n[cluster]\nregions = [\n  { id = 1, name = "u]s" },\n]\nuuid = "x"\n[[cluster.nodes]]\npeer = "http://a:1"\n';
+    '[node]\nid = 1 \n\n[cluster]\nregions = [\n  { id = 1, name = "u]s" },\n]\nuuid = "x"\n[[cluster.nodes]]\npeer = "http://a:1"\n[[cluster.nodes]]\nid = 2\n';
   expect(parseSettings(toml).map(({ section, name, value }) => `${section}.${name} = ${value}`)).toEqual([
     'node.id = 1',
     'cluster.regions = [ { id = 1, name = "u]s" }, ]',
     'cluster.uuid = "x"',
-    'cluster.nodes.peer = "http://a:1"',
+    'cluster.nodes[0].peer = "http://a:1"',
+    'cluster.nodes[1].id = 2',
   ]);
 });
 

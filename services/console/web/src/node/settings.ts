@@ -12,6 +12,7 @@ export interface Setting {
 /** Parses TOML as a node writes it: one section or setting per line, except for multi-line lists. */
 export function parseSettings(toml: string): Setting[] {
   const results: Setting[] = [];
+  const tableCounts = new Map<string, number>();
   let section = '';
   let open: Setting | undefined;
   for (const [line, text] of toml.split('\n').entries()) {
@@ -23,8 +24,15 @@ export function parseSettings(toml: string): Setting[] {
     }
     const head = /^\[+([^\]]+)\]+$/.exec(trimmed);
     const setting = /^([\w.-]+)\s*=\s*(.+)$/.exec(trimmed);
-    if (head !== null) section = head[1] ?? '';
-    else if (setting !== null) {
+    if (head !== null) {
+      section = head[1] ?? '';
+      // Number the tables of an array, whose keys repeat.
+      if (trimmed.startsWith('[[')) {
+        const index = tableCounts.get(section) ?? 0;
+        tableCounts.set(section, index + 1);
+        section += `[${index}]`;
+      }
+    } else if (setting !== null) {
       const row = { section, line, name: setting[1] ?? '', value: setting[2] ?? '' };
       results.push(row);
       if (!isBalanced(row.value)) open = row;

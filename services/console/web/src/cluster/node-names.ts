@@ -49,7 +49,7 @@ export function isLocal(endpoint: string): boolean {
 
 /** Returns the founders listed in a `node.toml`. */
 export function foundersOf(toml: string): Pick<NodeIdentity, 'id' | 'region'>[] {
-  const rows = parseSettings(toml).filter(({ section }) => section === 'cluster.nodes');
+  const rows = parseSettings(toml).filter(({ section }) => section.startsWith('cluster.nodes['));
   const of = (name: string) => rows.filter((row) => row.name === name).map(({ value }) => value);
   const regions = of('region');
   return of('id').map((id, index) => ({

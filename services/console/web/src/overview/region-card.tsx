@@ -91,8 +91,8 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
         </dd>
         {full?.node && !isFullSoon(full.usage) && (
           <>
-            <dt>Disk full</dt>
-            <dd>{formatDiskFull(full.usage, overview.nowMs)}</dd>
+            <dt>Disk forecast</dt>
+            <dd>will be full {formatDiskFull(full.usage, overview.nowMs)}</dd>
             <dd className="muted">on {nameOf(full.node.id)}</dd>
           </>
         )}

@@ -214,5 +214,5 @@ function stored(sizes: readonly (bigint | undefined)[]): string | undefined {
 /** A shard has at most one replica on each node, so a small region has fewer replicas than are configured. */
 function describeReplication(factor: number | undefined, nodeCount: number): string | number | undefined {
   if (factor === undefined || factor <= nodeCount) return factor;
-  return `${factor} configured, ${nodeCount} in use (one replica per node)`;
+  return `${nodeCount} (the target of ${factor} needs ${factor} nodes)`;
 }

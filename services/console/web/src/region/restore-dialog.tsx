@@ -61,7 +61,7 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
         instead: no data is lost that way.
       </p>
       <fieldset>
-        <legend>Nodes whose disks will be permanently lost</legend>
+        <legend>Select the nodes that have lost their disks</legend>
         {state.nodes.map(({ id }) => (
           <label key={id} className="check">
             <input
@@ -152,6 +152,15 @@ function PlanText({
           : `The region will resume with ${formatList(founders.map(nameOf))}.`}{' '}
         Publishing will resume for each shard once the data below has been recovered.
       </p>
+      <p>
+        <strong>Data loss: </strong>
+        {missing === undefined
+          ? 'unknown, because no other region is reachable.'
+          : missing.events === 0n
+            ? 'none detected. However, any events that the lost nodes acknowledged but never reported to another node cannot be recovered.'
+            : `at least ${pluralise(missing.events, 'event')} (${formatBytes(missing.bytes)}) that the region reported but no reachable node has.`}
+        {gone.length > 0 && ` ${pluralise(gone.length, 'shard')} will start empty.`}
+      </p>
       <table className="data">
         <thead>
           <tr>
@@ -174,15 +183,6 @@ function PlanText({
           ))}
         </tbody>
       </table>
-      <p>
-        <strong>Data loss: </strong>
-        {missing === undefined
-          ? 'unknown, because no other region is reachable.'
-          : missing.events === 0n
-            ? 'none detected. However, any events that the lost nodes acknowledged but never reported to another node cannot be recovered.'
-            : `at least ${pluralise(missing.events, 'event')} (${formatBytes(missing.bytes)}) that the region reported but no reachable node has.`}
-        {gone.length > 0 && ` ${pluralise(gone.length, 'shard')} will start empty.`}
-      </p>
       {unreachable.length > 0 && (
         <p className="wrong">
           No response from {formatList(unreachable.map(nameOf))}, which may hold more data. Start as many

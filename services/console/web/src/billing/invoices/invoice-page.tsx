@@ -143,7 +143,7 @@ function InvoiceSummary({
           <StatusBadge tone="busy">Draft: updated as usage accrues</StatusBadge>
         ) : (
           <StatusBadge tone="good">
-            {early ? 'Sealed early (finalised before all usage was recorded)' : 'Sealed (finalised)'}
+            {early ? 'Sealed early: later usage goes on the next invoice' : 'Sealed (finalised)'}
           </StatusBadge>
         )
       }

@@ -136,8 +136,8 @@ function EventsPanel({ source, from: selected, origins, onRestart }: EventsPanel
       {isLatest && (
         <p className="muted">
           Shows the latest event for each key, plus all events without a key. A key is omitted if its latest
-          event is a tombstone (an event without a value). New events then appear as they are published, so a
-          key can appear again.
+          event is a tombstone (an event without a value). After this initial list, each new event is added as
+          a new row, so a key can be listed more than once.
         </p>
       )}
       <div className="row">

@@ -229,7 +229,7 @@ test('seals, downloads, replays, traces and credits an invoice', async () => {
 
   await tab('Reconciliation');
   await page.getByText(/^(No differences|\d+ differences?, no action needed)$/).waitFor();
-  await row('Received vs stored').first().waitFor();
+  await row('Received vs written').first().waitFor();
   await checkPage('reconciliation');
 });
 
@@ -243,7 +243,7 @@ test('an organisation owner can only read invoices and manage budgets', async ()
   await field('Amount').fill('0.01');
   await field('Tenant labels').fill('team=web');
   await button('Create').click();
-  await row('acme/web').getByText('100% reached').waitFor();
+  await row('acme/web').getByText('100% threshold reached').waitFor();
   await checkPage('budgets');
   await button('Edit budget acme/web').click();
   await field('Amount').fill('9007199254740993.01');

@@ -96,9 +96,9 @@ test('creates a queue with custom settings, updates it and deletes it', async ()
   await page.getByRole('button', { name: 'Save', exact: true }).click();
   await page.getByText('2 min', { exact: true }).waitFor();
 
-  await page.getByRole('button', { name: 'Redrive…' }).click();
-  await page.getByRole('button', { name: 'Redrive', exact: true }).click();
-  await page.getByText('No events were redriven.').waitFor();
+  await page.getByRole('button', { name: 'Retry dead letters…' }).click();
+  await page.getByRole('button', { name: 'Retry', exact: true }).click();
+  await page.getByText('No events were retried.').waitFor();
   await page.getByRole('button', { name: 'Done', exact: true }).click();
 
   await page.getByRole('button', { name: 'Delete queue…' }).click();

@@ -135,7 +135,7 @@ const COLUMNS: Column<Row>[] = [
 function StatusCell({ row: { budget, spent, forecast, reached } }: { row: Row }) {
   if (spent === '') return <StatusBadge tone="unknown">no rate card</StatusBadge>;
   if (reached > 0)
-    return <StatusBadge tone={reached >= 100 ? 'bad' : 'busy'}>{reached}% reached</StatusBadge>;
+    return <StatusBadge tone={reached >= 100 ? 'bad' : 'busy'}>{reached}% threshold reached</StatusBadge>;
   return parseDecimal(forecast) > parseDecimal(budget.amount) ? (
     <StatusBadge tone="busy">forecast to exceed</StatusBadge>
   ) : (

@@ -20,7 +20,7 @@ import { RequireMetering } from './require-metering';
 import { useBillingSearch } from './use-billing-search';
 
 const CHECK_NAMES = new Map([
-  ['gateways', 'Received vs stored'],
+  ['gateways', 'Received vs written'],
   ['regions', 'Written vs mirrored'],
   ['reports', 'Node usage reports'],
   ['invoices', 'Metered vs invoiced'],
@@ -28,7 +28,7 @@ const CHECK_NAMES = new Map([
 
 const SOURCE_NAMES = new Map([
   ['bytes that gateways counted', 'Received from clients'],
-  ['bytes in the log', 'Stored on disk'],
+  ['bytes in the log', 'Written to disk'],
   ['bytes written', 'Written at the origin'],
   ['bytes fetched', 'Fetched by the mirror'],
   ['log', 'Metered'],
@@ -109,15 +109,15 @@ function ReconciliationReport({
       </Panel>
       <Panel title="Cross-checks">
         <p className="muted">
-          Each row compares two independent counts of the same usage. The counts are read at different times,
-          so they can differ while events are flowing. Invoices use the bytes stored, not the bytes received.
+          Each row compares two independent counts of the same usage. They can differ briefly while events are
+          in transit. Ingress is billed on the bytes written to disk.
         </p>
         {sums.length === 0 ? (
           <EmptyState>No usage recorded in {month}.</EmptyState>
         ) : (
           <DataTable
             label="Cross-checks"
-            columns={SUMS}
+            columns={[...SUMS, resultColumn(differences)]}
             rows={sums}
             rowKey={({ check, place, leftName }) => `${check} ${place} ${leftName}`}
           />
@@ -160,14 +160,20 @@ const SUMS: Column<ReconciledSum>[] = [
   { id: 'left', header: 'Count A', numeric: true, cell: (sum) => formatSum(sum, sum.left) },
   { id: 'right-name', header: 'Source B', cell: ({ rightName }) => sourceName(rightName) },
   { id: 'right', header: 'Count B', numeric: true, cell: (sum) => formatSum(sum, sum.right) },
-  {
+];
+
+/** Unequal counts can be a problem only if their check has reported a difference that needs attention. */
+function resultColumn(differences: readonly UsageDifference[]): Column<ReconciledSum> {
+  return {
     id: 'same',
     header: 'Result',
-    cell: ({ left, right }) =>
-      left === right ? (
-        <StatusBadge tone="good">equal</StatusBadge>
+    cell: ({ check, left, right }) => {
+      if (left === right) return <StatusBadge tone="good">equal</StatusBadge>;
+      return differences.some((entry) => entry.alarm && entry.check === check) ? (
+        <StatusBadge tone="bad">differs, see Differences above</StatusBadge>
       ) : (
-        <StatusBadge tone="quiet">different</StatusBadge>
-      ),
-  },
-];
+        <StatusBadge tone="quiet">differs, no action needed</StatusBadge>
+      );
+    },
+  };
+}

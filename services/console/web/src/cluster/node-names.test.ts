@@ -1,7 +1,14 @@
 import { expect, test } from 'vitest';
-import { atSentenceStart, formatList, foundersOf, nodeNames } from './node-names';
+import { atSentenceStart, formatList, foundersOf, nodeNames, withNodeNames } from './node-names';
 
 const node = (id: number, endpoint: string, region = 'us') => ({ id, region, endpoint });
+
+test('replaces node IDs in a server message with names', () => {
+  const nameOf = nodeNames([node(5, 'http://ap-1.example.com:7600', 'ap')], []);
+  expect(withNodeNames('node 5: refused (os error 111); node 51: timed out', nameOf)).toBe(
+    'ap-1: refused (os error 111); node 51: timed out',
+  );
+});
 
 test('uses the shortest unique host name, as the CLI does', () => {
   const name = nodeNames(

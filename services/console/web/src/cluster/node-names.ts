@@ -32,6 +32,11 @@ export function nodeNames(
   return (node) => names.get(node) ?? numberedName(node);
 }
 
+/** Replaces each `node 3` in a server message with the node's name. */
+export function withNodeNames(message: string, nameOf: NodeNames): string {
+  return message.replace(/\bnode (\d+)\b/g, (_, id: string) => nameOf(Number(id)));
+}
+
 /** Capitalises `node 3` for the start of a sentence. Real names are unchanged. */
 export function atSentenceStart(name: string): string {
   return name.startsWith('node ') ? `N${name.slice(1)}` : name;

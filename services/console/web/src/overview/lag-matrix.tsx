@@ -43,7 +43,7 @@ export function LagMatrix({ overview }: { overview: Overview }) {
               <tr key={origin}>
                 <th scope="row">
                   <span className="truncate" title={origin}>
-                    {origin}
+                    from {origin}
                   </span>
                 </th>
                 {names.map((region) => (

@@ -76,8 +76,10 @@ export default function LinkDialog({ link, overview, onClose }: LinkDialogProps)
             ],
             ['Reconnects', linkStatus === undefined ? undefined : formatCount(linkStatus.reconnects)],
             [
-              'Measured by',
-              link.reportedBy === '' ? undefined : `${link.reportedBy}, ${formatDuration(link.ageMs)} ago`,
+              'Last report',
+              link.reportedBy === ''
+                ? undefined
+                : `${formatDuration(link.ageMs)} ago, from region ${link.reportedBy}`,
             ],
           ]}
         />

@@ -3,11 +3,11 @@ import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { firstToFill, formatDiskFull, isFullSoon, usedFraction } from '../cluster/disk';
 import { bucketMaxima, type Overview } from '../cluster/history';
 import { MissedLink } from '../cluster/missed-link';
-import type { NodeNames } from '../cluster/node-names';
+import { type NodeNames, withNodeNames } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
 import { RegionBadge } from '../cluster/region-badge';
 import type { WorldNode, WorldRegion } from '../gen/meridian/v1/cluster_pb';
-import { formatByteRate, formatDuration, formatEventRate, formatPercent } from '../text/format';
+import { formatByteRate, formatDuration, formatEventRate, formatPercent, pluralise } from '../text/format';
 import { Icon } from '../ui/icon';
 import { Sparkline } from '../ui/sparkline';
 import { StatusBadge } from '../ui/status-badge';
@@ -29,6 +29,10 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
   const { name, published, ageMs } = region;
   const atRisk = regionDataAtRisk(region);
   const history = overview.regions.get(name) ?? [];
+  const atRiskHistory = bucketMaxima(history, overview.nowMs, BUCKET_COUNT, ({ atRiskEvents }) =>
+    atRiskEvents === undefined ? undefined : Number(atRiskEvents),
+  );
+  const knownAtRisk = atRiskHistory.filter((events) => events !== undefined);
   // A disk that fills within a day is flagged on its node's chip instead.
   const full = firstToFill(region.nodes);
   return (
@@ -46,7 +50,7 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
           {ageMs === undefined
             ? 'No status reported yet'
             : `Last status reported ${formatDuration(ageMs)} ago`}
-          {region.unreachable !== '' && `. Error: ${region.unreachable}`}
+          {region.unreachable !== '' && `. Error: ${withNodeNames(region.unreachable, nameOf)}`}
         </p>
       )}
       {missed > 0 && (
@@ -79,15 +83,14 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
             values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, (sample) => sample.published?.events)}
           />
         </dd>
-        <dt>RPO trend</dt>
-        <dd className="muted">last hour</dd>
+        <dt>Peak at risk</dt>
         <dd>
-          <Sparkline
-            label={`Events at risk in ${name} over the last hour`}
-            values={bucketMaxima(history, overview.nowMs, BUCKET_COUNT, ({ atRiskEvents }) =>
-              atRiskEvents === undefined ? undefined : Number(atRiskEvents),
-            )}
-          />
+          {knownAtRisk.length === 0
+            ? 'no data yet'
+            : `${pluralise(Math.max(...knownAtRisk), 'event')} in the last hour`}
+        </dd>
+        <dd>
+          <Sparkline label={`Events at risk in ${name} over the last hour`} values={atRiskHistory} />
         </dd>
         {full?.node && !isFullSoon(full.usage) && (
           <>

@@ -45,7 +45,7 @@ export function forecastDrain(
   if (stuck.length === 0) return { effects };
   return {
     effects: [],
-    rejection: `No other node can take the replicas of ${pluralise(stuck.length, 'shard')}. Without ${nameOf(node)}, the region has only ${pluralise(others.length, 'active node')}. Add a node first.`,
+    rejection: `No other node can take over ${pluralise(stuck.length, 'replica')} from ${nameOf(node)}. Add a node first.`,
   };
 }
 
@@ -141,13 +141,13 @@ export function forecastReplication(replicas: number, { nodes, replication }: Re
 export function forecastReplacement(node: number, { nodes, shards, nameOf }: RegionSnapshot): Forecast {
   const row = nodes.find(({ id }) => id === node);
   const effects = [
-    `Once the new node has joined, ${nameOf(node)} is drained and permanently removed.`,
-    `The old node has ${pluralise(shardsOnNode(node, shards).length, 'replica')}. Data that exists only on its disk is lost. If you can restart the old node, do that instead.`,
+    `Once the new node has joined, the ${pluralise(shardsOnNode(node, shards).length, 'replica')} of ${nameOf(node)} will be rebuilt from other nodes, and ${nameOf(node)} will be permanently removed.`,
+    `Any data stored only on ${nameOf(node)} will be lost. If you can restart it, do that instead.`,
   ];
   const dead = nodes.filter((entry) => nodeState(entry) === 'dead').length;
   if (2 * dead > nodes.length) {
     effects.push(
-      "A majority of the region's nodes are dead. Once a majority has been replaced, the region resumes as a new incarnation.",
+      "A majority of the region's nodes are dead. Once a majority has been replaced, the region is restored automatically.",
     );
   }
   if (row?.live === true)

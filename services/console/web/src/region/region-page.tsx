@@ -5,6 +5,7 @@ import { isUnreachable, regionDataAtRisk } from '../cluster/data-at-risk';
 import { firstToFill, formatDiskFull } from '../cluster/disk';
 import { bucketMaxima, HOUR_MS } from '../cluster/history';
 import { MissedLink } from '../cluster/missed-link';
+import { withNodeNames } from '../cluster/node-names';
 import { RegionBadge } from '../cluster/region-badge';
 import { useRetainedData } from '../cluster/use-retained-data';
 import type { RegionSample } from '../gen/meridian/v1/cluster_pb';
@@ -99,7 +100,7 @@ export function RegionPage() {
             {region.ageMs === undefined
               ? 'This region has not reported its status yet.'
               : `Showing the last status reported by this region, ${formatDuration(region.ageMs)} ago.`}{' '}
-            {region.unreachable}
+            {region.unreachable !== '' && `Error: ${withNodeNames(region.unreachable, state.nameOf)}`}
           </p>
         </div>
       )}
@@ -214,5 +215,5 @@ function stored(sizes: readonly (bigint | undefined)[]): string | undefined {
 /** A shard has at most one replica on each node, so a small region has fewer replicas than are configured. */
 function describeReplication(factor: number | undefined, nodeCount: number): string | number | undefined {
   if (factor === undefined || factor <= nodeCount) return factor;
-  return `${nodeCount} (the target of ${factor} needs ${factor} nodes)`;
+  return `${nodeCount} now, ${factor} configured. Add ${pluralise(factor - nodeCount, 'node')} to reach ${factor}.`;
 }

@@ -97,8 +97,11 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
           On the new machine, create <code>node.toml</code> and run <code>meridian format</code>.
         </li>
         <li>
-          Submit this form. Or skip the form, and run{' '}
-          <code>meridian node add --config node.toml --replaces {node}</code> on the new machine.
+          Submit this form, or run <code>meridian node add --config node.toml --replaces {node}</code> on the
+          new machine.
+        </li>
+        <li>
+          Start the new node with <code>meridian serve --config node.toml</code>.
         </li>
       </ol>
       {FIELDS.map(([name, label, hint]) => (

@@ -56,9 +56,8 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
       onClose={onClose}
     >
       <p>
-        Restore a region that has lost a majority of its disks. The region will resume with the data held by
-        the surviving nodes and other regions. If enough nodes can restart with their disks, restart them
-        instead: no data is lost that way.
+        Rebuilds a region that has lost a majority of its disks, from the surviving nodes and other regions.
+        If the disks are intact, restart the nodes instead, which loses no data.
       </p>
       <fieldset>
         <legend>Select the nodes that have lost their disks</legend>
@@ -123,6 +122,12 @@ function currentData<T>(query: QueryResult<T> | undefined): T | undefined {
   return query?.apiError === undefined ? query?.data : undefined;
 }
 
+function describeLoss(missing: RestorePlan['missing']): string {
+  if (missing === undefined) return 'Data loss is unknown, because no other region is reachable.';
+  if (missing.events === 0n) return 'No known data loss.';
+  return `At least ${pluralise(missing.events, 'event')} (${formatBytes(missing.bytes)}) will be lost.`;
+}
+
 function PlanText({
   region,
   plan: { request, founders, shards, missing, unreachable, hasMajority },
@@ -136,37 +141,33 @@ function PlanText({
   if (hasMajority) {
     return (
       <p className="wrong">
-        This request will be rejected: a majority of the voters ({formatList(request.voters.map(nameOf))})
-        remains, so the region can recover without a restore.
+        This request will be rejected: a majority of the voting nodes (
+        {formatList(request.voters.map(nameOf))}) remains, so the region can recover without a restore.
       </p>
     );
   }
+  const lostNames = formatList(request.lost.map(nameOf));
   const gone = shards.filter(({ node }) => node === undefined);
   return (
     <>
       <p>
-        {atSentenceStart(formatList(request.lost.map(nameOf)))} and their disks will be permanently excluded
-        from the cluster.{' '}
+        {atSentenceStart(lostNames)} will be permanently removed from the cluster.{' '}
         {founders.length === 0
           ? 'No nodes would remain. Add a node first.'
           : `The region will resume with ${formatList(founders.map(nameOf))}.`}{' '}
-        Publishing will resume for each shard once the data below has been recovered.
+        Each shard accepts new events once it is recovered.
       </p>
       <p>
-        <strong>Data loss: </strong>
-        {missing === undefined
-          ? 'unknown, because no other region is reachable.'
-          : missing.events === 0n
-            ? 'none detected. However, any events that the lost nodes acknowledged but never reported to another node cannot be recovered.'
-            : `at least ${pluralise(missing.events, 'event')} (${formatBytes(missing.bytes)}) that the region reported but no reachable node has.`}
+        <strong>{describeLoss(missing)}</strong> Recent events stored only on {lostNames}{' '}
+        {missing?.events === 0n ? 'may still be lost' : 'cannot be recovered'}.
         {gone.length > 0 && ` ${pluralise(gone.length, 'shard')} will start empty.`}
       </p>
       <table className="data">
         <thead>
           <tr>
             <th scope="col">Shard</th>
-            <th scope="col">Will recover</th>
-            <th scope="col">Source</th>
+            <th scope="col">Log entries to recover</th>
+            <th scope="col">Recover from</th>
           </tr>
         </thead>
         <tbody>
@@ -175,7 +176,7 @@ function PlanText({
               <td>
                 {region}/{number}
               </td>
-              <td>{node === undefined ? 'nothing' : `up to log entry ${formatCount(through)}`}</td>
+              <td>{formatCount(through)}</td>
               <td>
                 {node === undefined ? 'no reachable node has this shard' : `${nameOf(node)} in region ${of}`}
               </td>

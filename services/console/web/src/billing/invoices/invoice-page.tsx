@@ -302,7 +302,7 @@ function CostBreakdown({ invoice }: { invoice: Invoice }) {
     <Panel title={`Cost by ${split}`}>
       <div className="fields">
         <NameSelect
-          label="Group by"
+          label="Group by tenant label"
           names={labelKeys(invoice)}
           value={split}
           onChange={(to) => replaceSearch({ split: to })}

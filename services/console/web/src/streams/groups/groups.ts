@@ -24,7 +24,7 @@ export const SCOPES: Readonly<Record<Scope, GroupScope>> = {
 };
 
 export function scopeText(scope: GroupScope): string {
-  return scope === GroupScope.GLOBAL ? 'global (shared by all regions)' : 'regional (one per region)';
+  return scope === GroupScope.GLOBAL ? 'global (shared by all regions)' : 'regional (this region only)';
 }
 
 /** Returns the CLI noun for a group. The API represents queues as groups too. */

@@ -143,7 +143,7 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
   const error = max === '' || /^[1-9]\d{0,8}$/.test(max) ? undefined : 'Enter a whole number, 1 or greater.';
   if (done !== undefined) {
     return (
-      <Dialog key="done" title={`Redrive result for ${name}`} onClose={onClose}>
+      <Dialog key="done" title={`Retry result for ${name}`} onClose={onClose}>
         {describeRedrive(done).map((text) => (
           <p key={text}>{text}</p>
         ))}
@@ -153,8 +153,8 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
   }
   return (
     <ActionDialog
-      title={`Redrive dead letters of ${name}`}
-      verb="Redrive"
+      title={`Retry dead letters of ${name}`}
+      verb="Retry"
       command={[
         'queue',
         'redrive',
@@ -175,7 +175,7 @@ export function RedriveDialog({ source, name, onClose }: QueueDialogProps) {
       </p>
       <TextField
         label="Maximum events"
-        hint="Enter a small number to test the fix. Leave empty for all dead letters that have not been redriven yet."
+        hint="Enter a small number to test the fix. Leave empty for all dead letters that have not been retried yet."
         placeholder="all"
         inputMode="numeric"
         error={error}

@@ -85,7 +85,7 @@ test('preserves concurrent changes to unedited fields', () => {
 });
 
 test('describes the result of a redrive', () => {
-  expect(describeRedrive({ redriven: 0, gone: 0 })).toEqual(['No events were redriven.']);
+  expect(describeRedrive({ redriven: 0, gone: 0 })).toEqual(['No events were retried.']);
   expect(describeRedrive({ redriven: 1200, gone: 1 })).toEqual([
     '1,200 events will be retried.',
     expect.stringMatching(/^1 event cannot be retried: /),

@@ -124,7 +124,7 @@ export function lostText(lost: bigint, dropped = 0n): string | undefined {
 /** Returns one sentence for each outcome of a redrive. */
 export function describeRedrive({ redriven, gone }: Pick<RedriveResponse, 'redriven' | 'gone'>): string[] {
   return [
-    redriven === 0 ? 'No events were redriven.' : `${pluralise(redriven, 'event')} will be retried.`,
+    redriven === 0 ? 'No events were retried.' : `${pluralise(redriven, 'event')} will be retried.`,
     ...(gone > 0
       ? [
           `${pluralise(gone, 'event')} cannot be retried: the content is no longer in the stream and is not in the dead-letter queue.`,

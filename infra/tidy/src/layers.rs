@@ -421,6 +421,18 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
+        name: "meridian-topology",
+        may_import: &[
+            "meridian-connect",
+            "meridian-node",
+            "meridian-sdk",
+            "meridian-terminal",
+            "meridian-types",
+            "meridian-wire",
+        ],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
+    },
+    LayerRule {
         name: "meridian-cli",
         may_import: &[
             "meridian-access",
@@ -440,6 +452,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-security-cli",
             "meridian-terminal",
             "meridian-tls",
+            "meridian-topology",
             "meridian-types",
         ],
         forbidden_libraries: &["rocksdb", "openraft", "axum"],

@@ -42,6 +42,7 @@ fn required_feature_level(change: &Change) -> FeatureLevel {
         Change::TrimStream(_) => FeatureLevel::Retention,
         Change::RecordTrimTimes(_) => FeatureLevel::V0_3,
         Change::PutShareGroup(_) => FeatureLevel::V0_3,
+        Change::UpdateLink(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)
@@ -124,6 +125,7 @@ impl Catalog {
                 Err(catalog_error(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
             }
             Change::PutShareGroup(row) => self.share_groups.put(row).map(Outcome::ShareGroupStored),
+            Change::UpdateLink(update) => self.links.update(&update, at).map(Outcome::LinkUpdated),
             Change::SettleDeletion(settle) => settle_deletion(self, settle),
             Change::RegisterNode(node) => self.register_node(node),
             Change::RemoveNode(id) => self.remove_node(id),

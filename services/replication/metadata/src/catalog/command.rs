@@ -12,6 +12,7 @@ use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
 use uuid::Uuid;
 
+use super::links::UpdateLink;
 use super::past_incarnation::PastIncarnation;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::trim_times::TrimTimes;
@@ -60,6 +61,8 @@ pub enum Change {
     RecordTrimTimes(TrimTimes),
     /// Stores or deletes the settings of a Kafka share group.
     PutShareGroup(v1::CatalogShareGroup),
+    /// Changes some settings of the link from one region to another.
+    UpdateLink(UpdateLink),
     /// Adds a node, or updates a known node's addresses and feature level.
     RegisterNode(NodeRow),
     /// Removes a node that no shard needs any more. Its id and disk are rejected permanently.

@@ -46,6 +46,7 @@ impl From<&Command> for v1::CatalogCommand {
             }),
             Change::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
             Change::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
+            Change::UpdateLink(update) => WireChange::UpdateLink(update.into()),
             Change::TrimStream(trim_cursor) => {
                 WireChange::TrimStream(v1::CatalogTrimStream { before: trim_cursor.to_bytes().into() })
             }
@@ -106,6 +107,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::TrimStream(trim) => Change::TrimStream(parse_cursor(&trim.before)?),
             WireChange::NoteTrimTimes(times) => Change::RecordTrimTimes(times.try_into()?),
             WireChange::PutShareGroup(row) => Change::PutShareGroup(row),
+            WireChange::UpdateLink(update) => Change::UpdateLink(update.try_into()?),
             WireChange::DeleteStream(delete) => Change::DeleteStream(StreamId(delete.stream_id)),
             WireChange::RegisterNode(register) => Change::RegisterNode(
                 register
@@ -436,6 +438,7 @@ impl From<&Outcome> for v1::CatalogReply {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
             Outcome::AuditUpdated => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
+            &Outcome::LinkUpdated(changed) => WireReply::LinkUpdated(v1::CatalogLinkUpdated { changed }),
             Outcome::ShareGroupStored(changed) => {
                 WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
             }
@@ -497,6 +500,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditUpdated,
         WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
+        WireReply::LinkUpdated(reply) => Outcome::LinkUpdated(reply.changed),
         WireReply::BillingChanged(v1::CatalogBillingChanged {
             changed,
             revision,

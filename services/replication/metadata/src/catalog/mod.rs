@@ -17,6 +17,7 @@ mod deletions;
 mod error;
 mod feature_level;
 mod fields;
+mod links;
 mod machine;
 mod metering;
 mod naming;
@@ -48,6 +49,7 @@ pub use command::{
 pub use error::{CatalogError, CatalogErrorCode};
 pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
+pub use links::{LinkSettings, Pause, UpdateLink};
 pub use metering::HOUR_MS;
 pub use organisations::check_organisation;
 pub use past_incarnation::PastIncarnation;

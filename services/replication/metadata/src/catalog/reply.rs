@@ -37,6 +37,8 @@ pub enum Outcome {
     AuditUpdated,
     /// The settings of a share group were stored or deleted. False if nothing changed.
     ShareGroupStored(bool),
+    /// A link's settings were updated. False if nothing changed.
+    LinkUpdated(bool),
     BillingChanged {
         /// False if the change was a no-op.
         changed: bool,

@@ -56,6 +56,7 @@ impl Catalog {
             trimmed: self.trim_cursors.values().map(|trim_cursor| trim_cursor.to_bytes().into()).collect(),
             trim_times: self.trim_times.values().map(|trim_times| trim_times.as_ref().into()).collect(),
             share_groups: self.share_groups.to_wire(),
+            links: self.links.to_wire(),
             billing: billing::to_snapshot(&self.billing),
             ..v1::CatalogState::default()
         };
@@ -134,6 +135,7 @@ impl Catalog {
                 super::trim_times::TrimTimes::try_from(trim_times).map_err(to_unsupported_error)?;
             catalog.trim_times.insert_mut(trim_times.stream, Arc::new(trim_times));
         }
+        catalog.links = super::links::Links::from_wire(state.links).map_err(to_unsupported_error)?;
         for row in state.share_groups {
             catalog.share_groups.put(row).map_err(to_unsupported_error)?;
         }

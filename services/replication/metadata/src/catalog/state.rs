@@ -16,6 +16,7 @@ use super::access::Access;
 use super::billing::Billing;
 use super::command::RequestId;
 use super::feature_level::FeatureLevel;
+use super::links::{LinkSettings, Links};
 use super::reply::Outcome;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::share_groups::ShareGroups;
@@ -50,6 +51,7 @@ pub struct Catalog {
     pub(crate) pending_audit_events: RedBlackTreeMapSync<u64, Bytes>,
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
+    pub(crate) links: Links,
     /// Total number of partitions in each tenant's streams.
     pub(crate) partition_counts: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream_id: u64,
@@ -75,6 +77,11 @@ impl Catalog {
     /// The stored settings of Kafka share groups.
     pub fn share_groups(&self) -> &ShareGroups {
         &self.share_groups
+    }
+
+    /// The settings of the link on which `to` mirrors the events of `from`.
+    pub fn link(&self, from: RegionId, to: RegionId) -> LinkSettings {
+        self.links.get(from, to)
     }
 
     /// The cluster's UUID. `None` before bootstrap.

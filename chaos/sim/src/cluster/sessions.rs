@@ -179,7 +179,7 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
     let mirror_node = session.mirror_node;
     let mut effects = Vec::new();
     let name = labels::feed_input_label(&input);
-    session.feed.step(input, &mut effects);
+    session.feed.step(input, &|_| true, &mut effects);
     cluster.coverage.record_hit(name);
     for effect in effects {
         let delay_us = cluster.random_up_to(2_000);

@@ -192,9 +192,30 @@ impl Feed {
         self.fetches.keys().copied()
     }
 
-    /// Handles one input and appends the resulting effects to `effects`.
-    pub fn step(&mut self, input: FeedInput, effects: &mut Vec<FeedEffect>) {
+    /// Handles one input and appends the resulting effects to `effects`. `may_send` tells whether the mirror's region
+    /// may store a shard now. The mirror gets neither the frames nor the position of any other shard.
+    pub fn step(
+        &mut self,
+        input: FeedInput,
+        may_send: &dyn Fn(ShardId) -> bool,
+        effects: &mut Vec<FeedEffect>,
+    ) {
+        match &input {
+            FeedInput::LookedUp { shard, .. } | FeedInput::Read { shard, .. } => {
+                self.reject_if_forbidden(*shard, may_send, effects);
+            }
+            FeedInput::SendMarks { .. } => {
+                for shard in self.fetched_shards().collect::<Vec<_>>() {
+                    self.reject_if_forbidden(shard, may_send, effects);
+                }
+            }
+            _ => {}
+        }
         match input {
+            FeedInput::Fetch { shard, .. } if is_forbidden(shard, may_send) => {
+                self.fetches.remove(&shard);
+                effects.push(residency_rejection(shard));
+            }
             FeedInput::Fetch { shard, from, through_seq, prev_chain_hash, mark } => {
                 self.on_fetch(shard, (from, through_seq), prev_chain_hash, mark, effects);
             }
@@ -247,6 +268,18 @@ impl Feed {
             }
         }
         self.start_reads(effects);
+    }
+
+    /// Ends the fetch of a shard that the mirror's region may no longer store.
+    fn reject_if_forbidden(
+        &mut self,
+        shard: ShardId,
+        may_send: &dyn Fn(ShardId) -> bool,
+        effects: &mut Vec<FeedEffect>,
+    ) {
+        if is_forbidden(shard, may_send) && self.fetches.remove(&shard).is_some() {
+            effects.push(residency_rejection(shard));
+        }
     }
 
     fn return_withdrawn_credit(&mut self, effects: &mut Vec<FeedEffect>) {
@@ -473,6 +506,17 @@ impl Feed {
             effects.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });
         }
     }
+}
+
+/// The data residency check.
+fn is_forbidden(shard: ShardId, may_send: &dyn Fn(ShardId) -> bool) -> bool {
+    !may_send(shard)
+}
+
+/// The mirror retries after this rejection, because the source's catalog may merely be behind.
+fn residency_rejection(shard: ShardId) -> FeedEffect {
+    let message = "the source node's catalog does not allow the mirror's region to store the shard".into();
+    FeedEffect::Reject { shard, reason: RejectReason::UnknownShard, last_seq: Seq::ZERO, message }
 }
 
 #[cfg(test)]

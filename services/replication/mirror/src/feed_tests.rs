@@ -12,6 +12,8 @@ struct Fixture {
     /// Effects that are queued, instead of run, while `defer_effects` is set.
     deferred_effects: Vec<FeedEffect>,
     defer_effects: bool,
+    /// A shard that the mirror's region may not store.
+    forbidden_shard: Option<ShardId>,
 }
 
 impl Fixture {
@@ -22,13 +24,14 @@ impl Fixture {
     }
 
     fn with_feed(feed: Feed, logs: impl IntoIterator<Item = (ShardId, Vec<Frame>)>) -> Self {
-        Self { feed, logs: logs.into_iter().collect(), deferred_effects: Vec::new(), defer_effects: false }
+        let logs = logs.into_iter().collect();
+        Self { feed, logs, deferred_effects: Vec::new(), defer_effects: false, forbidden_shard: None }
     }
 
     /// Handles an input and all resulting I/O, and returns the effects addressed to the mirror.
     fn step(&mut self, input: FeedInput) -> Vec<FeedEffect> {
         let mut feed_effects = Vec::new();
-        self.feed.step(input, &mut feed_effects);
+        self.feed.step(input, &|shard| Some(shard) != self.forbidden_shard, &mut feed_effects);
         self.run_effects(feed_effects)
     }
 
@@ -306,7 +309,7 @@ fn prioritises_nearly_caught_up_shards_without_starving_others() {
         let deferred_read_effect = fixture.deferred_effects.pop();
         fixture.defer_effects = false;
         let mut feed_effects = Vec::new();
-        fixture.feed.step(FeedInput::Advanced(live_shard, source_mark(i)), &mut feed_effects);
+        fixture.feed.step(FeedInput::Advanced(live_shard, source_mark(i)), &|_| true, &mut feed_effects);
         assert!(feed_effects.is_empty(), "one read at a time");
         fixture.defer_effects = true;
         let FeedEffect::Read { shard, fetch_id, from: from_seq, .. } = deferred_read_effect.unwrap() else {
@@ -468,6 +471,29 @@ fn rejects_active_fetch_when_replica_is_removed() {
     );
     assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(shard_b, source_mark(9)))).len(), 4);
     assert!(fixture.step(FeedInput::ReplicaRemoved(shard_a)).is_empty(), "once is enough");
+}
+
+#[test]
+fn sends_nothing_of_a_shard_that_the_region_may_not_store() {
+    let (allowed, restricted) = (shard(0), shard(1));
+    let mut fixture = Fixture::new([allowed, restricted].map(|shard| (shard, build_log(shard, 1, 9, 50))));
+    let is_only_rejection = |effects: &[FeedEffect]| matches!(effects, [FeedEffect::Reject { .. }]);
+    fixture.step(FeedInput::Credit(1 << 20));
+    fixture.forbidden_shard = Some(restricted);
+    assert!(is_only_rejection(&fixture.fetch(restricted, 1, source_mark(2))));
+    assert_eq!(pushed_frames(&fixture.fetch(allowed, 1, source_mark(2))).len(), 2);
+
+    // The region leaves the shard's set while a read is in flight.
+    fixture.forbidden_shard = None;
+    fixture.fetch(restricted, 1, source_mark(2));
+    fixture.defer_effects = true;
+    fixture.step(FeedInput::Advanced(restricted, source_mark(9)));
+    fixture.forbidden_shard = Some(restricted);
+    assert!(is_only_rejection(&fixture.run_deferred_effects()));
+
+    // The region leaves while the fetch is idle.
+    fixture.forbidden_shard = Some(allowed);
+    assert!(is_only_rejection(&fixture.step(FeedInput::SendMarks { include_unchanged: true })));
 }
 
 #[test]

@@ -59,6 +59,9 @@ pub trait RegionPeers: Send + Sync + 'static {
 
     /// Whether this node has every frame that the shard's origin has acknowledged, apart from frames in flight.
     fn is_up_to_date(&self, shard: ShardId) -> bool;
+
+    /// Whether `region` may store the shard. False if this node does not know the region or the shard.
+    fn may_send(&self, region: &RegionName, shard: ShardId) -> bool;
 }
 
 impl PeerServer {
@@ -359,7 +362,7 @@ impl FeedSession {
 
     fn step(&mut self, input: FeedInput) {
         let mut effects = Vec::new();
-        self.feed.step(input, &mut effects);
+        self.feed.step(input, &|shard| self.region_peers.may_send(&self.peer_region, shard), &mut effects);
         for effect in effects {
             self.execute(effect);
         }

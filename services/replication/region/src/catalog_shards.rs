@@ -24,6 +24,11 @@ impl ShardCatalog for CatalogShards {
         state.region(shard.origin.region).map(|region| region.recovery_targets(shard)).unwrap_or_default()
     }
 
+    fn may_store(&self, region: &meridian_types::RegionName, shard: ShardId) -> bool {
+        let state = self.catalog.state();
+        state.region_by_name(region).is_some_and(|region| state.may_store(region.id, shard.no))
+    }
+
     fn revision(&self) -> u64 {
         self.catalog.state().revision()
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_metadata::driver::{FenceResponse, Heartbeat};
-use meridian_types::{Boot, NodeId, Seq, ShardId};
+use meridian_types::{Boot, NodeId, RegionName, Seq, ShardId};
 
 /// An event sent to the region's agent.
 #[derive(Debug)]
@@ -27,6 +27,9 @@ pub trait ShardCatalog: Send + Sync + 'static {
     /// Returns this shard's earlier incarnations, each with the seq up to which the region must recover it before
     /// accepting publishes. The recovery lets retries of previously acknowledged batches be deduplicated.
     fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
+
+    /// Whether `region` may store the shard. False for an unknown region or shard set.
+    fn may_store(&self, region: &RegionName, shard: ShardId) -> bool;
 
     /// Returns the number of catalog changes that this node has applied.
     fn revision(&self) -> u64;

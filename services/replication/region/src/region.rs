@@ -564,6 +564,10 @@ impl RegionPeers for Region {
     fn is_up_to_date(&self, shard: ShardId) -> bool {
         self.has_all_acked_frames(shard)
     }
+
+    fn may_send(&self, region: &RegionName, shard: ShardId) -> bool {
+        self.0.shard_catalog.may_store(region, shard)
+    }
 }
 
 /// The transport for replica messages. The reference is weak, because the region owns the shards, which own this

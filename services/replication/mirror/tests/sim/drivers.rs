@@ -265,7 +265,7 @@ impl Simulation {
         }
         let Some(session) = self.session(connection) else { return };
         let mut effects = Vec::new();
-        session.feed.step(input, &mut effects);
+        session.feed.step(input, &|_| true, &mut effects);
         for effect in effects {
             match effect {
                 FeedEffect::LookUp { .. } | FeedEffect::Read { .. } => {

@@ -1,0 +1,56 @@
+//! Validates a request to add a region, and proposes the change to the catalog.
+
+use meridian_metadata::catalog::{AddRegion, Change, FeatureLevel, Outcome, RegionChange};
+use meridian_types::limits::{DEFAULT_SHARDS, SHARDS};
+use meridian_types::{NodeId, RegionName, Timestamp};
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::rows::region_row;
+use crate::admin::Admin;
+
+/// How far the caller's clock may be ahead of this node's when it asks for the history from now on.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+
+pub(super) async fn add_region(
+    admin: &Admin,
+    request: v1::AddRegionRequest,
+) -> Result<v1::AddRegionResponse, ApiError> {
+    admin.check_ready()?;
+    let name = RegionName::new(request.name.as_str())
+        .map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?;
+    let invalid_argument = |problem: String| {
+        ApiError::new(Reason::InvalidArgument, format!("cannot add region {name}: {problem}"))
+    };
+    let history_from = (request.history_from_ms > 0).then_some(Timestamp(request.history_from_ms));
+    if history_from.is_some_and(|time| time.0 > admin.clock().now().0 + MAX_CLOCK_SKEW_MS) {
+        return Err(invalid_argument("its history cannot start in the future".to_owned()));
+    }
+    let state = admin.catalog().state();
+    let existing = state.region_by_name(&name);
+    let shard_count = match request.shards {
+        0 => existing.or_else(|| state.regions().next()).map_or(DEFAULT_SHARDS, |region| region.shard_count),
+        shards => u16::try_from(shards)
+            .map_err(|_| invalid_argument(format!("it must have 1 to {SHARDS} shards, not {shards}")))?,
+    };
+    admin.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
+        error.message = format!("cannot add region {name}: {}", error.message);
+        error
+    })?;
+    let add = AddRegion {
+        name,
+        shard_count,
+        founders: request.founders.into_iter().map(NodeId).collect(),
+        history_from,
+        is_witness: request.witness,
+        replace: request.replace,
+    };
+    match admin.gateway().commit_change(Change::Region(RegionChange::Add(add))).await? {
+        Outcome::RegionChanged(row) => Ok(v1::AddRegionResponse {
+            region: Some(region_row(&row)),
+            added: existing.is_none_or(|existing| existing.added_at != row.added_at),
+        }),
+        other => {
+            Err(ApiError::new(Reason::Internal, format!("unexpected reply from the catalog: {other:?}")))
+        }
+    }
+}

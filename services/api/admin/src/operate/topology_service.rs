@@ -1,0 +1,20 @@
+//! The RPCs of TopologyService.
+
+use meridian_wire::v1;
+use tonic::{Request, Response, Status};
+
+use super::add_region::add_region;
+use crate::admin::Admin;
+
+/// Implements TopologyService.
+pub struct TopologyApi(pub Admin);
+
+#[tonic::async_trait]
+impl v1::topology_service_server::TopologyService for TopologyApi {
+    async fn add_region(
+        &self,
+        request: Request<v1::AddRegionRequest>,
+    ) -> Result<Response<v1::AddRegionResponse>, Status> {
+        self.0.gateway().to_grpc_response(add_region(&self.0, request.into_inner()).await)
+    }
+}

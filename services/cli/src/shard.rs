@@ -392,7 +392,13 @@ mod tests {
     use super::*;
 
     fn topology() -> GetTopologyResponse {
-        let region = |id, name: &str| v1::Region { id, name: name.into(), incarnation: 2, shards: 4 };
+        let region = |id, name: &str| v1::Region {
+            id,
+            name: name.into(),
+            incarnation: 2,
+            shards: 4,
+            ..Default::default()
+        };
         let regions = vec![region(1, "eu"), region(2, "us")];
         GetTopologyResponse { regions, region: "us".into(), ..GetTopologyResponse::default() }
     }

@@ -8,13 +8,14 @@ use prost::Message as _;
 mod codegen;
 
 /// The files with the services of the client listener, in the order of docs/reference/permissions.md.
-const CLIENT_PROTOS: [&str; 8] = [
+const CLIENT_PROTOS: [&str; 9] = [
     "events.proto",
     "streams.proto",
     "groups.proto",
     "queues.proto",
     "backup.proto",
     "cluster.proto",
+    "topology.proto",
     "access.proto",
     "billing.proto",
 ];

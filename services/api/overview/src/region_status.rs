@@ -42,7 +42,7 @@ impl RegionStatusParts {
     /// Builds the status report at `now_ms`, using `history` for forecasts.
     pub fn into_status_report(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
         let Self {
-            region: Region { id, name, incarnation, shards },
+            region: Region { id, name, incarnation, shards, .. },
             inbound_links,
             outbound_links,
             at_risk,

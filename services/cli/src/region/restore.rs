@@ -433,7 +433,7 @@ mod tests {
         let node = |id: u32, region: &str| v1::Node { id, region: region.into(), ..v1::Node::default() };
         let decider_set = v1::Deciders { nodes: deciders.to_vec() };
         GetTopologyResponse {
-            regions: vec![v1::Region { id: 1, name: "us".into(), incarnation: 1, shards: 2 }],
+            regions: vec![v1::Region { id: 1, name: "us".into(), incarnation: 1, shards: 2, ..Default::default() }],
             nodes: vec![
                 node(1, "us"),
                 node(2, "us"),
@@ -486,7 +486,7 @@ mod tests {
     fn lists_holders_of_each_past_incarnation() {
         let mut topology = topology(&[]);
         topology.regions[0].incarnation = 2;
-        topology.regions.push(v1::Region { id: 2, name: "eu".into(), incarnation: 2, shards: 1 });
+        topology.regions.push(v1::Region { id: 2, name: "eu".into(), incarnation: 2, shards: 1, ..Default::default() });
         let mut reports = [
             node_report(3, "us", [5, 0], 0),
             node_report(4, "us", [0, 0], 0),

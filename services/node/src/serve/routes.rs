@@ -10,6 +10,7 @@ use meridian_wire::v1::event_service_server::EventServiceServer;
 use meridian_wire::v1::group_service_server::GroupServiceServer;
 use meridian_wire::v1::queue_service_server::QueueServiceServer;
 use meridian_wire::v1::stream_service_server::StreamServiceServer;
+use meridian_wire::v1::topology_service_server::TopologyServiceServer;
 use meridian_wire::{CLIENT_DESCRIPTORS, v1};
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
@@ -19,6 +20,7 @@ use meridian_admin::access::access_service::AccessApi;
 use meridian_admin::admin::Admin;
 use meridian_admin::backup_service::BackupApi;
 use meridian_admin::operate::node_proxy::NodeProxy;
+use meridian_admin::operate::topology_service::TopologyApi;
 use meridian_admin::streams::stream_service::StreamApi;
 use meridian_gateway::Gateway;
 use meridian_gateway::admission::auth_service::AuthService;
@@ -29,13 +31,14 @@ use meridian_metering::billing::billing_service::BillingApi;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Service names for health checks. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 12] = [
+const HEALTH_SERVICE_NAMES: [&str; 13] = [
     "",
     v1::event_service_server::SERVICE_NAME,
     v1::group_service_server::SERVICE_NAME,
     v1::queue_service_server::SERVICE_NAME,
     v1::stream_service_server::SERVICE_NAME,
     v1::cluster_service_server::SERVICE_NAME,
+    v1::topology_service_server::SERVICE_NAME,
     v1::access_service_server::SERVICE_NAME,
     v1::billing_service_server::SERVICE_NAME,
     v1::backup_service_server::SERVICE_NAME,
@@ -100,6 +103,9 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
     let cluster = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         NodeProxy::for_clients(admin.with_gateway(caller_gateway))
     });
+    let topology_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        TopologyServiceServer::new(TopologyApi(admin.with_gateway(caller_gateway)))
+    });
     let access_service =
         AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
     let routes = Routes::new(health_service)
@@ -112,6 +118,7 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
         .add_service(access_service)
         .add_service(billing_service)
         .add_service(backup_service)
+        .add_service(topology_service)
         .add_service(cluster);
     Ok((routes.prepare(), health))
 }

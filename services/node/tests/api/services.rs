@@ -47,6 +47,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
         "meridian.v1.GroupService",
         "meridian.v1.QueueService",
         "meridian.v1.StreamService",
+        "meridian.v1.TopologyService",
     ];
     assert_eq!(service_names, BTreeSet::from(expected_services));
     // The health service reports each expected service as serving, and does not know the peer service.

@@ -4,6 +4,7 @@
 //! Any node accepts a call. Changes are only proposed here; the leaders of the catalog and placement groups carry them
 //! out.
 
+mod add_region;
 pub mod address_checks;
 pub mod at_risk;
 pub(crate) mod cluster_service;
@@ -16,3 +17,4 @@ mod root_cause;
 pub(crate) mod rows;
 pub(crate) mod shards;
 pub mod stalled_transactions;
+pub mod topology_service;

@@ -43,11 +43,15 @@ impl Admin {
     }
 }
 
-fn region_row(row: &RegionRow) -> v1::Region {
+pub(super) fn region_row(row: &RegionRow) -> v1::Region {
     v1::Region {
         id: u32::from(row.id.0),
         name: row.name.to_string(),
         incarnation: u32::from(row.incarnation.0),
         shards: u32::from(row.shard_count),
+        state: v1::RegionState::from(row.state).into(),
+        added_at_ms: row.added_at.map_or(0, |time| time.0),
+        history_from_ms: row.history_from.map_or(0, |time| time.0),
+        founders: row.founders.iter().map(|node| node.0).collect(),
     }
 }

@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::links::UpdateLink;
 use super::past_incarnation::PastIncarnation;
+use super::region_change::RegionChange;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::trim_times::TrimTimes;
 
@@ -69,6 +70,8 @@ pub enum Change {
     RemoveNode(NodeId),
     /// Starts the next incarnation of a region that lost a majority of its disks.
     RestoreRegion(RestoreRegion),
+    /// Adds a region, or changes a region's state.
+    Region(RegionChange),
     /// Records which nodes have seen a stream's deletion, and which events published after the deletion were discarded
     /// or republished.
     SettleDeletion(SettleDeletion),

@@ -20,6 +20,7 @@ use super::command::{
 use super::error::{CatalogError, CatalogErrorCode, malformed_error};
 use super::fields::{invalid_name_error, parse_cursor, parse_uuid, to_u16};
 use super::past_incarnation::{PastIncarnation, from_legacy_field};
+use super::region_state::RegionState;
 use super::reply::{Outcome, Reply};
 use super::rows::{
     NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
@@ -69,6 +70,7 @@ impl From<&Command> for v1::CatalogCommand {
                 decided: settle.resolved_before.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
             }),
             Change::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
+            Change::Region(change) => WireChange::ChangeRegion(change.into()),
             Change::Audit(change) => WireChange::Audit(change.into()),
             Change::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
             Change::RaiseFeatureLevel(level) => {
@@ -141,6 +143,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
                     .transpose()?,
             }),
             WireChange::ChangeAccess(change) => Change::ChangeAccess(change.try_into()?),
+            WireChange::ChangeRegion(change) => Change::Region(change.try_into()?),
             WireChange::Audit(change) => Change::Audit(change.try_into()?),
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
@@ -264,6 +267,12 @@ impl From<&RegionRow> for v1::CatalogRegion {
             founders: region.founders.iter().map(|node| node.0).collect(),
             recovered: Vec::new(),
             past: region.past_incarnations.iter().map(Into::into).collect(),
+            state: match region.state {
+                RegionState::Active => v1::RegionState::Unspecified.into(),
+                state => v1::RegionState::from(state).into(),
+            },
+            added_at_ms: region.added_at.map(|time| time.0),
+            history_from_ms: region.history_from.map(|time| time.0),
         }
     }
 }
@@ -275,6 +284,9 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
         let (id, incarnation) = (to_u16("region", wire.id)?, to_u16("incarnation", wire.incarnation)?);
         Ok(Self {
             id: RegionId(id),
+            state: wire.state().into(),
+            added_at: wire.added_at_ms.map(Timestamp),
+            history_from: wire.history_from_ms.map(Timestamp),
             name: RegionName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
             incarnation: Incarnation(incarnation),
             shard_count: to_u16("shards", wire.shards)?,
@@ -431,6 +443,7 @@ impl From<&Outcome> for v1::CatalogReply {
             Outcome::RegionRestored(region) => {
                 WireReply::RegionRestored(v1::CatalogRegionRestored { region: Some(region.as_ref().into()) })
             }
+            Outcome::RegionChanged(region) => WireReply::RegionChanged(region.as_ref().into()),
             Outcome::DeletionSettled(stream) => {
                 WireReply::DeletionSettled(v1::CatalogDeletionSettled { stream_id: stream.0 })
             }
@@ -496,6 +509,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
         WireReply::RegionRestored(restored) => Outcome::RegionRestored(Arc::new(
             restored.region.ok_or_else(|| malformed_error("the reply contains no region"))?.try_into()?,
         )),
+        WireReply::RegionChanged(region) => Outcome::RegionChanged(Arc::new(region.try_into()?)),
         WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
         WireReply::AuditNoted(_) => Outcome::AuditUpdated,

@@ -48,6 +48,7 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::AlreadyFounded
             | CatalogErrorCode::FeatureLevel
             | CatalogErrorCode::RegionNotFound
+            | CatalogErrorCode::RegionExists
             | CatalogErrorCode::NodeChanged
             | CatalogErrorCode::NodeNotFound
             | CatalogErrorCode::NodeRemoved

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use meridian_types::NodeId;
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::regions::check_node_id;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
@@ -32,6 +33,7 @@ impl Catalog {
             ));
         }
         self.check_id_and_disk(&node)?;
+        check_node_id(self, node.region, node.id)?;
         self.check_addresses(&node)?;
         let (added_after_genesis, existing_entry) = match self.node(node.id) {
             Some(existing_entry) => (existing_entry.added_after_genesis, existing_entry.replaces),

@@ -28,6 +28,8 @@ pub enum Outcome {
     NodeRemoved(NodeId),
     /// A region was restored. Contains the region's row, with its new incarnation.
     RegionRestored(Arc<RegionRow>),
+    /// Contains the region's row after a `RegionChange`.
+    RegionChanged(Arc<RegionRow>),
     /// Progress of a stream deletion was recorded: nodes acknowledged the deletion, or the stream's stray events were
     /// discarded or republished.
     DeletionSettled(StreamId),

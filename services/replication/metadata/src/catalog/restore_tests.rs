@@ -201,7 +201,7 @@ fn decodes_legacy_restore() {
         shards: 16,
         founders: vec![1],
         recovered: vec![7; 16],
-        past: vec![],
+        ..Default::default()
     };
     let mut catalog = catalog_with_replacements();
     catalog.apply(command).unwrap();

@@ -10,6 +10,7 @@ use meridian_types::{
 };
 
 use super::past_incarnation::PastIncarnation;
+use super::region_state::RegionState;
 use crate::catalog::FeatureLevel;
 
 /// A region, which is a failure domain.
@@ -25,6 +26,11 @@ pub struct RegionRow {
     pub founders: Vec<NodeId>,
     /// Surviving data of past incarnations, as of this region's last restore.
     pub past_incarnations: Vec<PastIncarnation>,
+    pub state: RegionState,
+    /// When the region was added, by the proposer's clock. `None` for a region of the genesis.
+    pub added_at: Option<Timestamp>,
+    /// The region copies only the events that were received from this time on. `None` if it copies all events.
+    pub history_from: Option<Timestamp>,
 }
 
 impl RegionRow {
@@ -37,6 +43,9 @@ impl RegionRow {
             shard_count,
             founders: vec![],
             past_incarnations: vec![],
+            state: RegionState::Active,
+            added_at: None,
+            history_from: None,
         }
     }
 

@@ -17,6 +17,7 @@ use super::billing::Billing;
 use super::command::RequestId;
 use super::feature_level::FeatureLevel;
 use super::links::{LinkSettings, Links};
+use super::region_state::RegionState;
 use super::reply::Outcome;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::share_groups::ShareGroups;
@@ -117,9 +118,31 @@ impl Catalog {
         self.regions.values().find(|region| region.name == *name)
     }
 
-    /// Iterates over regions in id order.
-    pub fn regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
+    /// Iterates over all regions in id order, including witnesses.
+    pub fn all_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
         self.regions.values()
+    }
+
+    /// Iterates over the regions that have lanes, including removed regions.
+    pub fn regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
+        self.all_regions().filter(|region| region.state != RegionState::Witness)
+    }
+
+    /// Iterates over the regions that have nodes which store events.
+    pub fn live_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
+        self.all_regions().filter(|region| region.state.is_live())
+    }
+
+    /// Iterates over the regions that publishes and groups may depend on.
+    pub fn active_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
+        self.all_regions().filter(|region| region.state == RegionState::Active)
+    }
+
+    /// Whether nothing is appended to the origin's lanes any more, because its region was restored or removed.
+    pub fn has_ended(&self, origin: meridian_types::Origin) -> bool {
+        self.region(origin.region).is_some_and(|region| {
+            origin.incarnation < region.incarnation || region.state == RegionState::Removed
+        })
     }
 
     pub fn node(&self, id: NodeId) -> Option<&Arc<NodeRow>> {

@@ -65,7 +65,7 @@ mod tests {
     const STREAM: StreamId = StreamId(1);
 
     fn topology(incarnation: u32) -> GetTopologyResponse {
-        let region = v1::Region { id: 1, name: "us".into(), incarnation, shards: 1 };
+        let region = v1::Region { id: 1, name: "us".into(), incarnation, shards: 1, ..Default::default() };
         GetTopologyResponse { region: "us".into(), regions: vec![region], ..GetTopologyResponse::default() }
     }
 

@@ -33,7 +33,7 @@ pub(crate) async fn cluster_overview(
             admin.reads().overview_state().cached_status(region_id_of(&catalog_entry), history_start_ms);
         let nodes = nodes.iter().filter(|node| node.region == catalog_entry.name);
         let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
-        let v1::Region { id: region_id, name, incarnation, shards } = catalog_entry;
+        let v1::Region { id: region_id, name, incarnation, shards, .. } = catalog_entry;
         let catalog_entry =
             v1::WorldRegion { id: region_id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
         RegionReport { catalog_entry, status, error }

@@ -18,7 +18,8 @@ impl ClusterService for Node {
         &self,
         _: Request<v1::GetTopologyRequest>,
     ) -> Result<Response<v1::GetTopologyResponse>, Status> {
-        let region = v1::Region { id: 1, name: REGION.into(), incarnation: 1, shards: SHARD_COUNT.into() };
+        let shards = SHARD_COUNT.into();
+        let region = v1::Region { id: 1, name: REGION.into(), incarnation: 1, shards, ..Default::default() };
         let control = self.control.lock();
         let nodes = control.placement.endpoints.iter().map(|(id, endpoint)| v1::Node {
             id: *id,

@@ -14,6 +14,7 @@ pub mod mutant;
 mod names;
 mod partitioner;
 mod principal;
+mod priority;
 pub mod settings;
 mod shard_of;
 mod size;
@@ -31,7 +32,8 @@ pub use ids::{
 pub use names::{NameError, RegionName, StreamName, TenantName};
 pub use partitioner::{murmur2, partition_for_key};
 pub use principal::Principal;
-pub use shard_of::{shard_of, shard_of_group};
+pub use priority::Priority;
+pub use shard_of::{ShardRange, shard_of, shard_of_group};
 pub use size::parse_bytes;
 pub use suggestions::did_you_mean;
 pub use text::{NumbersError, counted, listed, there_are, writer_name};

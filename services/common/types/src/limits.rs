@@ -23,8 +23,10 @@ pub const NAME_BYTES: usize = 249;
 pub const BATCH_EVENTS: usize = 1_000_000;
 /// The highest node id, because a producer id embeds the node id in 15 bits.
 pub const NODE_IDS: u32 = (1 << 15) - 1;
-/// The maximum number of shards in one incarnation of a region.
+/// The maximum number of a region's own shards. The shards of shard sets are numbered from here up.
 pub const SHARDS: u16 = 1024;
+/// The maximum total number of shards in the shard sets that are in use.
+pub const SET_SHARDS: u16 = 1024;
 /// The default number of shards in a region.
 pub const DEFAULT_SHARDS: u16 = 16;
 /// The maximum number of lanes in a cursor: partitions times origins, with room for incarnations.

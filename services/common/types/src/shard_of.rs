@@ -2,7 +2,46 @@
 
 use xxhash_rust::xxh64::xxh64;
 
+use crate::limits::SHARDS;
 use crate::{Partition, ShardNo, StreamId, TenantId};
+
+/// Consecutive shard numbers: a region's own shards, or those of a shard set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ShardRange {
+    /// The number of the first shard.
+    pub first: u16,
+    /// Number of shards, at least 1.
+    pub count: u16,
+}
+
+impl ShardRange {
+    /// Returns the shard of this range that stores a partition. See [`shard_of`].
+    pub fn shard_of(self, stream: StreamId, partition: Partition) -> ShardNo {
+        ShardNo(self.first + shard_of(stream, partition, self.count).0)
+    }
+
+    /// Returns the shard of this range that stores a group. See [`shard_of_group`].
+    pub fn shard_of_group(self, tenant: TenantId, group: &str) -> ShardNo {
+        ShardNo(self.first + shard_of_group(tenant, group, self.count).0)
+    }
+
+    /// Whether the range includes the shard number.
+    pub const fn contains(self, no: ShardNo) -> bool {
+        no.0 >= self.first && no.0 - self.first < self.count
+    }
+
+    /// Iterates over the shard numbers in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = ShardNo> + Clone {
+        (0..self.count).map(move |index| ShardNo(self.first + index))
+    }
+}
+
+impl ShardNo {
+    /// Whether the shard belongs to a shard set, and is not one of a region's own shards.
+    pub const fn is_in_set(self) -> bool {
+        self.0 >= SHARDS
+    }
+}
 
 /// Returns the shard that stores a partition: `xxh64(stream id LE ‖ partition LE, seed 0) mod shard_count`. The mapping
 /// can change only when the region is restored.

@@ -305,7 +305,7 @@ fn deletion_to_wire(
     let stream_row = &deletion.stream;
     let unconfirmed_nodes = deletion.pending_nodes.iter();
     v1::Deletion {
-        stream: Some(stream_message(tenant, stream_row)),
+        stream: Some(stream_message(catalog, tenant, stream_row)),
         deleted_at_ms: deletion.deleted_at.0,
         unheard: unconfirmed_nodes
             .map(|(node, region_id)| v1::UnheardNode { id: node.0, region: region(*region_id) })

@@ -1,11 +1,11 @@
 //! Converts a catalog row to the API's `Stream` message.
 
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::CleanupPolicy;
 use meridian_wire::v1;
 
-pub(crate) fn stream_to_wire(tenant: &str, row: &StreamRow) -> v1::Stream {
+pub(crate) fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::Stream {
     let settings = &row.settings;
     let has_retention = settings.retention_ms.or(settings.retention_bytes).is_some();
     let policy = match CleanupPolicy::effective(&settings.labels, has_retention) {
@@ -21,5 +21,18 @@ pub(crate) fn stream_to_wire(tenant: &str, row: &StreamRow) -> v1::Stream {
         version: row.version,
         effective_max_message_bytes: message_bytes(&settings.labels).map(|bytes| bytes as u64),
         effective_cleanup_policy: policy.into(),
+        shards: row
+            .shards
+            .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),
+        regions: regions_to_wire(catalog, row),
     }
+}
+
+fn regions_to_wire(catalog: &Catalog, row: &StreamRow) -> Vec<v1::StreamRegion> {
+    let Some(members) = catalog.set_of(row).and_then(|set| set.regions.as_ref()) else { return Vec::new() };
+    let regions = catalog.live_regions().filter_map(|region| {
+        let state = v1::stream_region::State::from(*members.get(&region.id)?);
+        Some(v1::StreamRegion { name: region.name.to_string(), state: state.into() })
+    });
+    regions.collect()
 }

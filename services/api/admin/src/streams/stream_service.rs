@@ -67,7 +67,8 @@ impl StreamApi {
             self.0.gateway().commit_change_with_limits(change, CATALOG_PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
             Outcome::StreamCreated { stream, created } => {
-                let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &stream));
+                let stream =
+                    Some(stream_to_wire(&self.0.catalog().state(), principal.tenant_name.as_str(), &stream));
                 Ok(v1::CreateStreamResponse {
                     stream,
                     created,
@@ -92,13 +93,22 @@ impl StreamApi {
         }
         if let Some(requested_settings) = requested_settings.as_mut() {
             requested_settings.deletion_protection.get_or_insert(row.settings.deletion_protection);
+            let current = v1::StreamSettings::from(&row.settings);
+            requested_settings.regions = requested_settings.regions.take().or(current.regions);
+            if requested_settings.priority == i32::from(v1::StreamPriority::Unspecified) {
+                requested_settings.priority = current.priority;
+            }
         }
         let settings = self.prepare_settings(requested_settings).await?;
         let expected_version = (request.expected_version > 0).then_some(request.expected_version);
         let change = Change::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
         match self.0.gateway().commit_change(change).await? {
             Outcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {
-                stream: Some(stream_to_wire(principal.tenant_name.as_str(), &stream)),
+                stream: Some(stream_to_wire(
+                    &self.0.catalog().state(),
+                    principal.tenant_name.as_str(),
+                    &stream,
+                )),
             }),
             other => Err(unexpected_outcome(&other)),
         }
@@ -151,7 +161,7 @@ impl StreamApi {
             names.filter(|(name, _)| should_list(name))
         };
         let rows = visible_streams(previous_page_end.as_ref()).filter_map(|(_, id)| state.stream(id));
-        let page = first_page(rows.map(|row| stream_to_wire(tenant.as_str(), row)), page_size);
+        let page = first_page(rows.map(|row| stream_to_wire(&state, tenant.as_str(), row)), page_size);
         let total_streams = match can_see_all_streams && request.name_contains.is_empty() {
             true => state.stream_count(principal.tenant),
             false => visible_streams(None).count(),
@@ -199,7 +209,8 @@ impl v1::stream_service_server::StreamService for StreamApi {
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
         let result = self.0.gateway().stream(request.get_ref().stream.as_ref()).await;
         self.0.gateway().to_grpc_response(result.map(|(principal, row)| {
-            let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &row));
+            let stream =
+                Some(stream_to_wire(&self.0.catalog().state(), principal.tenant_name.as_str(), &row));
             v1::GetStreamResponse { stream }
         }))
     }

@@ -262,6 +262,7 @@ mod tests {
             created_at: Timestamp(1),
             version: 1 + grown_from.len() as u64,
             past_partition_counts: grown_from.to_vec(),
+            shards: None,
         }
     }
 

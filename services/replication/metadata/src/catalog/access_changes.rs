@@ -119,7 +119,7 @@ impl Catalog {
             return Ok(Outcome::AccessChanged(false));
         }
         self.billing.outbox.check_capacity()?;
-        let row = TenantRow { id: TenantId(self.next_tenant_id), name };
+        let row = TenantRow { id: TenantId(self.next_tenant_id), name, shards: None };
         self.next_tenant_id += 1;
         self.billing.record_tenant(&row, LifecycleChange::Created, now);
         self.insert_tenant(row);
@@ -152,7 +152,8 @@ impl Catalog {
         self.share_groups.remove_tenant(id);
         self.billing.remove_tenant_quota(id);
         self.billing.remove_tenant_membership(id, now);
-        self.billing.record_tenant(&TenantRow { id, name: name.clone() }, LifecycleChange::Deleted, now);
+        let row = TenantRow { id, name: name.clone(), shards: None };
+        self.billing.record_tenant(&row, LifecycleChange::Deleted, now);
         Ok(Outcome::AccessChanged(true))
     }
 }

@@ -25,30 +25,26 @@ pub fn has_recovered(required_seqs: &[(ShardId, Seq)], applied: impl Fn(ShardId)
 
 impl Catalog {
     /// Returns the shards that a node stores if it writes as `home_origin`. These are the shards of every incarnation
-    /// of every region, except later incarnations of the node's own region. The node must restart to serve a later
-    /// incarnation.
+    /// of every region that the node's region may store, except those of later incarnations of the node's own region.
+    /// The node must restart to serve a later incarnation.
     pub fn servable_shards(&self, home_origin: Origin) -> Vec<ShardId> {
-        let origins = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
-        origins
-            .filter(|(_, origin)| !home_origin.is_past(*origin))
-            .flat_map(|(region, origin)| region.shards_of(origin))
-            .collect()
+        let origins = self.regions().flat_map(|region| region.origins());
+        let shards =
+            origins.filter(|origin| !home_origin.is_past(*origin)).flat_map(|origin| self.shards_of(origin));
+        shards.filter(|shard| self.may_store(home_origin.region, shard.no)).collect()
     }
 
-    /// Returns the shards to mirror from region `source`, each paired with whether its incarnation has ended. The list
-    /// has the current shards of `source` and the ended incarnations' shards of all regions, because any region may
-    /// hold the longest copy of such a shard.
+    /// Returns the shards that can be mirrored from region `source`, each paired with whether its log has ended. The
+    /// list has the current shards of `source` and the ended shards of all regions, because any region may hold the
+    /// longest copy of such a shard. The destination must skip the shards that it may not store.
     pub fn mirrored_shards(&self, source: RegionId) -> Vec<(ShardId, bool)> {
-        let list_region_shards = |row: &Arc<RegionRow>| {
-            let (row, current_origin) = (row.clone(), row.origin());
-            let origins = row
-                .origins()
-                .filter(move |origin| *origin != current_origin || current_origin.region == source);
-            origins.flat_map(move |origin| {
-                row.shards_of(origin).map(move |shard| (shard, origin != current_origin))
-            })
-        };
-        self.regions().flat_map(list_region_shards).collect()
+        let shards =
+            self.regions().flat_map(|region| region.origins()).flat_map(|origin| self.shards_of(origin));
+        shards
+            .filter(|shard| self.may_store(source, shard.no))
+            .map(|shard| (shard, self.shard_has_ended(shard)))
+            .filter(|(shard, has_ended)| *has_ended || shard.origin.region == source)
+            .collect()
     }
 
     /// Starts the region's next incarnation. The lost disks are rejected permanently, the old incarnation stops

@@ -479,6 +479,7 @@ fn any_change() -> impl Strategy<Value = Change> {
                 })
                 .into_iter()
                 .collect(),
+            ..StreamSettings::default()
         });
     prop_oneof![
         6 => (1u32..3, name, settings.clone()).prop_map(|(tenant, name, settings)| Change::CreateStream(

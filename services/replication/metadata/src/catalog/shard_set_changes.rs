@@ -1,0 +1,371 @@
+//! Creates, changes and retires shard sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use meridian_types::limits::{SET_SHARDS, SHARDS};
+use meridian_types::{
+    NodeId, Priority, RegionId, RegionName, ShardNo, ShardRange, StreamId, TenantId, counted, listed,
+};
+
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::rows::{StreamRow, StreamSettings, TenantRow};
+use super::shard_set_rows::{Membership, SetUsers, ShardSetRow};
+use super::state::Catalog;
+
+/// Number of shards in a tenant's set, and the maximum in a stream's set.
+const SHARDS_PER_SET: u16 = 4;
+
+/// The regions that should store a set. `None` means all.
+type Regions = Option<BTreeSet<RegionId>>;
+
+fn placement_error(message: String) -> CatalogError {
+    catalog_error(Code::ShardSet, message)
+}
+
+fn region_names(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> String {
+    listed(regions.iter().filter_map(|id| catalog.region(*id)).map(|row| &row.name))
+}
+
+fn resolve_regions(catalog: &Catalog, names: &BTreeSet<RegionName>) -> Result<Regions, CatalogError> {
+    let resolve = |name: &RegionName| {
+        catalog.live_regions().find(|row| row.name == *name).map(|row| row.id).ok_or_else(|| {
+            let regions = listed(catalog.live_regions().map(|row| &row.name));
+            let message = format!("there is no region {name} that stores events; the regions are: {regions}");
+            catalog_error(Code::RegionNotFound, message)
+        })
+    };
+    if names.is_empty() { Ok(None) } else { names.iter().map(resolve).collect::<Result<_, _>>().map(Some) }
+}
+
+fn active_regions(catalog: &Catalog, set: &ShardSetRow) -> Regions {
+    let is_active = |id: &RegionId| set.membership(*id) == Some(Membership::Active);
+    set.regions.as_ref().map(|_| catalog.live_regions().map(|row| row.id).filter(is_active).collect())
+}
+
+fn tenant_set(catalog: &Catalog, tenant: TenantId) -> Option<&Arc<ShardSetRow>> {
+    catalog.shard_set(ShardNo(catalog.tenant(tenant)?.shards?.first))
+}
+
+/// Returns the regions of a stream that asks for `requested` in a tenant that is restricted to `allowed`.
+fn stream_regions(
+    catalog: &Catalog,
+    stream: &str,
+    requested: Regions,
+    allowed: &Regions,
+) -> Result<Regions, CatalogError> {
+    match (requested, allowed) {
+        (Some(requested), Some(allowed)) if !requested.is_subset(allowed) => Err(placement_error(format!(
+            "stream {stream} cannot be stored in {} while its tenant is restricted to {}; the stream's regions must be \
+             among the tenant's",
+            region_names(catalog, &(&requested - allowed)),
+            region_names(catalog, allowed)
+        ))),
+        (requested, allowed) => Ok(requested.or_else(|| allowed.clone())),
+    }
+}
+
+fn check_min_regions(stream: &str, settings: &StreamSettings, regions: &Regions) -> Result<(), CatalogError> {
+    match regions {
+        Some(regions) if settings.min_regions as usize > regions.len() => Err(placement_error(format!(
+            "stream {stream} has min_regions {}, but would be stored in only {}; lower min_regions or allow more regions",
+            settings.min_regions,
+            counted(regions.len(), "region")
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn store(catalog: &mut Catalog, set: ShardSetRow) {
+    catalog.shard_sets.rows.insert_mut(set.id(), Arc::new(set));
+}
+
+fn create_set(
+    catalog: &mut Catalog,
+    count: u16,
+    regions: Regions,
+    priority: Priority,
+    users: SetUsers,
+) -> Result<ShardRange, CatalogError> {
+    let live_sets = catalog.shard_sets().filter(|set| set.users != SetUsers::Retired);
+    let in_use: u16 = live_sets.map(|set| set.shards.count).sum();
+    if in_use + count > SET_SHARDS {
+        return Err(placement_error(format!(
+            "cannot add {}: shard sets already use {in_use} of {SET_SHARDS} shards. Delete streams that have their own \
+             regions or priority, or put such streams in a restricted tenant, where they share shards",
+            counted(count, "shard")
+        )));
+    }
+    let first = SHARDS + catalog.shard_sets.allocated_shards;
+    if first.checked_add(count).is_none() {
+        return Err(placement_error(
+            "cannot add shards: the cluster has used all shard numbers. Create the stream without its own regions and \
+             priority"
+                .to_owned(),
+        ));
+    }
+    catalog.shard_sets.allocated_shards += count;
+    let shards = ShardRange { first, count };
+    let regions = regions.map(|regions| regions.into_iter().map(|id| (id, Membership::Active)).collect());
+    store(
+        catalog,
+        ShardSetRow { shards, regions, priority, users, version: 1, erased_nodes: BTreeSet::new() },
+    );
+    Ok(shards)
+}
+
+/// Returns the state of each region that has lanes in the set.
+fn members(catalog: &Catalog, set: &ShardSetRow) -> BTreeMap<RegionId, Membership> {
+    catalog.regions().filter_map(|row| Some((row.id, set.membership(row.id)?))).collect()
+}
+
+/// Returns `set` with `wanted` as its active regions. `subject` names the set's user in errors.
+fn with_regions(
+    catalog: &Catalog,
+    set: &ShardSetRow,
+    wanted: &Regions,
+    subject: &str,
+) -> Result<ShardSetRow, CatalogError> {
+    let mut members = members(catalog, set);
+    for region in catalog.live_regions() {
+        let is_wanted = wanted.as_ref().is_none_or(|wanted| wanted.contains(&region.id));
+        match (members.get(&region.id).copied(), is_wanted) {
+            (Some(Membership::Erasing | Membership::Erased), true) => {
+                return Err(placement_error(format!(
+                    "region {} was removed from {subject} and cannot be added again; list the regions without it, or \
+                     copy the events to a new stream",
+                    region.name
+                )));
+            }
+            (_, true) => members.insert(region.id, Membership::Active),
+            (Some(Membership::Active), false) => members.insert(region.id, Membership::Draining),
+            (_, false) => None,
+        };
+    }
+    let regions = wanted.is_some().then_some(members);
+    Ok(ShardSetRow { version: set.version + u64::from(regions != set.regions), regions, ..set.clone() })
+}
+
+/// Chooses the shards of the stream that is being created, and creates or joins a set if necessary. Nothing may fail
+/// after this call. A dead-letter stream passes its `source`.
+pub(super) fn assign_shards(
+    catalog: &mut Catalog,
+    stream: &StreamRow,
+    source: Option<&StreamRow>,
+) -> Result<Option<ShardRange>, CatalogError> {
+    if let Some(set) = source.and_then(|source| catalog.set_of(source))
+        && let SetUsers::Streams(streams) = &set.users
+    {
+        let users = SetUsers::Streams([&streams[..], &[stream.id]].concat());
+        let set = ShardSetRow { users, ..ShardSetRow::clone(set) };
+        let shards = set.shards;
+        store(catalog, set);
+        return Ok(Some(shards));
+    }
+    let (name, settings) = (stream.name.as_str(), &stream.settings);
+    let tenant_set = tenant_set(catalog, stream.tenant).cloned();
+    let allowed = tenant_set.as_ref().and_then(|set| active_regions(catalog, set));
+    let regions = stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?;
+    check_min_regions(name, settings, &regions)?;
+    if settings.needs_own_shards() {
+        let count = settings.partitions.min(SHARDS_PER_SET.into()) as u16;
+        return create_set(catalog, count, regions, settings.priority, SetUsers::Streams(vec![stream.id]))
+            .map(Some);
+    }
+    let default_shards = catalog.default_shards().filter(|_| stream.tenant != TenantId::SYSTEM);
+    Ok(tenant_set.map(|set| set.shards).or(default_shards))
+}
+
+/// Applies a stream's new regions and priority to its set and to its dead-letter streams. Nothing may fail after this
+/// call.
+pub(super) fn update_stream_set(
+    catalog: &mut Catalog,
+    stream: &StreamRow,
+    settings: &StreamSettings,
+) -> Result<(), CatalogError> {
+    let (name, set) = (stream.name.as_str(), catalog.set_of(stream).cloned());
+    let has_same_regions = settings.regions == stream.settings.regions;
+    let current_regions = set.as_ref().and_then(|set| active_regions(catalog, set));
+    if has_same_regions && settings.priority == stream.settings.priority {
+        return check_min_regions(name, settings, &current_regions);
+    }
+    let Some(set @ ShardSetRow { users: SetUsers::Streams(ids), .. }) = set.as_deref() else {
+        return Err(placement_error(format!(
+            "cannot change the regions or priority of stream {name}: it was created without either, so it shares its \
+             shards with other streams. Create a new stream with `--regions` or `--priority`, and copy the events"
+        )));
+    };
+    let streams: Vec<Arc<StreamRow>> = ids.iter().filter_map(|id| catalog.stream(*id).cloned()).collect();
+    if let Some(source) = streams.first().filter(|source| source.id != stream.id) {
+        return Err(placement_error(format!(
+            "stream {name} has the regions and priority of stream {0}, whose shards it shares; update {0} instead",
+            source.name
+        )));
+    }
+    let allowed = tenant_set(catalog, stream.tenant).and_then(|set| active_regions(catalog, set));
+    let regions = match has_same_regions {
+        true => current_regions,
+        false => stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?,
+    };
+    check_min_regions(name, settings, &regions)?;
+    let dead_letter_streams = || streams.iter().skip(1);
+    dead_letter_streams()
+        .try_for_each(|row| check_min_regions(row.name.as_str(), &row.settings, &regions))?;
+    let set = with_regions(catalog, set, &regions, &format!("stream {name}"))?;
+    store(catalog, ShardSetRow { priority: settings.priority, ..set });
+    for row in dead_letter_streams() {
+        let settings = row.settings.clone().placed_like(settings);
+        let row = StreamRow { settings, version: row.version + 1, ..StreamRow::clone(row) };
+        catalog.streams.insert_mut(row.id, Arc::new(row));
+    }
+    Ok(())
+}
+
+/// Sets the regions of a tenant, and of its streams that list none themselves. Returns whether anything changed.
+pub(super) fn restrict_tenant(
+    catalog: &mut Catalog,
+    tenant: TenantId,
+    names: &BTreeSet<RegionName>,
+) -> Result<bool, CatalogError> {
+    let Some(row) = catalog.tenant(tenant).filter(|row| row.id != TenantId::SYSTEM).cloned() else {
+        let message = format!("cannot restrict tenant {tenant}: it does not exist, or is the system tenant");
+        return Err(catalog_error(Code::TenantNotFound, message));
+    };
+    let allowed = resolve_regions(catalog, names)?;
+    let Some(set) = tenant_set(catalog, tenant) else {
+        if allowed.is_none() {
+            return Ok(false);
+        }
+        if catalog.stream_count(tenant) > 0 {
+            let message = format!(
+                "cannot restrict tenant {} to regions: it already has streams. Create a new tenant with `--regions`, \
+                 or delete the streams first",
+                row.name
+            );
+            return Err(catalog_error(Code::TenantInUse, message));
+        }
+        let shards =
+            create_set(catalog, SHARDS_PER_SET, allowed, Priority::Normal, SetUsers::Tenant(tenant))?;
+        catalog
+            .tenants
+            .insert_mut(tenant, Arc::new(TenantRow { shards: Some(shards), ..TenantRow::clone(&row) }));
+        return Ok(true);
+    };
+    let mut sets = vec![with_regions(catalog, set, &allowed, &format!("tenant {}", row.name))?];
+    if sets[0] == **set {
+        return Ok(false);
+    }
+    for stream in catalog.streams_of(tenant, None) {
+        let name = stream.name.as_str();
+        let own_set = catalog.set_of(stream).filter(|own_set| own_set.id() != set.id());
+        let requested = own_set.filter(|_| !stream.settings.regions.is_empty());
+        let requested = requested.and_then(|own_set| active_regions(catalog, own_set));
+        let regions = stream_regions(catalog, name, requested, &allowed)?;
+        check_min_regions(name, &stream.settings, &regions)?;
+        if let Some(own_set) = own_set {
+            sets.push(with_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
+        }
+    }
+    sets.into_iter().for_each(|set| store(catalog, set));
+    Ok(true)
+}
+
+/// Gives new streams `count` shards of their own. Returns whether anything changed.
+pub(super) fn set_default_shard_count(catalog: &mut Catalog, count: u16) -> Result<bool, CatalogError> {
+    let own_shards = catalog.live_regions().map(|row| row.shard_count).min().unwrap_or_default();
+    let current = catalog.default_shards().map_or(own_shards, |shards| shards.count);
+    if count == current {
+        return Ok(false);
+    }
+    if count < current || count > SET_SHARDS {
+        return Err(malformed_error(format!(
+            "cannot use {} for new streams: they use {current} now, and the number can only grow, up to {SET_SHARDS}",
+            counted(count, "shard")
+        )));
+    }
+    let users = SetUsers::Shared { from: StreamId(catalog.next_stream_id) };
+    catalog.shard_sets.default_shards = Some(create_set(catalog, count, None, Priority::Normal, users)?);
+    Ok(true)
+}
+
+/// Lets a draining region erase the set, unless the set's regions have changed since `version`.
+pub(super) fn finish_draining(catalog: &mut Catalog, set: ShardNo, region: RegionId, version: u64) -> bool {
+    let is_current = |row: &&Arc<ShardSetRow>| {
+        row.version == version && row.membership(region) == Some(Membership::Draining)
+    };
+    let Some(mut row) = catalog.shard_set(set).filter(is_current).map(|row| ShardSetRow::clone(row)) else {
+        return false;
+    };
+    row.regions.get_or_insert_default().insert(region, Membership::Erasing);
+    store(catalog, row);
+    true
+}
+
+/// Records that a node has erased `sets`. Returns whether anything changed.
+pub(super) fn confirm_erased(catalog: &mut Catalog, node: NodeId, sets: &[ShardNo]) -> bool {
+    let Some(region) = catalog.node(node).map(|row| row.region) else { return false };
+    let mut changed = false;
+    for set in sets {
+        if let Some(row) =
+            catalog.shard_set(*set).filter(|row| row.membership(region) == Some(Membership::Erasing))
+        {
+            let mut row = ShardSetRow::clone(row);
+            changed |= row.erased_nodes.insert(node);
+            store(catalog, row);
+        }
+    }
+    changed
+}
+
+/// Whether a stream or tenant still needs the set. A deleted stream does until its deletion is settled, because it may
+/// have stray events.
+fn is_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
+    let shards = Some(set.shards);
+    match &set.users {
+        SetUsers::Streams(ids) => {
+            ids.iter().any(|id| catalog.stream(*id).is_some() || catalog.deletion(*id).is_some())
+        }
+        SetUsers::Tenant(tenant) => catalog.tenant(*tenant).is_some(),
+        SetUsers::Shared { from } => {
+            catalog.default_shards() == shards
+                || catalog.streams.range(*from..).any(|(_, row)| row.shards == shards)
+                || catalog.deletions().any(|deletion| deletion.stream.shards == shards)
+        }
+        SetUsers::Retired => false,
+    }
+}
+
+/// Retires unused sets, marks regions as erased once all of their nodes are, and forgets the retired sets that no
+/// region stores. Runs after every command, because the removal of a stream, tenant, node or region can cause each.
+pub(super) fn settle_shard_sets(catalog: &mut Catalog) {
+    for set in catalog.shard_sets.rows.clone().values() {
+        let is_retired = !is_in_use(catalog, set);
+        if !is_retired && !set.regions.iter().flatten().any(|(_, state)| *state == Membership::Erasing) {
+            continue;
+        }
+        let (mut members, mut erased_nodes) = (members(catalog, set), BTreeSet::new());
+        let mut is_erased_everywhere = is_retired;
+        for region in catalog.live_regions() {
+            let Some(state) = members.get_mut(&region.id) else { continue };
+            if *state == Membership::Erasing || (is_retired && state.may_store()) {
+                let nodes = catalog.nodes().filter(|row| row.region == region.id).map(|row| row.id);
+                let (erased, pending): (Vec<_>, Vec<_>) =
+                    nodes.partition(|node| set.erased_nodes.contains(node));
+                *state = if pending.is_empty() { Membership::Erased } else { Membership::Erasing };
+                if !pending.is_empty() {
+                    erased_nodes.extend(erased);
+                    is_erased_everywhere = false;
+                }
+            }
+        }
+        if is_erased_everywhere {
+            catalog.shard_sets.rows.remove_mut(&set.id());
+        } else {
+            let users = if is_retired { SetUsers::Retired } else { set.users.clone() };
+            store(
+                catalog,
+                ShardSetRow { regions: Some(members), erased_nodes, users, ..ShardSetRow::clone(set) },
+            );
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The stored form of shard sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use meridian_types::{NodeId, Priority, RegionId, ShardNo, ShardRange, StreamId, TenantId};
+use rpds::RedBlackTreeMapSync;
+
+/// The state of a region in a shard set. A region that has started erasing cannot rejoin the set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Membership {
+    Active,
+    /// The region rejects publishes, and waits until the active regions have its events.
+    Draining,
+    Erasing,
+    Erased,
+}
+
+impl Membership {
+    /// Whether the region may store the set's events.
+    pub const fn may_store(self) -> bool {
+        matches!(self, Self::Active | Self::Draining)
+    }
+}
+
+/// The users of a shard set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SetUsers {
+    /// A stream with its own regions or priority, followed by its dead-letter streams.
+    Streams(Vec<StreamId>),
+    /// A restricted tenant's group state, and those of its streams that have no set of their own.
+    Tenant(TenantId),
+    /// The streams that were created while the set was the default. None has a lower ID than `from`.
+    Shared { from: StreamId },
+    /// The set is unused. Its row is removed once every region has erased it.
+    Retired,
+}
+
+/// Shards that are stored in the same regions, with the same priority.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardSetRow {
+    pub shards: ShardRange,
+    /// `None` if all regions store the set. Entries of regions that were removed from the cluster no longer change.
+    pub regions: Option<BTreeMap<RegionId, Membership>>,
+    pub priority: Priority,
+    pub users: SetUsers,
+    /// Increases when a region joins the set or starts to leave it.
+    pub version: u64,
+    /// The nodes of erasing regions that have finished.
+    pub erased_nodes: BTreeSet<NodeId>,
+}
+
+impl ShardSetRow {
+    /// The number of the set's first shard, which identifies the set.
+    pub const fn id(&self) -> ShardNo {
+        ShardNo(self.shards.first)
+    }
+
+    /// Returns the region's state. `None` if the region never stored the set.
+    pub fn membership(&self, region: RegionId) -> Option<Membership> {
+        self.regions.as_ref().map_or(Some(Membership::Active), |regions| regions.get(&region).copied())
+    }
+
+    /// Whether the set's shards exist for the origins of `region`.
+    pub fn has_lanes_of(&self, region: RegionId) -> bool {
+        self.users != SetUsers::Retired && self.membership(region).is_some()
+    }
+}
+
+/// All shard sets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ShardSets {
+    pub rows: RedBlackTreeMapSync<ShardNo, Arc<ShardSetRow>>,
+    /// Number of shard numbers that have been given to sets. They are never reused.
+    pub allocated_shards: u16,
+    /// The shards for new streams. `None` if these are the regions' own shards.
+    pub default_shards: Option<ShardRange>,
+}

@@ -1,0 +1,212 @@
+//! The commands that change shard sets, and the protobuf form of the commands and the sets.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use meridian_types::{
+    NodeId, Priority, RegionId, RegionName, ShardNo, ShardRange, StreamId, StreamName, TenantId,
+};
+use meridian_wire::v1;
+use meridian_wire::v1::catalog_shard_set_change::Change as WireChange;
+use meridian_wire::v1::stream_region::State;
+
+use super::error::{CatalogError, malformed_error};
+use super::fields::{invalid_name_error, to_u16};
+use super::rows::StreamSettings;
+use super::shard_set_rows::{Membership, SetUsers, ShardSetRow, ShardSets};
+
+/// A change to shard sets. A stream's own regions and priority change with its other settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShardSetChange {
+    /// Sets the regions that may store a tenant's data. No regions means all.
+    RestrictTenant { tenant: TenantId, regions: BTreeSet<RegionName> },
+    /// Increases the number of shards over which new streams are spread.
+    SetDefaultShardCount(u16),
+    /// Creates a stream in the tenant of `source`, with the regions and priority of `source`.
+    CreateDeadLetterStream { source: StreamId, name: StreamName, settings: StreamSettings },
+    /// Records that the active regions have a draining region's events. Ignored unless the set is at `version`.
+    FinishDraining { set: ShardNo, region: RegionId, version: u64 },
+    /// Records that a node's disk no longer holds any data of these sets.
+    ConfirmErased { node: NodeId, sets: Vec<ShardNo> },
+}
+
+impl From<&ShardSetChange> for v1::CatalogShardSetChange {
+    fn from(change: &ShardSetChange) -> Self {
+        let change = match change {
+            ShardSetChange::RestrictTenant { tenant, regions } => {
+                let regions = regions.iter().map(ToString::to_string).collect();
+                WireChange::RestrictTenant(v1::CatalogRestrictTenant { tenant_id: tenant.0, regions })
+            }
+            ShardSetChange::SetDefaultShardCount(count) => WireChange::SetDefaultShardCount((*count).into()),
+            ShardSetChange::CreateDeadLetterStream { source, name, settings } => {
+                WireChange::CreateDeadLetterStream(v1::CatalogCreateDeadLetterStream {
+                    source_stream_id: source.0,
+                    name: name.to_string(),
+                    settings: Some(settings.into()),
+                })
+            }
+            &ShardSetChange::FinishDraining { set, region, version } => {
+                WireChange::FinishDraining(v1::CatalogFinishDraining {
+                    set: set.0.into(),
+                    region: region.0.into(),
+                    version,
+                })
+            }
+            ShardSetChange::ConfirmErased { node, sets } => {
+                let sets = sets.iter().map(|set| set.0.into()).collect();
+                WireChange::ConfirmErased(v1::CatalogConfirmErased { node: node.0, sets })
+            }
+        };
+        Self { change: Some(change) }
+    }
+}
+
+impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
+    type Error = CatalogError;
+
+    fn try_from(wire: v1::CatalogShardSetChange) -> Result<Self, CatalogError> {
+        let set_id = |set| to_u16("shard set", set).map(ShardNo);
+        Ok(
+            match wire
+                .change
+                .ok_or_else(|| malformed_error("the command contains no change to shard sets"))?
+            {
+                WireChange::RestrictTenant(restrict) => Self::RestrictTenant {
+                    tenant: TenantId(restrict.tenant_id),
+                    regions: region_names_from_wire(restrict.regions)?,
+                },
+                WireChange::SetDefaultShardCount(count) => {
+                    Self::SetDefaultShardCount(to_u16("shards", count)?)
+                }
+                WireChange::CreateDeadLetterStream(create) => Self::CreateDeadLetterStream {
+                    source: StreamId(create.source_stream_id),
+                    name: StreamName::new(create.name).map_err(|error| invalid_name_error(&error))?,
+                    settings: create.settings.unwrap_or_default().try_into()?,
+                },
+                WireChange::FinishDraining(finish) => Self::FinishDraining {
+                    set: set_id(finish.set)?,
+                    region: RegionId(to_u16("region", finish.region)?),
+                    version: finish.version,
+                },
+                WireChange::ConfirmErased(confirm) => Self::ConfirmErased {
+                    node: NodeId(confirm.node),
+                    sets: confirm.sets.into_iter().map(set_id).collect::<Result<_, _>>()?,
+                },
+            },
+        )
+    }
+}
+
+pub(super) fn region_names_from_wire(names: Vec<String>) -> Result<BTreeSet<RegionName>, CatalogError> {
+    names.into_iter().map(|name| RegionName::new(name).map_err(|error| invalid_name_error(&error))).collect()
+}
+
+/// Leaves the default priority unspecified, so that streams without a priority are encoded as they always were.
+pub(super) fn priority_to_wire(priority: Priority) -> i32 {
+    i32::from(match priority {
+        Priority::Low => v1::StreamPriority::Low,
+        Priority::Normal => v1::StreamPriority::Unspecified,
+        Priority::High => v1::StreamPriority::High,
+    })
+}
+
+pub(super) fn priority_from_wire(priority: i32) -> Result<Priority, CatalogError> {
+    match v1::StreamPriority::try_from(priority) {
+        Ok(v1::StreamPriority::Low) => Ok(Priority::Low),
+        Ok(v1::StreamPriority::Unspecified | v1::StreamPriority::Normal) => Ok(Priority::Normal),
+        Ok(v1::StreamPriority::High) => Ok(Priority::High),
+        Err(_) => Err(malformed_error(format!(
+            "invalid value {priority} for priority: expected LOW, NORMAL or HIGH"
+        ))),
+    }
+}
+
+pub(super) fn range_to_wire(range: ShardRange) -> v1::ShardRange {
+    v1::ShardRange { first: range.first.into(), count: range.count.into() }
+}
+
+pub(super) fn range_from_wire(wire: v1::ShardRange) -> Result<ShardRange, CatalogError> {
+    Ok(ShardRange { first: to_u16("first shard", wire.first)?, count: to_u16("shards", wire.count)? })
+}
+
+impl From<Membership> for State {
+    fn from(membership: Membership) -> Self {
+        match membership {
+            Membership::Active => Self::Active,
+            Membership::Draining => Self::Draining,
+            Membership::Erasing => Self::Erasing,
+            Membership::Erased => Self::Erased,
+        }
+    }
+}
+
+fn member_from_wire((region, state): (u32, i32)) -> Result<(RegionId, Membership), CatalogError> {
+    let membership = match State::try_from(state) {
+        Ok(State::Active) => Membership::Active,
+        Ok(State::Draining) => Membership::Draining,
+        Ok(State::Erasing) => Membership::Erasing,
+        Ok(State::Erased) => Membership::Erased,
+        _ => {
+            return Err(malformed_error(format!(
+                "region {region} has the unknown state {state} in a shard set"
+            )));
+        }
+    };
+    Ok((RegionId(to_u16("region", region)?), membership))
+}
+
+fn set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
+    let members = set.regions.iter().flatten();
+    let mut wire = v1::CatalogShardSet {
+        shards: Some(range_to_wire(set.shards)),
+        regions: members.map(|(id, state)| (u32::from(id.0), i32::from(State::from(*state)))).collect(),
+        priority: priority_to_wire(set.priority),
+        version: set.version,
+        erased_nodes: set.erased_nodes.iter().map(|node| node.0).collect(),
+        ..Default::default()
+    };
+    match &set.users {
+        SetUsers::Streams(ids) => wire.stream_ids = ids.iter().map(|id| id.0).collect(),
+        SetUsers::Tenant(tenant) => wire.tenant_id = Some(tenant.0),
+        SetUsers::Shared { from } => wire.shared_from_stream_id = Some(from.0),
+        SetUsers::Retired => {}
+    }
+    wire
+}
+
+fn set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, CatalogError> {
+    let users = match (wire.tenant_id, wire.shared_from_stream_id) {
+        (Some(tenant), _) => SetUsers::Tenant(TenantId(tenant)),
+        (_, Some(from)) => SetUsers::Shared { from: StreamId(from) },
+        _ if wire.stream_ids.is_empty() => SetUsers::Retired,
+        _ => SetUsers::Streams(wire.stream_ids.into_iter().map(StreamId).collect()),
+    };
+    let members = Some(wire.regions).filter(|members| !members.is_empty());
+    Ok(ShardSetRow {
+        shards: range_from_wire(wire.shards.unwrap_or_default())?,
+        regions: members.map(|members| members.into_iter().map(member_from_wire).collect()).transpose()?,
+        priority: priority_from_wire(wire.priority)?,
+        users,
+        version: wire.version,
+        erased_nodes: wire.erased_nodes.into_iter().map(NodeId).collect(),
+    })
+}
+
+/// Returns `None` if the cluster has never had a set.
+pub(super) fn sets_to_wire(sets: &ShardSets) -> Option<v1::CatalogShardSets> {
+    (sets.allocated_shards > 0).then(|| v1::CatalogShardSets {
+        sets: sets.rows.values().map(|set| set_to_wire(set)).collect(),
+        allocated_shards: sets.allocated_shards.into(),
+        default_shards: sets.default_shards.map(range_to_wire),
+    })
+}
+
+pub(super) fn sets_from_wire(wire: Option<v1::CatalogShardSets>) -> Result<ShardSets, CatalogError> {
+    let wire = wire.unwrap_or_default();
+    let entry = |set| set_from_wire(set).map(|set| (set.id(), Arc::new(set)));
+    Ok(ShardSets {
+        rows: wire.sets.into_iter().map(entry).collect::<Result<_, _>>()?,
+        allocated_shards: to_u16("allocated shards", wire.allocated_shards)?,
+        default_shards: wire.default_shards.map(range_from_wire).transpose()?,
+    })
+}

@@ -1,0 +1,136 @@
+//! Maps lanes and groups to shards, and decides which regions may store a shard.
+//!
+//! A region's own shards, numbered from 0, are in no set and are stored in all regions. The shards of a set have the
+//! same numbers in every region.
+
+use std::sync::Arc;
+
+use meridian_types::limits::SHARDS;
+use meridian_types::{Lane, Origin, Priority, RegionId, RegionName, ShardId, ShardNo, ShardRange, TenantId};
+
+use super::rows::StreamRow;
+use super::shard_set_rows::{Membership, ShardSetRow};
+use super::state::Catalog;
+
+impl Catalog {
+    /// Returns the set that contains the shard number. A retired set is found until every region has erased it.
+    pub fn shard_set(&self, no: ShardNo) -> Option<&Arc<ShardSetRow>> {
+        if !no.is_in_set() {
+            return None;
+        }
+        let (_, set) = self.shard_sets.rows.range(..=no).next_back()?;
+        set.shards.contains(no).then_some(set)
+    }
+
+    /// Iterates over the shard sets in the order of their numbers.
+    pub fn shard_sets(&self) -> impl Iterator<Item = &Arc<ShardSetRow>> {
+        self.shard_sets.rows.values()
+    }
+
+    /// Returns the set of a stream. `None` if the stream is on the regions' own shards.
+    pub fn set_of(&self, stream: &StreamRow) -> Option<&Arc<ShardSetRow>> {
+        self.shard_set(ShardNo(stream.shards?.first))
+    }
+
+    /// The shards for new streams that are not restricted. `None` if these are the regions' own shards.
+    pub fn default_shards(&self) -> Option<ShardRange> {
+        self.shard_sets.default_shards
+    }
+
+    /// Returns the shard numbers that `origin` uses for a stream or tenant whose `shards` field is given. `None` if
+    /// the origin is unknown or has no lanes there.
+    pub fn shard_range(&self, origin: Origin, shards: Option<ShardRange>) -> Option<ShardRange> {
+        let region = self.region(origin.region)?;
+        if !(1..=region.incarnation.0).contains(&origin.incarnation.0) || region.shard_count == 0 {
+            return None;
+        }
+        match shards {
+            None => Some(ShardRange { first: 0, count: region.shard_count }),
+            Some(shards) => self.shard_set(ShardNo(shards.first))?.has_lanes_of(region.id).then_some(shards),
+        }
+    }
+
+    /// Returns the shard that stores a lane. `None` if the lane's origin has no such lane.
+    ///
+    /// A stream that the catalog has forgotten maps to the region's own shards, so a writer must use
+    /// [`Catalog::shard_range`] with the stream's row instead.
+    pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
+        let row = self.stream(lane.stream).or_else(|| self.deletion(lane.stream).map(|row| &row.stream));
+        let range = self.shard_range(lane.origin, row.and_then(|row| row.shards))?;
+        Some(ShardId { origin: lane.origin, no: range.shard_of(lane.stream, lane.partition) })
+    }
+
+    /// Returns the shard in which `origin` stores the state of a group, queue or transaction.
+    pub fn shard_of_group(&self, origin: Origin, tenant: TenantId, name: &str) -> Option<ShardId> {
+        let range = self.shard_range(origin, self.tenant(tenant).and_then(|row| row.shards))?;
+        Some(ShardId { origin, no: range.shard_of_group(tenant, name) })
+    }
+
+    /// Returns all shards in which the incarnations of `region` store the state of a tenant's groups.
+    pub fn group_shards(&self, region: RegionId, tenant: TenantId) -> Vec<ShardId> {
+        let shards = self.tenant(tenant).and_then(|row| row.shards);
+        let origins = self.region(region).into_iter().flat_map(|region| region.origins());
+        let ranges = origins.filter_map(|origin| Some((origin, self.shard_range(origin, shards)?)));
+        ranges.flat_map(|(origin, range)| range.iter().map(move |no| ShardId { origin, no })).collect()
+    }
+
+    /// Iterates over the origins that have or had lanes of the stream.
+    pub fn origins_of<'a>(&'a self, stream: &StreamRow) -> impl Iterator<Item = Origin> + use<'a> {
+        let shards = stream.shards;
+        let origins = self.regions().flat_map(|region| region.origins());
+        origins.filter(move |origin| self.shard_range(*origin, shards).is_some())
+    }
+
+    /// Iterates over all shards of an origin, in order: the region's own shards, then those of sets.
+    pub fn shards_of(&self, origin: Origin) -> impl Iterator<Item = ShardId> {
+        let sets = self.shard_sets().filter(move |set| set.has_lanes_of(origin.region));
+        let ranges = self.shard_range(origin, None).into_iter().chain(sets.map(|set| set.shards));
+        ranges.flat_map(ShardRange::iter).map(move |no| ShardId { origin, no })
+    }
+
+    /// Returns the state of `region` for a shard number. `None` if the region never stored the shard, if the set is
+    /// unknown, or if the shard is in a set and the region has no nodes that store events.
+    pub fn membership(&self, region: RegionId, no: ShardNo) -> Option<Membership> {
+        if !no.is_in_set() {
+            return Some(Membership::Active);
+        }
+        self.shard_set(no)?.membership(region).filter(|_| self.live_regions().any(|row| row.id == region))
+    }
+
+    /// Whether `region` may hold data of the shards with this number. False for an unknown or retired set.
+    pub fn may_store(&self, region: RegionId, no: ShardNo) -> bool {
+        self.membership(region, no).is_some_and(Membership::may_store)
+    }
+
+    /// Whether `region` must never hold data of the shards with this number again. Unlike the opposite of
+    /// [`Catalog::may_store`], this is final, so it is also correct on a lagging replica of the catalog.
+    pub fn must_erase(&self, region: RegionId, no: ShardNo) -> bool {
+        match self.shard_set(no) {
+            Some(set) => set.membership(region).is_some_and(|membership| !membership.may_store()),
+            None => no.is_in_set() && no.0 - SHARDS < self.shard_sets.allocated_shards,
+        }
+    }
+
+    /// Whether the shard's log is complete, because its origin has ended or has left the shard's set.
+    pub fn shard_has_ended(&self, shard: ShardId) -> bool {
+        self.has_ended(shard.origin) || self.must_erase(shard.origin.region, shard.no)
+    }
+
+    /// Returns the names of the live regions that store the stream.
+    pub fn regions_of(&self, stream: &StreamRow) -> Vec<RegionName> {
+        let no = ShardNo(stream.shards.map_or(0, |shards| shards.first));
+        self.live_regions().filter(|row| self.may_store(row.id, no)).map(|row| row.name.clone()).collect()
+    }
+
+    /// Returns the names of the regions to which a tenant is restricted. `None` if it is not restricted.
+    pub fn tenant_regions(&self, tenant: TenantId) -> Option<Vec<RegionName>> {
+        let set = self.shard_set(ShardNo(self.tenant(tenant)?.shards?.first))?;
+        let members = set.regions.as_ref()?;
+        let active = self.live_regions().filter(|row| members.get(&row.id) == Some(&Membership::Active));
+        Some(active.map(|row| row.name.clone()).collect())
+    }
+
+    pub fn priority_of(&self, no: ShardNo) -> Priority {
+        self.shard_set(no).map_or_else(Priority::default, |set| set.priority)
+    }
+}

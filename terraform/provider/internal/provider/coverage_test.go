@@ -64,6 +64,9 @@ var exclusions = map[string]string{
 	"Organisation.created_at_ms":       "The catalog assigns it.",
 	"Organisation.opening_balance":     "Only a restore from a backup sets it.",
 	"RateCard.changed_at_ms":           "The catalog assigns it.",
+
+	"StreamSettings.regions":  "Not covered yet: `meridian stream create --regions`.",
+	"StreamSettings.priority": "Not covered yet: `meridian stream create --priority`.",
 }
 
 // Every new API method or setting needs a resource, or an entry in exclusions.

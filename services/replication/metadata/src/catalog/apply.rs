@@ -23,6 +23,11 @@ use super::quotas::{check_stream_quota, update_partition_count};
 use super::regions::change_region;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
+use super::shard_set_changes::{
+    assign_shards, confirm_erased, finish_draining, restrict_tenant, set_default_shard_count,
+    settle_shard_sets, update_stream_set,
+};
+use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use crate::catalog::FeatureLevel;
 
@@ -45,6 +50,7 @@ fn required_feature_level(change: &Change) -> FeatureLevel {
         Change::PutShareGroup(_) => FeatureLevel::V0_3,
         Change::Region(_) => FeatureLevel::V0_3,
         Change::UpdateLink(_) => FeatureLevel::V0_3,
+        Change::ShardSets(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)
@@ -86,6 +92,7 @@ impl Catalog {
                 self.apply_change(change, proposed_at)?
             }
         };
+        settle_shard_sets(self);
         self.revision += 1;
         self.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome: outcome.clone() }));
         while self.recent_replies.len() > MAX_RECORDED_REPLIES {
@@ -128,6 +135,7 @@ impl Catalog {
             }
             Change::PutShareGroup(row) => self.share_groups.put(row).map(Outcome::ShareGroupStored),
             Change::UpdateLink(update) => self.links.update(&update, at).map(Outcome::LinkUpdated),
+            Change::ShardSets(change) => self.change_shard_sets(change, at),
             Change::SettleDeletion(settle) => settle_deletion(self, settle),
             Change::RegisterNode(node) => self.register_node(node),
             Change::RemoveNode(id) => self.remove_node(id),
@@ -168,7 +176,7 @@ impl Catalog {
                 Arc::new(NodeRow { added_after_genesis: false, replaces: None, ..node }),
             );
         }
-        let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default() };
+        let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default(), shards: None };
         self.insert_tenant(tenant);
         self.next_tenant_id = TenantId::DEFAULT.0 + 1;
         self.next_stream_id = first_stream_id(genesis.cluster, genesis.feature_level);
@@ -179,7 +187,24 @@ impl Catalog {
         if request.tenant == TenantId::SYSTEM {
             return Err(system_tenant_error());
         }
-        self.insert_stream(request, at)
+        self.insert_stream(request, None, at)
+    }
+
+    fn change_shard_sets(&mut self, change: ShardSetChange, at: Timestamp) -> Reply {
+        let changed = match change {
+            ShardSetChange::CreateDeadLetterStream { source, name, settings } => {
+                let source = self.require_user_stream(source)?;
+                let (tenant, settings) = (source.tenant, settings.placed_like(&source.settings));
+                return self.insert_stream(CreateStream { tenant, name, settings }, Some(&source), at);
+            }
+            ShardSetChange::RestrictTenant { tenant, regions } => restrict_tenant(self, tenant, &regions)?,
+            ShardSetChange::SetDefaultShardCount(count) => set_default_shard_count(self, count)?,
+            ShardSetChange::FinishDraining { set, region, version } => {
+                finish_draining(self, set, region, version)
+            }
+            ShardSetChange::ConfirmErased { node, sets } => confirm_erased(self, node, &sets),
+        };
+        Ok(Outcome::ShardSetsChanged(changed))
     }
 
     /// Creates a system stream, and the system tenant if necessary. The stream has one partition, so each region's events stay in order.
@@ -190,12 +215,13 @@ impl Catalog {
         at: Timestamp,
     ) -> Reply {
         let name = StreamName::new(name).map_err(|error| invalid_name_error(&error))?;
-        self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
+        self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system(), shards: None });
         let settings = StreamSettings { partitions: 1, ..settings };
-        self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
+        self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, None, at)
     }
 
-    fn insert_stream(&mut self, request: CreateStream, at: Timestamp) -> Reply {
+    /// Creates a stream. A dead-letter stream passes its `source`, whose shards it shares.
+    fn insert_stream(&mut self, request: CreateStream, source: Option<&StreamRow>, at: Timestamp) -> Reply {
         let CreateStream { tenant, name, settings } = request;
         self.check_settings(&settings)?;
         if self.tenant(tenant).is_none() {
@@ -233,8 +259,9 @@ impl Catalog {
             created_at,
             version,
             past_partition_counts,
+            shards: None,
         };
-        let stream = Arc::new(stream);
+        let stream = Arc::new(StreamRow { shards: assign_shards(self, &stream, source)?, ..stream });
         self.next_stream_id += 1;
         self.streams.insert_mut(id, Arc::clone(&stream));
         let ids_by_name = self.stream_ids_by_name.get(&tenant).cloned().unwrap_or_default().insert(name, id);
@@ -274,6 +301,7 @@ impl Catalog {
             return Ok(Outcome::StreamUpdated(stream));
         }
         check_stream_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
+        update_stream_set(self, &stream, &settings)?;
         update_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
         let mut past_partition_counts = stream.past_partition_counts.clone();
         if settings.partitions > stream.settings.partitions {

@@ -16,6 +16,7 @@ use super::links::UpdateLink;
 use super::past_incarnation::PastIncarnation;
 use super::region_change::RegionChange;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
+use super::shard_set_wire::ShardSetChange;
 use super::trim_times::TrimTimes;
 
 /// Idempotency key of a command. A command proposed again with the same id gets the recorded reply and is not applied
@@ -64,6 +65,8 @@ pub enum Change {
     PutShareGroup(v1::CatalogShareGroup),
     /// Changes some settings of the link from one region to another.
     UpdateLink(UpdateLink),
+    /// Restricts a tenant to regions, adds shards, or records the progress of a region that leaves a shard set.
+    ShardSets(ShardSetChange),
     /// Adds a node, or updates a known node's addresses and feature level.
     RegisterNode(NodeRow),
     /// Removes a node that no shard needs any more. Its id and disk are rejected permanently.

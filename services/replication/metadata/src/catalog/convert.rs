@@ -25,6 +25,9 @@ use super::reply::{Outcome, Reply};
 use super::rows::{
     NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
 };
+use super::shard_set_wire::{
+    priority_from_wire, priority_to_wire, range_from_wire, range_to_wire, region_names_from_wire,
+};
 
 impl From<&Command> for v1::CatalogCommand {
     fn from(command: &Command) -> Self {
@@ -48,6 +51,7 @@ impl From<&Command> for v1::CatalogCommand {
             Change::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
             Change::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
             Change::UpdateLink(update) => WireChange::UpdateLink(update.into()),
+            Change::ShardSets(change) => WireChange::ChangeShardSets(change.into()),
             Change::TrimStream(trim_cursor) => {
                 WireChange::TrimStream(v1::CatalogTrimStream { before: trim_cursor.to_bytes().into() })
             }
@@ -110,6 +114,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::NoteTrimTimes(times) => Change::RecordTrimTimes(times.try_into()?),
             WireChange::PutShareGroup(row) => Change::PutShareGroup(row),
             WireChange::UpdateLink(update) => Change::UpdateLink(update.try_into()?),
+            WireChange::ChangeShardSets(change) => Change::ShardSets(change.try_into()?),
             WireChange::DeleteStream(delete) => Change::DeleteStream(StreamId(delete.stream_id)),
             WireChange::RegisterNode(register) => Change::RegisterNode(
                 register
@@ -226,6 +231,10 @@ impl From<&StreamSettings> for v1::StreamSettings {
                 .collect(),
             min_regions: settings.min_regions,
             deletion_protection: settings.deletion_protection.then_some(true),
+            regions: (!settings.regions.is_empty()).then(|| v1::StreamRegions {
+                names: settings.regions.iter().map(ToString::to_string).collect(),
+            }),
+            priority: priority_to_wire(settings.priority),
             // The remaining protobuf fields are only used in requests. Their values are stored as labels.
             ..Self::default()
         }
@@ -253,6 +262,8 @@ impl TryFrom<v1::StreamSettings> for StreamSettings {
                 .collect::<Result<_, CatalogError>>()?,
             min_regions: wire.min_regions,
             deletion_protection: wire.deletion_protection.unwrap_or_default(),
+            regions: region_names_from_wire(wire.regions.unwrap_or_default().names)?,
+            priority: priority_from_wire(wire.priority)?,
         })
     }
 }
@@ -335,7 +346,7 @@ impl TryFrom<v1::CatalogNode> for NodeRow {
 
 impl From<&TenantRow> for v1::CatalogTenant {
     fn from(tenant: &TenantRow) -> Self {
-        Self { id: tenant.id.0, name: tenant.name.to_string() }
+        Self { id: tenant.id.0, name: tenant.name.to_string(), shards: tenant.shards.map(range_to_wire) }
     }
 }
 
@@ -346,6 +357,7 @@ impl TryFrom<v1::CatalogTenant> for TenantRow {
         Ok(Self {
             id: TenantId(wire.id),
             name: TenantName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
+            shards: wire.shards.map(range_from_wire).transpose()?,
         })
     }
 }
@@ -360,6 +372,7 @@ impl From<&StreamRow> for v1::CatalogStream {
             created_at_ms: stream.created_at.0,
             version: stream.version,
             grown_from: stream.past_partition_counts.clone(),
+            shards: stream.shards.map(range_to_wire),
         }
     }
 }
@@ -376,6 +389,7 @@ impl TryFrom<v1::CatalogStream> for StreamRow {
             created_at: Timestamp(wire.created_at_ms),
             version: wire.version,
             past_partition_counts: wire.grown_from,
+            shards: wire.shards.map(range_from_wire).transpose()?,
         })
     }
 }
@@ -452,6 +466,9 @@ impl From<&Outcome> for v1::CatalogReply {
             }
             Outcome::AuditUpdated => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
             &Outcome::LinkUpdated(changed) => WireReply::LinkUpdated(v1::CatalogLinkUpdated { changed }),
+            &Outcome::ShardSetsChanged(changed) => {
+                WireReply::ShardSetsChanged(v1::CatalogShardSetChanged { changed })
+            }
             Outcome::ShareGroupStored(changed) => {
                 WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
             }
@@ -515,6 +532,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
         WireReply::AuditNoted(_) => Outcome::AuditUpdated,
         WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
         WireReply::LinkUpdated(reply) => Outcome::LinkUpdated(reply.changed),
+        WireReply::ShardSetsChanged(reply) => Outcome::ShardSetsChanged(reply.changed),
         WireReply::BillingChanged(v1::CatalogBillingChanged {
             changed,
             revision,

@@ -61,6 +61,7 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::CardInUse
             | CatalogErrorCode::FactsFull
             | CatalogErrorCode::StreamProtected
+            | CatalogErrorCode::ShardSet
             | CatalogErrorCode::AuditFull => Reason::CatalogRefused,
         };
         Self { metadata: error.details, ..Self::new(reason, error.message) }

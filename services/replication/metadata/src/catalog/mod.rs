@@ -33,6 +33,10 @@ mod reply;
 mod restore;
 mod retention;
 mod rows;
+mod shard_set_changes;
+mod shard_set_rows;
+mod shard_set_wire;
+mod shard_sets;
 mod share_groups;
 mod snapshot;
 mod state;
@@ -66,6 +70,8 @@ pub use rows::{
     NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamDeletion, StreamRow, StreamSettings,
     TenantRow,
 };
+pub use shard_set_rows::{Membership, SetUsers, ShardSetRow};
+pub use shard_set_wire::ShardSetChange;
 pub use share_groups::ShareGroups;
 pub use state::Catalog;
 pub use trim_times::TrimTimes;

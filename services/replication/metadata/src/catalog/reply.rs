@@ -41,6 +41,8 @@ pub enum Outcome {
     ShareGroupStored(bool),
     /// A link's settings were updated. False if nothing changed.
     LinkUpdated(bool),
+    /// A `ShardSetChange` was applied. False if nothing changed.
+    ShardSetsChanged(bool),
     BillingChanged {
         /// False if the change was a no-op.
         changed: bool,

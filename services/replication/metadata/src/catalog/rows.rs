@@ -1,12 +1,12 @@
 //! Row types stored in the catalog.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_access::PrincipalName;
 use meridian_types::{
-    Cursor, DiskUuid, Incarnation, Lane, NodeId, Offset, Origin, RegionId, RegionName, Seq, ShardId, ShardNo,
-    StreamId, StreamName, TenantId, TenantName, Timestamp,
+    Cursor, DiskUuid, Incarnation, Lane, NodeId, Offset, Origin, Priority, RegionId, RegionName, Seq,
+    ShardId, ShardNo, ShardRange, StreamId, StreamName, TenantId, TenantName, Timestamp, listed,
 };
 
 use super::past_incarnation::PastIncarnation;
@@ -126,6 +126,8 @@ impl NodeRow {
 pub struct TenantRow {
     pub id: TenantId,
     pub name: TenantName,
+    /// The tenant's shard set. `None` if the tenant has never been restricted to regions.
+    pub shards: Option<ShardRange>,
 }
 
 /// The identity of an application.
@@ -156,6 +158,9 @@ pub struct StreamSettings {
     pub min_regions: u32,
     /// Whether the catalog rejects deleting the stream.
     pub deletion_protection: bool,
+    /// The regions that may store the stream. Empty for all regions that the stream's tenant may use.
+    pub regions: BTreeSet<RegionName>,
+    pub priority: Priority,
 }
 
 /// Retention override for one region. `None` inherits the stream's setting, and [`u64::MAX`] means unlimited.
@@ -172,10 +177,21 @@ impl StreamSettings {
         self.retention_ms.is_some() || self.retention_bytes.is_some() || !self.region_retention.is_empty()
     }
 
+    /// Whether a stream that is created with these settings gets a shard set of its own.
+    pub fn needs_own_shards(&self) -> bool {
+        !self.regions.is_empty() || self.priority != Priority::Normal
+    }
+
+    /// Returns these settings with the regions and priority of `other`.
+    pub(super) fn placed_like(self, other: &Self) -> Self {
+        Self { regions: other.regions.clone(), priority: other.priority, ..self }
+    }
+
     /// The feature level that these settings need.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
             Self { deletion_protection: true, .. } => FeatureLevel::V0_3,
+            _ if self.needs_own_shards() => FeatureLevel::V0_3,
             Self { min_regions: 1.., .. } => FeatureLevel::MinRegions,
             _ if self.has_retention() => FeatureLevel::Retention,
             _ => FeatureLevel::Initial,
@@ -237,6 +253,9 @@ impl StreamSettings {
             format!("{{{}}}", regions(self)),
             format!("{{{}}}", regions(requested)),
         );
+        let format_regions = |settings: &Self| format!("[{}]", listed(&settings.regions));
+        record_difference("regions", format_regions(self), format_regions(requested));
+        record_difference("priority", self.priority.to_string(), requested.priority.to_string());
         differences.join(", ")
     }
 }
@@ -256,6 +275,8 @@ pub struct StreamRow {
     /// The stream's last few partition counts before the current one, ascending. Used to find the partition to which a
     /// retried event was first published.
     pub past_partition_counts: Vec<u32>,
+    /// The stream's shard set, which never changes. `None` if the stream is on the regions' own shards.
+    pub shards: Option<ShardRange>,
 }
 
 /// A deleted stream, and the nodes that may not have seen the deletion.

@@ -14,6 +14,7 @@ use super::error::CatalogError;
 use super::fields::parse_cursor;
 use super::quotas::update_partition_count;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
+use super::shard_set_wire::{sets_from_wire, sets_to_wire};
 use super::state::{BootstrapInfo, Catalog, RecordedReply};
 use super::{access_wire, billing};
 use crate::machine::UnsupportedError;
@@ -57,6 +58,7 @@ impl Catalog {
             trim_times: self.trim_times.values().map(|trim_times| trim_times.as_ref().into()).collect(),
             share_groups: self.share_groups.to_wire(),
             links: self.links.to_wire(),
+            shard_sets: sets_to_wire(&self.shard_sets),
             billing: billing::to_snapshot(&self.billing),
             ..v1::CatalogState::default()
         };
@@ -136,6 +138,7 @@ impl Catalog {
             catalog.trim_times.insert_mut(trim_times.stream, Arc::new(trim_times));
         }
         catalog.links = super::links::Links::from_wire(state.links).map_err(to_unsupported_error)?;
+        catalog.shard_sets = sets_from_wire(state.shard_sets).map_err(to_unsupported_error)?;
         for row in state.share_groups {
             catalog.share_groups.put(row).map_err(to_unsupported_error)?;
         }

@@ -20,6 +20,7 @@ use super::links::{LinkSettings, Links};
 use super::region_state::RegionState;
 use super::reply::Outcome;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
+use super::shard_set_rows::ShardSets;
 use super::share_groups::ShareGroups;
 use super::trim_times::TrimTimes;
 
@@ -53,6 +54,7 @@ pub struct Catalog {
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
     pub(crate) links: Links,
+    pub(crate) shard_sets: ShardSets,
     /// Total number of partitions in each tenant's streams.
     pub(crate) partition_counts: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream_id: u64,

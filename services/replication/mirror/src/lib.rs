@@ -48,4 +48,4 @@ pub use repair::{RepairSources, Repairer};
 pub use server::{PeerServer, RegionPeers};
 pub use session::Dialer;
 pub use sources::{KnownNodes, Source};
-pub use status::{FaultReason, LinkState, LinkStatus, ShardFault};
+pub use status::{FaultReason, LinkControl, LinkState, LinkStatus, ShardFault};

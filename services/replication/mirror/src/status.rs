@@ -19,6 +19,17 @@ pub enum LinkState {
     Faulted,
 }
 
+/// The setting that is holding a link back. It is never a fault.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LinkControl {
+    /// The link is not paused, and has no bandwidth limit or stays below it.
+    #[default]
+    None,
+    Paused,
+    /// Frames are waiting at the source because of the bandwidth limit.
+    Throttled,
+}
+
 /// The kind of fault of a mirrored shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultReason {
@@ -97,6 +108,10 @@ pub struct LinkStatus {
     /// The region that relays the frames, if they do not come directly from the origin.
     pub relay_region: Option<RegionName>,
     pub state: LinkState,
+    pub control: LinkControl,
+    /// Total size of the messages with frames that this node has received, after compression. It includes relayed
+    /// frames, searches and repairs.
+    pub wire_bytes: u64,
     /// Whether `lag_events` is the whole lag behind the origin. `lag_events` may be too low while the source is a
     /// relay, is cut off from its peers, or is unresponsive.
     pub is_lag_known: bool,

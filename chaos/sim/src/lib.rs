@@ -16,5 +16,6 @@ mod retention;
 pub mod run;
 mod settler;
 mod swarm;
+pub mod topology;
 pub mod trace;
 mod write_queue;

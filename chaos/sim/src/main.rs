@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 use meridian_sim::coverage::Coverage;
-use meridian_sim::{mutants, run};
+use meridian_sim::{mutants, run, topology};
 use meridian_types::mutant::Mutant;
 
 /// Simulates Meridian's cores under faults and checks their invariants.
@@ -30,6 +30,9 @@ enum Command {
         /// The number of threads. Defaults to the number of CPUs.
         #[arg(long, default_value_t = cpu_count())]
         jobs: usize,
+        /// Skips the seeds that do not change regions and links.
+        #[arg(long)]
+        topology: bool,
         /// Stops after this many minutes.
         #[arg(long)]
         minutes: Option<u64>,
@@ -76,12 +79,13 @@ fn cpu_count() -> usize {
 
 fn main() -> ExitCode {
     match Args::parse().command {
-        Command::Run { seeds, from, jobs, minutes, mutant } => {
+        Command::Run { seeds, from, jobs, topology, minutes, mutant } => {
             let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
             run_seeds(
                 seeds,
                 from.or(seed).unwrap_or_else(random_seed),
                 jobs,
+                topology,
                 minutes,
                 parse_mutant(mutant.as_deref()),
             )
@@ -103,6 +107,7 @@ fn run_seeds(
     seed_count: u64,
     first_seed: u64,
     jobs: usize,
+    only_topology_seeds: bool,
     minutes: Option<u64>,
     mutant: Option<Mutant>,
 ) -> ExitCode {
@@ -115,7 +120,9 @@ fn run_seeds(
         (0u64, 0u64, 0u64, 0u64, 0u64);
     let mut coverage = Coverage::default();
     let (mut failed_seeds, mut too_short_seeds) = (Vec::new(), Vec::new());
-    run::run_histories(first_seed..first_seed.saturating_add(seed_count), jobs, mutant, |outcome| {
+    let seeds = first_seed..first_seed.saturating_add(seed_count);
+    let seeds = seeds.filter(|seed| !only_topology_seeds || topology::changes_topology(*seed));
+    run::run_histories(seeds, jobs, mutant, |outcome| {
         histories += 1;
         events += outcome.event_count;
         operations += outcome.operation_count;

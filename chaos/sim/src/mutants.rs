@@ -4,7 +4,7 @@
 use meridian_types::mutant::Mutant;
 
 use crate::check::{Invariant, Violation};
-use crate::run;
+use crate::{run, topology};
 
 /// The result of searching for a seed that exposes a mutant (a deliberately injected bug).
 #[derive(Clone, Debug)]
@@ -53,19 +53,25 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
         Mutant::CommitsWhatWasRead => Invariant::CommittedWasHandled,
         Mutant::QueueReadsOn => Invariant::NoEventLost,
         Mutant::LettersNotNoted | Mutant::RowsTornApart => Invariant::SettledOnce,
+        Mutant::ResidencyIgnored => Invariant::Residency,
         Mutant::RestartedLeads => Invariant::OneWriter,
         Mutant::HlcGoesBack => Invariant::MonotonicHlc,
         Mutant::DoubtEndsEarly | Mutant::DoubtNotWritten => Invariant::DoubtUntilRepaired,
     }
 }
 
-/// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant.
+/// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant. A mutant that needs topology
+/// changes starts at the first seed that has them.
 pub fn find_seed_exposing_mutant(
     mutant: Mutant,
     first_seed: u64,
     max_seeds: u64,
     jobs: usize,
 ) -> MutantResult {
+    let first_seed = match violated_invariant(mutant) {
+        Invariant::Residency => first_seed.max(topology::FIRST_TOPOLOGY_SEED),
+        _ => first_seed,
+    };
     let mut first_catching_run: Option<(u64, Violation)> = None;
     let mut seeds_failing_other_checkers = Vec::new();
     run::run_histories(first_seed..first_seed + max_seeds, jobs, Some(mutant), |outcome| {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Mutex;
 use std::sync::Once;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use meridian_types::mutant::{self, Mutant};
 
@@ -114,21 +114,19 @@ fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
 /// Simulates `seeds` on `thread_count` threads. `on_outcome` is called for each seed, in any order, and returns whether
 /// to start more.
 pub fn run_histories(
-    seeds: std::ops::Range<u64>,
+    seeds: impl Iterator<Item = u64> + Send,
     thread_count: usize,
     mutant: Option<Mutant>,
     on_outcome: impl FnMut(RunOutcome) -> bool + Send,
 ) {
-    let (next_seed, keep_running) = (AtomicU64::new(seeds.start), AtomicBool::new(true));
+    let (seeds, keep_running) = (Mutex::new(seeds), AtomicBool::new(true));
     let on_outcome = Mutex::new(on_outcome);
     std::thread::scope(|scope| {
         for _ in 0..thread_count.max(1) {
             scope.spawn(|| {
                 while keep_running.load(Ordering::Relaxed) {
-                    let seed = next_seed.fetch_add(1, Ordering::Relaxed);
-                    if seed >= seeds.end {
-                        return;
-                    }
+                    let next_seed = seeds.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next();
+                    let Some(seed) = next_seed else { return };
                     let outcome = run_history(seed, mutant, false);
                     let mut on_outcome = on_outcome.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
                     if !on_outcome(outcome) {

@@ -19,6 +19,7 @@ pub(crate) mod one_writer;
 pub(crate) mod promises;
 pub(crate) mod reads;
 pub(crate) mod reference;
+pub(crate) mod residency;
 pub(crate) mod retention;
 pub(crate) mod rows;
 pub(crate) mod same_bytes;
@@ -71,6 +72,8 @@ pub enum Invariant {
     RowsMatchLog,
     /// Frames that a surviving node applied in a past incarnation are never lost.
     SurvivorDataRetained,
+    /// No frame or position of a restricted stream reaches a region that may not store the stream.
+    Residency,
     /// No shard enters the faulted state unless a disk was damaged.
     NoFault,
     /// The cluster recovers once faults stop.
@@ -101,6 +104,7 @@ impl fmt::Display for Invariant {
             Self::Retention => "what is kept stays",
             Self::RowsMatchLog => "rows are as the log says",
             Self::SurvivorDataRetained => "what survives stays",
+            Self::Residency => "data residency",
             Self::NoFault => "no fault without damage",
             Self::Liveness => "gets well again",
             Self::CoreAssertions => "the cores' own checks",
@@ -128,6 +132,7 @@ pub(crate) struct Checkers {
     pub cursors: cursors::CursorChecker,
     pub hlc_checker: monotonic_hlc::MonotonicHlcChecker,
     pub durable_marks: durable_marks::DurableMarks,
+    pub residency: residency::ResidencyChecker,
     pub violation: Option<Violation>,
 }
 

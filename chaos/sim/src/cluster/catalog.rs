@@ -3,12 +3,13 @@
 
 use bytes::Bytes;
 use meridian_metadata::catalog::{
-    Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, Outcome, RegionRow, RequestId,
+    Catalog, CatalogError, Change, Command, Genesis, MAX_FEATURE_LEVEL, Outcome, RegionRow, RegionState,
+    RequestId,
 };
-use meridian_types::{NodeId, RegionName, ShardId, Timestamp};
+use meridian_types::{NodeId, ShardId, Timestamp};
 use uuid::Uuid;
 
-use super::catalog_rows::{node_row, region_id};
+use super::catalog_rows::{first_node_ids, node_row, region_id, region_index, region_name};
 use super::{Event, ProcessId, SimCluster, restore};
 use crate::check::Invariant;
 use crate::node::CLUSTER_UUID;
@@ -23,14 +24,12 @@ pub struct CatalogLog {
 impl SimCluster {
     pub(super) fn bootstrap_catalog(&mut self) {
         let regions = 0..self.swarm_config.region_count;
-        let region_name =
-            |region: usize| RegionName::new(format!("r{region}")).expect("the region name is valid");
         let region_rows = regions.clone().map(|r| {
             RegionRow::first_incarnation(region_id(r), region_name(r), self.swarm_config.shard_count)
         });
         let nodes = regions.flat_map(|region| {
             let node_count = self.swarm_config.nodes_per_region[region];
-            (1..=node_count).map(move |n| node_row(NodeId((region as u32 + 1) * 100 + n), region))
+            first_node_ids(region, node_count).map(move |id| node_row(id, region))
         });
         let genesis = Genesis {
             cluster: CLUSTER_UUID,
@@ -41,8 +40,19 @@ impl SimCluster {
         self.commit_catalog_change(Change::Genesis(genesis));
     }
 
-    /// Commits a catalog entry and schedules every node to apply it after a random delay.
+    /// Commits a change that the catalog must accept.
     pub(super) fn commit_catalog_change(&mut self, change: Change) -> Option<Outcome> {
+        match self.try_catalog_change(change) {
+            Ok(outcome) => Some(outcome),
+            Err(error) => {
+                self.record_result(Invariant::CoreAssertions, Err(format!("the catalog refuses: {error}")));
+                None
+            }
+        }
+    }
+
+    /// Commits a catalog entry and schedules every node to apply it after a random delay.
+    pub(super) fn try_catalog_change(&mut self, change: Change) -> Result<Outcome, CatalogError> {
         let request_id = RequestId(Uuid::from_u128(self.catalog.log.len() as u128 + 1));
         let command = Command { request_id, proposed_at: Timestamp(1), change };
         self.catalog.log.push(command.to_bytes());
@@ -52,13 +62,29 @@ impl SimCluster {
             let apply_delay_us = self.random_up_to(if self.faults_stopped { 50_000 } else { 1_500_000 });
             self.schedule_after(apply_delay_us, Event::ApplyCatalog(id));
         }
-        match outcome {
-            Ok(outcome) => Some(outcome),
-            Err(error) => {
-                self.record_result(Invariant::CoreAssertions, Err(format!("the catalog refuses: {error}")));
-                None
-            }
-        }
+        outcome
+    }
+
+    /// Returns the regions that are not removed.
+    pub(super) fn live_regions(&self) -> Vec<usize> {
+        self.catalog.state.live_regions().map(|row| region_index(row.id)).collect()
+    }
+
+    /// Returns whether the removal of `region` is in progress or finished.
+    pub(super) fn is_leaving(&self, region: usize) -> bool {
+        let row = self.catalog.state.region(region_id(region));
+        row.is_some_and(|row| matches!(row.state, RegionState::Draining | RegionState::Removed))
+    }
+
+    /// Returns whether `region` must have a copy of `shard`.
+    pub(super) fn stores(&self, region: usize, shard: ShardId) -> bool {
+        let (catalog, id) = (&self.catalog.state, region_id(region));
+        catalog.live_regions().any(|row| row.id == id) && catalog.may_store(id, shard.no)
+    }
+
+    /// Returns the shards of which `region` must have a copy.
+    pub(super) fn shards_in(&self, region: usize) -> Vec<ShardId> {
+        self.shards().into_iter().filter(|shard| self.stores(region, *shard)).collect()
     }
 
     /// Returns the shards that a node's process should host.
@@ -67,7 +93,9 @@ impl SimCluster {
     }
 
     pub(super) fn apply_catalog(&mut self, id: NodeId) {
-        let is_connected = self.nodes.keys().any(|peer| *peer != id && self.network.is_connected(id, *peer));
+        let has_shrunk_to_one_node = self.topology.is_some() && self.nodes.len() == 1;
+        let is_connected = has_shrunk_to_one_node
+            || self.nodes.keys().any(|peer| *peer != id && self.network.is_connected(id, *peer));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         let (applied_count, log_len) = (node.applied_catalog_entries, self.catalog.log.len());
         if applied_count >= log_len {
@@ -83,6 +111,10 @@ impl SimCluster {
         }
         node.applied_catalog_entries = log_len;
         let (origin, region) = (node.origin, node.region);
+        if node.catalog.is_removed(id) {
+            self.coverage.record_hit("process: stops because its region was removed");
+            return self.destroy_node(id);
+        }
         if self.origin_in_local_catalog(id) != Some(origin) {
             self.coverage.record_hit("process: restarts after a region restore");
             return restore::restart_in_new_incarnation(self, id);
@@ -95,6 +127,9 @@ impl SimCluster {
         }
         self.trace.write_line(self.now_us, format_args!("{id} of region {region} learns from the catalog"));
         self.step_drivers_on(id, &meridian_metadata::driver::Input::DesiredShards(shards));
+        for region in self.update_links(pid) {
+            self.schedule_after(0, Event::LinkConnect(pid, region));
+        }
         self.schedule_all_reports(pid);
     }
 

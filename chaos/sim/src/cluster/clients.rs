@@ -10,7 +10,6 @@ use meridian_shard::{Ack, Input, Publish, PublishRejection, RequestId, find_past
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{
     Incarnation, Lane, NodeId, Origin, Partition, ProducerEpoch, ProducerId, ShardId, StreamId, TenantId,
-    shard_of,
 };
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -123,7 +122,7 @@ impl SimCluster {
     }
 
     fn origin_shard(&self, origin: Origin, partition: Partition) -> ShardId {
-        ShardId { origin, no: shard_of(STREAM, partition, self.swarm_config.shard_count) }
+        ShardId { origin, no: self.stream_shards.shard_of(STREAM, partition) }
     }
 
     fn produce_random_batch(&mut self) -> Option<()> {
@@ -358,6 +357,8 @@ impl SimCluster {
                         > 1
                 {
                     self.check_unknown_producer(client_index);
+                    self.coverage
+                        .record_hit("operation: a producer restarts after its region lost its writes");
                     self.reset_sequences(client_index);
                 }
                 self.retry_later(client_index);
@@ -384,9 +385,16 @@ impl SimCluster {
         self.record_result(Invariant::NoGapOrDuplicate, result);
     }
 
+    /// Makes a producer publish to another region, under a new epoch.
+    pub(super) fn move_producer(&mut self, client_index: usize, region: usize) {
+        self.coverage.record_hit("operation: a producer moves to another region");
+        self.clients.producers[client_index].region = region;
+        self.reset_sequences(client_index);
+        self.retry_later(client_index);
+    }
+
     /// Starts a new producer epoch and rebuilds the pending batches for it.
     fn reset_sequences(&mut self, client_index: usize) {
-        self.coverage.record_hit("operation: a producer restarts after its region lost its writes");
         let clients = &mut self.clients;
         let client = &mut clients.producers[client_index];
         client.sequence_errors = 0;

@@ -1,8 +1,5 @@
 //! Simulates process crashes and power loss, and checks the recovered state on restart.
 
-use std::collections::BTreeMap;
-
-use meridian_mirror::LinkConnections;
 use meridian_shard::Input;
 use meridian_storage::{PowerLossMode, VolumeError};
 use meridian_types::{NodeId, ShardId};
@@ -11,7 +8,6 @@ use rand::RngExt as _;
 use super::{Event, ProcessId, SimCluster, labels, restore, rows};
 use crate::check::stored::{self, StoredLog};
 use crate::check::{Invariant, doubt};
-use crate::node::MirrorLink;
 
 impl SimCluster {
     /// Kills a node's process. With `power_loss`, unsynced writes may also be lost.
@@ -71,6 +67,14 @@ impl SimCluster {
         self.schedule_after(downtime_us, Event::StartNode(id));
     }
 
+    /// Stops a node and destroys its disk.
+    pub(super) fn destroy_node(&mut self, id: NodeId) {
+        self.crash_for(id, true, 0);
+        if let Some(node) = self.nodes.remove(&id) {
+            self.lost_disks.insert(id, node.stored_logs);
+        }
+    }
+
     /// Moves a starting node to the placement group of its region's current incarnation, as listed in the node's copy
     /// of the catalog.
     fn join_current_group(&mut self, id: NodeId) {
@@ -90,14 +94,12 @@ impl SimCluster {
         let (config, generation) = (self.volume_config(), self.next_id());
         let crash_at_startup = !self.faults_stopped && self.now_us > 0 && self.percent_chance(8);
         let ops_until_crash = self.rng.random_range(1..8);
-        let regions = self.swarm_config.region_count;
         self.join_current_group(id);
         let hosted_shards = self.hosted_shards(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if node.is_up() {
             return;
         }
-        let origin = node.origin;
         if crash_at_startup {
             node.disk.crash_at_operation(node.disk.op_count() + ops_until_crash);
         }
@@ -199,17 +201,6 @@ impl SimCluster {
             node.stored_logs.insert(shard, log);
         }
         node.logs_with_unfinished_writes = node.stored_logs.clone();
-        for remote_region in (0..regions).filter(|remote_region| *remote_region != node.region) {
-            let connections =
-                LinkConnections::new(Self::link_config(self.swarm_config.link_credit_bytes, origin), id);
-            let link = MirrorLink {
-                state_machine: connections,
-                open_connections: BTreeMap::new(),
-                pending_connections: BTreeMap::new(),
-                connect_attempts: 0,
-            };
-            process.links.insert(remote_region, link);
-        }
         let boot_number = process.boot_number;
         if found_damage && !node.bits_flipped {
             recovery_result =
@@ -234,6 +225,7 @@ impl SimCluster {
             restore::record_surviving_seq(self, shard, applied_seq);
         }
         let pid = ProcessId { node: id, generation };
+        let linked_regions = self.update_links(pid);
         let shards: Vec<ShardId> =
             self.process(pid).map(|p| p.hosts.keys().copied().collect()).unwrap_or_default();
         for shard in shards {
@@ -259,9 +251,9 @@ impl SimCluster {
             let delay_us = self.random_up_to(interval);
             self.schedule_after(delay_us, Event::RunRetention(pid));
         }
-        if regions > 1 {
+        if !linked_regions.is_empty() || self.topology.is_some() {
             self.schedule_after(delay_us, Event::LinkTick(pid));
-            for remote_region in (0..regions).filter(|remote_region| *remote_region != Self::region_of(id)) {
+            for remote_region in linked_regions {
                 self.schedule_after(delay_us, Event::LinkConnect(pid, remote_region));
             }
         }

@@ -72,6 +72,7 @@ pub enum Event {
     LinkConnect(ProcessId, usize),
     LinkOpened(ProcessId, usize, NodeId, u64),
     LinkConnected(u64),
+    CloseConnection(u64),
     LinkRequest(u64, Box<LinkEffect>),
     LinkReply(u64, Box<SourceMessage>),
     SessionTick(u64, u64),
@@ -88,6 +89,8 @@ pub enum Event {
     PublishTimedOut { client: usize, attempt_id: u64 },
     SendPending(usize),
     InjectFault,
+    ChangeTopology,
+    AdvanceTopology,
     DiskFreed(NodeId),
     HealNetworkCuts(Vec<(NodeId, NodeId)>),
 }

@@ -380,7 +380,7 @@ impl SimCluster {
 
     fn add_node(&mut self, region: usize) -> bool {
         let node_count = self.nodes.values().filter(|node| node.region == region).count() as u32;
-        if node_count >= self.swarm_config.nodes_per_region[region] + 3 {
+        if node_count >= self.swarm_config.nodes_per_region[region] + 3 || self.is_leaving(region) {
             return false;
         }
         let placement_group = self.current_placement_group_indexes[region];

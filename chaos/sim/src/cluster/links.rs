@@ -1,21 +1,22 @@
 //! Simulates the receiving (mirror) side of each link, by executing the link core's effects with simulated I/O.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_mirror::{
-    ConnectionId, ConnectionsEffect, ConnectionsInput, FeedEffect, LinkConfig, LinkEffect, LinkInput,
-    RejectReason, mirror_state,
+    ConnectionId, ConnectionsEffect, ConnectionsInput, FeedEffect, LinkConfig, LinkConnections, LinkEffect,
+    LinkInput, RejectReason, mirror_state,
 };
 use meridian_shard::checkpoint_queue::FrameSource;
 use meridian_shard::{Input, ReplicaProgress, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
-use meridian_types::{NodeId, Origin, ShardId};
+use meridian_types::{NodeId, ShardId};
 
-use super::catalog_rows::region_id;
-use super::{Event, ProcessId, SimCluster, SourceMessage, labels, skipping};
+use super::catalog_rows::{region_id, region_index};
+use super::{Event, ProcessId, SimCluster, SourceMessage, labels, relays, skipping};
 use crate::check::Invariant;
-use crate::node::SourceSession;
+use crate::node::{MirrorLink, SourceSession};
 
 /// Bytes that the sending side of a link reads and sends at a time. This limit and `MAX_FRAME_BYTES` are kept small, so
 /// that even a link with little flow-control credit reads two shards at once.
@@ -26,16 +27,43 @@ const MAX_FRAME_BYTES: u64 = 8_000;
 pub struct LinkConnection {
     pub mirror: ProcessId,
     pub source: ProcessId,
-    /// Identifies the connection within its link.
-    pub id: ConnectionId,
+    /// The region that the mirror's link is for, and the connection's ID within that link. The source is in another
+    /// region if it is a relay. `None` for a rogue mirror.
+    pub link: Option<(usize, ConnectionId)>,
     /// Arrival time of the last message in each direction, which keeps messages in order.
     pub last_arrivals_us: [u64; 2],
 }
 
 impl SimCluster {
-    pub(super) fn link_config(credit_bytes: u64, origin: Origin) -> LinkConfig {
-        let local_incarnation = u32::from(origin.incarnation.0);
-        LinkConfig { credit_bytes, stall_timeout_ms: 2_000, retry_delay_ms: 200, local_incarnation }
+    /// Gives a process one link for each other live region in its node's catalog. Returns the regions of the new links.
+    pub(super) fn update_links(&mut self, pid: ProcessId) -> Vec<usize> {
+        let Some(node) = self.nodes.get(&pid.node) else { return Vec::new() };
+        let config = LinkConfig {
+            credit_bytes: self.swarm_config.link_credit_bytes,
+            stall_timeout_ms: 2_000,
+            retry_delay_ms: 200,
+            local_incarnation: u32::from(node.origin.incarnation.0),
+        };
+        let live_regions = node.catalog.live_regions().map(|row| region_index(row.id));
+        let mut regions: Vec<usize> = live_regions.filter(|region| *region != node.region).collect();
+        let Some(process) = self.process(pid) else { return Vec::new() };
+        let ended_links = process.links.extract_if(.., |region, _| !regions.contains(region));
+        let ended_connections: Vec<u64> =
+            ended_links.flat_map(|(_, link)| link.open_connections.into_values()).collect();
+        regions.retain(|region| !process.links.contains_key(region));
+        for &region in &regions {
+            let link = MirrorLink {
+                state_machine: LinkConnections::new(config, pid.node),
+                open_connections: BTreeMap::new(),
+                pending_connections: BTreeMap::new(),
+                connect_attempts: 0,
+            };
+            process.links.insert(region, link);
+        }
+        for connection in ended_connections {
+            self.remove_connection(connection);
+        }
+        regions
     }
 
     pub(super) fn tick_links(&mut self, pid: ProcessId) {
@@ -50,12 +78,13 @@ impl SimCluster {
     pub(super) fn connect_link(&mut self, pid: ProcessId, region: usize) {
         let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
+        let relay = relays::pick_relay(self, pid, region);
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
         if link.open_connections.contains_key(&ConnectionId::Main) {
             return;
         }
-        let Some(source) = node_ids.get(link.connect_attempts as usize % node_ids.len().max(1)).copied()
-        else {
+        let origin_node = node_ids.get(link.connect_attempts as usize % node_ids.len().max(1)).copied();
+        let Some(source) = relay.or(origin_node) else {
             // Try to connect again later. The region has no nodes left, but new nodes may be added.
             return self.schedule_after(200_000, Event::LinkConnect(pid, region));
         };
@@ -88,13 +117,30 @@ impl SimCluster {
 
     /// Connects to `source`. Returns false if it is unreachable.
     fn connect(&mut self, pid: ProcessId, region: usize, id: ConnectionId, source: NodeId) -> bool {
-        let is_reachable = self.network.is_connected(pid.node, source);
-        let Some(source_pid) = self.running_process(source).filter(|_| is_reachable) else { return false };
-        let connection = self.next_id();
-        let mirror_region = Self::region_of(pid.node);
+        let Some(connection) = self.open_connection(pid, source, Some((region, id))) else { return false };
         if let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) {
             link.open_connections.insert(id, connection);
         }
+        self.coverage.record_hit("link: connected");
+        let connect_delay_us = 500 + self.random_up_to(self.swarm_config.max_wan_delay_us);
+        self.schedule_after(connect_delay_us, Event::LinkConnected(connection));
+        self.schedule_after(connect_delay_us, Event::SessionTick(connection, 1));
+        true
+    }
+
+    /// Starts a session on `source`. Returns `None` if the source is unreachable, or does not know the mirror's region.
+    pub(super) fn open_connection(
+        &mut self,
+        pid: ProcessId,
+        source: NodeId,
+        link: Option<(usize, ConnectionId)>,
+    ) -> Option<u64> {
+        let mirror_region = Self::region_of(pid.node);
+        let is_known =
+            self.nodes.get(&source)?.catalog.live_regions().any(|row| row.id == region_id(mirror_region));
+        let is_reachable = self.network.is_connected(pid.node, source);
+        let source_pid = self.running_process(source).filter(|_| is_known && is_reachable)?;
+        let connection = self.next_id();
         if let Some(process) = self.process(source_pid) {
             process.sessions.insert(
                 connection,
@@ -107,21 +153,19 @@ impl SimCluster {
         }
         self.connections.insert(
             connection,
-            LinkConnection { mirror: pid, source: source_pid, id, last_arrivals_us: [0, 0] },
+            LinkConnection { mirror: pid, source: source_pid, link, last_arrivals_us: [0, 0] },
         );
-        self.coverage.record_hit("link: connected");
-        let connect_delay_us = 500 + self.random_up_to(self.swarm_config.max_wan_delay_us);
-        self.schedule_after(connect_delay_us, Event::LinkConnected(connection));
-        self.schedule_after(connect_delay_us, Event::SessionTick(connection, 1));
-        true
+        Some(connection)
     }
 
     pub(super) fn on_link_connected(&mut self, connection: u64) {
         let Some(conn) = self.connections.get(&connection) else { return };
-        let (sink, source, id) = (conn.mirror, conn.source.node, conn.id);
-        let region = Self::region_of(source);
+        let (sink, source, Some((region, id))) = (conn.mirror, conn.source.node, conn.link) else { return };
         let message = format_args!("a link of {} to region {region} is connected to {source}", sink.node);
         self.trace.write_line(self.now_us, message);
+        if id == ConnectionId::Main {
+            relays::on_main_connected(self, sink, region, connection);
+        }
         self.step_link(sink, region, ConnectionsInput::Connected(id));
     }
 
@@ -183,6 +227,8 @@ impl SimCluster {
                     self.coverage.record_hit("link: Reconnect");
                     connection_to_close = connection;
                 }
+                // As in production, only the origin is told how much of a shard is durable here.
+                LinkEffect::Durable(..) if connection.is_some_and(|id| relays::is_relayed(self, id)) => {}
                 request => {
                     self.coverage.record_hit(labels::link_request_label(&request));
                     if let LinkEffect::Fetch { shard, from_seq, .. } = &request {
@@ -225,6 +271,11 @@ impl SimCluster {
         direction: usize,
         message: Result<SourceMessage, LinkEffect>,
     ) {
+        if let Ok(SourceMessage::Feed(FeedEffect::Push { shard, .. } | FeedEffect::Mark(shard, _))) = &message
+            && let Some(conn) = self.connections.get(&connection)
+        {
+            self.check_residency(conn.source.node, *shard, conn.mirror.node);
+        }
         let delay_us = 100 + self.random_up_to(self.swarm_config.max_wan_delay_us);
         let arrival_us = self.now_us + delay_us;
         let Some(conn) = self.connections.get_mut(&connection) else { return };
@@ -243,10 +294,17 @@ impl SimCluster {
         self.schedule_at(arrival_us, event);
     }
 
+    /// Checks a message from `source` to `mirror` that has frames or a position of `shard`.
+    fn check_residency(&mut self, source: NodeId, shard: ShardId, mirror: NodeId) {
+        let catalog_entries = self.nodes.get(&source).map_or(0, |node| node.applied_catalog_entries);
+        let result =
+            self.checkers.residency.check_sent((source, catalog_entries), shard, Self::region_of(mirror));
+        self.record_result(Invariant::Residency, result);
+    }
+
     pub(super) fn on_link_reply(&mut self, connection: u64, reply: SourceMessage) {
         let Some(conn) = self.connections.get(&connection) else { return };
-        let (pid, source, id) = (conn.mirror, conn.source.node, conn.id);
-        let region = Self::region_of(source);
+        let (pid, source, Some((region, id))) = (conn.mirror, conn.source.node, conn.link) else { return };
         let link = self.process(pid).and_then(|process| process.links.get(&region));
         if link.and_then(|link| link.open_connections.get(&id)) != Some(&connection) {
             return;
@@ -288,11 +346,11 @@ impl SimCluster {
     /// Closes a link's connection and notifies the mirror, which reconnects.
     pub(super) fn close_link(&mut self, connection: u64) {
         let Some(conn) = self.remove_connection(connection) else { return };
-        let region = Self::region_of(conn.source.node);
+        let Some((region, id)) = conn.link else { return };
         if let Some(link) = self.process(conn.mirror).and_then(|process| process.links.get_mut(&region)) {
-            link.open_connections.remove(&conn.id);
-            self.step_link(conn.mirror, region, ConnectionsInput::Lost(conn.id));
-            if conn.id == ConnectionId::Main {
+            link.open_connections.remove(&id);
+            self.step_link(conn.mirror, region, ConnectionsInput::Lost(id));
+            if id == ConnectionId::Main {
                 let reconnect_delay_us = 20_000 + self.random_up_to(300_000);
                 self.schedule_after(reconnect_delay_us, Event::LinkConnect(conn.mirror, region));
             }
@@ -332,7 +390,8 @@ impl SimCluster {
     pub(super) fn report_mirror_progress(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(node) = self.nodes.get(&pid.node) else { return };
         // Find the links that carry this shard, as a production node does.
-        let remote_regions = (0..self.swarm_config.region_count).filter(|region| *region != node.region);
+        let remote_regions = node.process.iter().flat_map(|process| process.links.keys().copied());
+        let remote_regions = remote_regions.filter(|_| node.catalog.may_store(node.origin.region, shard.no));
         let link_for_shard = |region: usize| {
             let mirrored_shards = node.catalog.mirrored_shards(region_id(region));
             mirrored_shards

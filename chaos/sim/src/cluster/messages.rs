@@ -8,10 +8,15 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LeaderEpoch, NodeId, ShardId};
 
 use super::{Event, Packet, ProcessId, SimCluster, damage, skipping};
+use crate::check::Invariant;
 use crate::network::ordered_pair;
 
 impl SimCluster {
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
+        if let Packet::Replica(shard, _) = &packet {
+            let result = self.checkers.residency.check_stored(to, Self::region_of(to), *shard);
+            self.record_result(Invariant::Residency, result);
+        }
         // Address the packet to the current process, so that a restarted node never receives it.
         let Some(pid) = self.running_process(to) else { return };
         if self.node_origin(from) != self.node_origin(to) {

@@ -18,19 +18,23 @@ mod messages;
 mod observe;
 mod placement;
 mod recovery;
+mod regions;
+mod relays;
 mod replicas;
 mod restore;
 mod retention;
 mod rows;
 mod sessions;
 mod skipping;
+mod stream_regions;
+mod topology;
 mod truncation;
 
 use std::collections::BTreeMap;
 
 use meridian_shard::ReplicaSet;
 use meridian_storage::VolumeConfig;
-use meridian_types::{LeaderEpoch, NodeId, Origin, ShardId, Timestamp};
+use meridian_types::{LeaderEpoch, NodeId, Origin, ShardId, ShardRange, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -42,6 +46,7 @@ use crate::node::Node;
 use crate::retention::Retention;
 use crate::run::{MIN_FAULT_COUNT, MIN_OPERATIONS};
 use crate::swarm::SwarmConfig;
+use crate::topology::TopologyPlan;
 use crate::trace::Trace;
 use catalog::CatalogLog;
 use clients::Clients;
@@ -62,6 +67,10 @@ pub struct SimCluster {
     pub swarm_config: SwarmConfig,
     /// Retention settings, or `None` if everything is retained.
     retention: Option<Retention>,
+    /// The changes that an operator makes to regions and links, or `None` if the topology is fixed.
+    topology: Option<TopologyPlan>,
+    /// The shard numbers of the clients' stream.
+    stream_shards: ShardRange,
     /// Simulated time in µs.
     pub now_us: u64,
     event_queue: BTreeMap<(u64, u64), Event>,
@@ -102,7 +111,11 @@ impl SimCluster {
     /// Creates a cluster and schedules its first events.
     pub fn new(seed: u64, keep_trace: bool) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let swarm_config = SwarmConfig::random(&mut rng);
+        let mut swarm_config = SwarmConfig::random(&mut rng);
+        let topology = TopologyPlan::random(seed);
+        if let Some(topology) = &topology {
+            topology.constrain(&mut swarm_config);
+        }
         // A run never has both retention and bit flips, because a frame damaged on one node and deleted on all others
         // cannot be repaired.
         let retention = (swarm_config.fault_weights.bit_flip == 0)
@@ -111,6 +124,8 @@ impl SimCluster {
             seed,
             clients: Clients::new(&swarm_config, &mut rng),
             retention,
+            topology,
+            stream_shards: ShardRange { first: 0, count: swarm_config.shard_count },
             rng,
             now_us: 0,
             event_queue: BTreeMap::new(),
@@ -143,6 +158,7 @@ impl SimCluster {
             cluster.trace.write_line(0, format_args!("{retention:?}"));
         }
         cluster.bootstrap_catalog();
+        topology::start(&mut cluster);
         for region in 0..swarm_config.region_count {
             cluster.bootstrap_region(region);
         }
@@ -263,9 +279,9 @@ impl SimCluster {
     }
 
     fn shards(&self) -> Vec<ShardId> {
-        // `servable_shards` omits only later incarnations of the given origin's region. The default origin belongs to
-        // no region, so every shard is returned.
-        self.catalog.state.servable_shards(Origin::default())
+        let catalog = &self.catalog.state;
+        let origins = catalog.regions().flat_map(|region| region.origins());
+        origins.flat_map(|origin| catalog.shards_of(origin)).collect()
     }
 
     fn volume_config(&self) -> VolumeConfig {
@@ -332,6 +348,7 @@ impl SimCluster {
                 self.open_extra_connection(pid, region, node, attempt)
             }
             Event::LinkConnected(connection) => self.on_link_connected(connection),
+            Event::CloseConnection(connection) => self.close_link(connection),
             Event::LinkRequest(connection, request) => sessions::on_link_request(self, connection, *request),
             Event::LinkReply(connection, reply) => self.on_link_reply(connection, *reply),
             Event::SessionTick(connection, count) => sessions::on_session_tick(self, connection, count),
@@ -356,6 +373,8 @@ impl SimCluster {
             Event::PublishTimedOut { client, attempt_id: batch_id } => self.on_timeout(client, batch_id),
             Event::SendPending(client) => self.send_pending(client),
             Event::InjectFault => self.inject_random_fault(),
+            Event::ChangeTopology => topology::make_random_change(self),
+            Event::AdvanceTopology => topology::advance_changes(self),
             Event::DiskFreed(id) => self.end_disk_full_fault(id),
             Event::HealNetworkCuts(directions) => self.heal_network_cuts(&directions),
         }

@@ -24,6 +24,8 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
     if let Some(epoch) = leader_epoch.or(followed_epoch) {
         cluster.check_promise(pid, shard, "appends", epoch);
     }
+    let result = cluster.checkers.residency.check_stored(pid.node, SimCluster::region_of(pid.node), shard);
+    cluster.record_result(Invariant::Residency, result);
     let result = ContiguityChecker::check_append(pid.node, previous_frame.as_ref(), frame);
     cluster.record_result(Invariant::NoGapOrDuplicate, result);
     if is_origin_leader {

@@ -13,6 +13,7 @@ use meridian_metadata::placement::{
 };
 use meridian_types::{NodeId, Origin, RegionId, Seq, ShardId};
 
+use super::catalog_rows::first_node_ids;
 use super::{Event, Packet, ProcessId, SimCluster, labels};
 use crate::check::Invariant;
 use crate::node::{CLUSTER_UUID, Node, disk_uuid};
@@ -55,7 +56,7 @@ impl SimCluster {
     /// Creates a region's initial nodes and placement group.
     pub(super) fn bootstrap_region(&mut self, region: usize) {
         let node_count = self.swarm_config.nodes_per_region[region];
-        let nodes: Vec<NodeId> = (1..=node_count).map(|n| NodeId((region as u32 + 1) * 100 + n)).collect();
+        let nodes: Vec<NodeId> = first_node_ids(region, node_count).collect();
         let origin = Origin::first(RegionId(region as u16 + 1));
         let placement_group = self.bootstrap_group(region, origin, nodes.clone(), PastShardHolders::new());
         for id in nodes {

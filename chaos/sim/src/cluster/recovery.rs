@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_shard::ShardKind;
 use meridian_types::{Lane, NodeId, Offset, Seq, ShardId};
 
-use super::{Event, SimCluster, restore};
+use super::{Event, SimCluster, restore, topology};
 use crate::check::{Invariant, incarnations, rows, same_bytes};
 
 /// Stops injecting faults, restarts every node and heals the network.
@@ -40,7 +40,7 @@ pub(super) fn stop_faults(cluster: &mut SimCluster) {
 
 /// Returns a description of each client, node and shard that has not recovered yet.
 pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
-    let mut problems = Vec::new();
+    let mut problems = topology::unfinished_changes(cluster);
     if cluster.clients.pending_count() > 0 {
         problems.push(format!("{} batches are not acknowledged", cluster.clients.pending_count()));
     }
@@ -49,8 +49,8 @@ pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
             problems.push(format!("node {id} still writes as {}", node.origin));
         }
     }
-    for region in 0..cluster.swarm_config.region_count {
-        for shard in cluster.shards() {
+    for region in cluster.live_regions() {
+        for shard in cluster.shards_in(region) {
             if let Some(problem) = find_shard_problem(cluster, region, shard) {
                 problems.push(format!("region {region}, shard {shard}: {problem}"));
             }
@@ -115,10 +115,10 @@ fn find_shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Op
         if *id != elected.node && host.replica.followed_leader() != Some((elected.node, elected.epoch)) {
             return Some(format!("node {id} does not follow"));
         }
-        // In a shard of a past incarnation, a replica may hold extra frames that no node applied, so do not check its
-        // appended seq.
-        let is_past_incarnation = shard.origin != cluster.origin(usize::from(shard.origin.region.0) - 1);
-        if marks.applied != end_seq || (marks.appended != end_seq && !is_past_incarnation) {
+        // In a shard that has ended, a replica may hold extra frames that no node applied, so do not check its appended
+        // seq.
+        let has_ended = cluster.catalog.state.shard_has_ended(shard);
+        if marks.applied != end_seq || (marks.appended != end_seq && !has_ended) {
             return Some(format!("node {id} is at {marks:?} of {end_seq}"));
         }
     }
@@ -128,8 +128,8 @@ fn find_shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Op
 /// Checks that the disk of every replica and mirror holds the committed log, byte for byte.
 pub(super) fn run_final_checks(cluster: &mut SimCluster) {
     let (mut compared_frames, mut retained) = (0, 0);
-    for region in 0..cluster.swarm_config.region_count {
-        for shard in cluster.shards() {
+    for region in cluster.live_regions() {
+        for shard in cluster.shards_in(region) {
             let current_nodes = cluster
                 .nodes
                 .values()

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::catalog::{Change, Outcome, PastIncarnation, RestoreRegion};
-use meridian_types::{NodeId, Origin, Seq, ShardId, ShardNo};
+use meridian_types::{NodeId, Origin, Seq, ShardId};
 use rand::RngExt as _;
 
 use super::catalog_rows::{node_row, region_id};
@@ -108,10 +108,7 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     cluster.coverage.record_hit("fault: the disks of a majority are lost for good");
     cluster.trace.write_line(cluster.now_us, format_args!("the disks of {lost_nodes:?} are lost for good"));
     for id in &lost_nodes {
-        cluster.crash_for(*id, true, 0);
-        if let Some(node) = cluster.nodes.remove(id) {
-            cluster.lost_disks.insert(*id, node.stored_logs);
-        }
+        cluster.destroy_node(*id);
     }
     for id in survivors {
         if may_be_unreachable && cluster.percent_chance(40) {
@@ -150,9 +147,7 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
         cluster.commit_catalog_change(Change::RegisterNode(node_row(id, region)));
         new_nodes.push(id);
     }
-    let shards: Vec<ShardId> = (0..cluster.swarm_config.shard_count)
-        .map(|no| ShardId { origin: old_origin, no: ShardNo(no) })
-        .collect();
+    let shards: Vec<ShardId> = cluster.catalog.state.shards_of(old_origin).collect();
     let recovered_seqs: Vec<Seq> =
         shards.iter().map(|shard| max_reachable_applied_seq(cluster, *shard)).collect();
     for (shard, reported_seq) in shards.iter().zip(&recovered_seqs) {
@@ -280,12 +275,13 @@ pub(super) fn record_surviving_seq(cluster: &mut SimCluster, shard: ShardId, app
     *surviving_seq = (*surviving_seq).max(applied);
 }
 
-/// Returns a shard's end: the committed end or, for a past incarnation, the highest seq that any node applied.
+/// Returns a shard's end: the committed end or, if the origin no longer writes to the shard, the highest seq that any
+/// node applied in a region that stores the shard.
 pub(super) fn shard_end(cluster: &SimCluster, shard: ShardId) -> Seq {
-    let region = usize::from(shard.origin.region.0) - 1;
-    if cluster.origin(region) == shard.origin {
+    if !cluster.catalog.state.shard_has_ended(shard) {
         return cluster.checkers.reference_log.last_seq(shard);
     }
-    let replica_hosts = cluster.nodes.values().filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
+    let nodes = cluster.nodes.values().filter(|node| cluster.stores(node.region, shard));
+    let replica_hosts = nodes.filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
     replica_hosts.map(|host| host.replica.log_positions().applied).max().unwrap_or_default()
 }

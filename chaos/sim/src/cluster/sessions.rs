@@ -5,13 +5,15 @@ use meridian_mirror::{DurableMark, DurableMarks, FeedEffect, FeedInput, LinkEffe
 use meridian_shard::{Input, ReplicaSet, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
-use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId};
+use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
+use super::catalog_rows::{region_id, region_name};
 use super::placement::PlacementGroup;
 use super::{Event, ProcessId, SimCluster, SourceMessage, labels};
 use crate::check::durable_ack::DurableAckChecker;
 use crate::check::{Invariant, committed_visible};
 use crate::host::{PendingRequest, ShardHost};
+use crate::node::Node;
 
 pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request: LinkEffect) {
     let Some(pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
@@ -52,7 +54,7 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
         LinkEffect::Durable(shard, mark) => {
             let Some(session) = process.sessions.get(&connection) else { return };
             let region = session.mirror_region;
-            let name = RegionName::new(format!("r{region}")).expect("the region name is valid");
+            let name = region_name(region);
             if mutant::is(Mutant::OldDurableMark) {
                 process.durable_marks = DurableMarks::default();
             }
@@ -77,10 +79,13 @@ pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request
     step_session(cluster, connection, input);
 }
 
-/// Returns whether `shard` is placed, but has no replica on this node. Production nodes make the same check.
+/// Returns whether `shard` is placed, but has no replica on this node. Production nodes make the same check. A replica
+/// that a production node would have erased does not count.
 pub(super) fn is_placed_elsewhere(cluster: &SimCluster, pid: ProcessId, shard: ShardId) -> bool {
-    let row = cluster.nodes.get(&pid.node).and_then(|node| node.placement.shard(shard));
+    let Some(node) = cluster.nodes.get(&pid.node) else { return false };
+    let row = node.placement.shard(shard);
     row.is_some_and(|row| !row.is_voter(pid.node) && row.learner != Some(pid.node))
+        || node.catalog.must_erase(node.origin.region, shard.no)
 }
 
 /// Returns the shard's voters other than node `id`. Unlike in production, voters are included even if their heartbeats
@@ -172,14 +177,16 @@ fn check_durable_mark(
 /// Passes an input to the source's feed state machine and executes the resulting effects.
 pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: FeedInput) {
     let Some(source_pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
-    let Some(session) = cluster.process(source_pid).and_then(|process| process.sessions.get_mut(&connection))
-    else {
+    let Some(Node { process, catalog, .. }) = cluster.nodes.get_mut(&source_pid.node) else { return };
+    let Some(session) = process.as_mut().and_then(|process| process.sessions.get_mut(&connection)) else {
         return;
     };
-    let mirror_node = session.mirror_node;
+    let (mirror_node, mirror_region) = (session.mirror_node, region_id(session.mirror_region));
     let mut effects = Vec::new();
     let name = labels::feed_input_label(&input);
-    session.feed.step(input, &|_| true, &mut effects);
+    let may_send =
+        |shard: ShardId| catalog.may_store(mirror_region, shard.no) || mutant::is(Mutant::ResidencyIgnored);
+    session.feed.step(input, &may_send, &mut effects);
     cluster.coverage.record_hit(name);
     for effect in effects {
         let delay_us = cluster.random_up_to(2_000);
@@ -280,7 +287,7 @@ pub(super) fn notify_sessions(cluster: &mut SimCluster, pid: ProcessId, shard: S
 }
 
 /// Returns the position up to which a source may serve a shard to mirrors, which is the source's applied seq.
-fn source_mark(host: &ShardHost) -> SourceMark {
+pub(super) fn source_mark(host: &ShardHost) -> SourceMark {
     let marks = host.replica.log_positions();
     let should_mirror_uncommitted = mutant::is(Mutant::UncommittedLeaves);
     SourceMark {

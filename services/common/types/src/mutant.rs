@@ -86,11 +86,13 @@ pub enum Mutant {
     LettersNotNoted,
     /// Pending state rows are written to the log in arbitrary order, one per frame, instead of together.
     RowsTornApart,
+    /// A source serves a restricted shard to a region that may not store it.
+    ResidencyIgnored,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 39] = [
         Self::AckBeforeFlush,
         Self::PromiseNotSynced,
         Self::OldEpochCounts,
@@ -129,6 +131,7 @@ impl Mutant {
         Self::QueueReadsOn,
         Self::LettersNotNoted,
         Self::RowsTornApart,
+        Self::ResidencyIgnored,
     ];
 }
 

@@ -1,0 +1,87 @@
+//! Simulates connections that do not lead from a mirror to the origin: relays, and rogue mirrors, which fetch a
+//! restricted shard whether or not their region may store it.
+
+use meridian_mirror::{ConnectionId, ConnectionsInput, FeedInput};
+use meridian_storage::ChainHash;
+use meridian_types::{NodeId, Seq, ShardId};
+
+use super::{Event, ProcessId, SimCluster, sessions};
+
+/// Sometimes picks a node of a third region as the source of a link to `region`.
+pub(super) fn pick_relay(cluster: &mut SimCluster, pid: ProcessId, region: usize) -> Option<NodeId> {
+    let relay_percent = cluster.topology.as_ref()?.relay_percent;
+    if cluster.faults_stopped || !cluster.percent_chance(relay_percent) {
+        return None;
+    }
+    let linked_regions: Vec<usize> = cluster.process(pid)?.links.keys().copied().collect();
+    let relays =
+        cluster.nodes.values().filter(|node| node.region != region && linked_regions.contains(&node.region));
+    let relays: Vec<NodeId> = relays.map(|node| node.id).collect();
+    cluster.pick_random(&relays)
+}
+
+/// Returns whether a link's connection leads to a third region.
+pub(super) fn is_relayed(cluster: &SimCluster, connection: u64) -> bool {
+    cluster.connections.get(&connection).is_some_and(|connection| {
+        connection.link.is_some_and(|(region, _)| region != SimCluster::region_of(connection.source.node))
+    })
+}
+
+/// Handles a link's new main connection. A connection to a relay is closed after a while, so that the link tries the
+/// origin again. A connection to the origin replaces all connections to relays.
+pub(super) fn on_main_connected(cluster: &mut SimCluster, pid: ProcessId, region: usize, connection: u64) {
+    if is_relayed(cluster, connection) {
+        cluster.coverage.record_hit("link: connected to a relay");
+        return close_later(cluster, connection);
+    }
+    let Some(link) = cluster.process(pid).and_then(|process| process.links.get(&region)) else { return };
+    let open_nodes = link.open_connections.keys().filter_map(|id| match id {
+        ConnectionId::Extra(node) => Some(node),
+        ConnectionId::Main => None,
+    });
+    let nodes = open_nodes.chain(link.pending_connections.keys()).copied();
+    let relays: Vec<NodeId> = nodes.filter(|node| SimCluster::region_of(*node) != region).collect();
+    for relay in relays {
+        cluster.step_link(pid, region, ConnectionsInput::Retire(relay));
+    }
+}
+
+fn close_later(cluster: &mut SimCluster, connection: u64) {
+    let delay_us = 300_000 + cluster.random_up_to(3_000_000);
+    cluster.schedule_after(delay_us, Event::CloseConnection(connection));
+}
+
+/// Lets a random node fetch a restricted shard from a node of another region, as a mirror or as a repair would. The
+/// fetch stays open for a while, so the node's region may leave the shard's set during it.
+pub(super) fn fetch_as_rogue_mirror(cluster: &mut SimCluster) -> Option<()> {
+    let mut sources: Vec<(NodeId, ShardId)> = Vec::new();
+    for node in cluster.nodes.values() {
+        let shards = node.process.iter().flat_map(|process| process.hosts.keys().copied());
+        let restricted_shards = shards.filter(|shard| cluster.checkers.residency.is_restricted(*shard));
+        sources.extend(restricted_shards.map(|shard| (node.id, shard)));
+    }
+    let (source, shard) = cluster.pick_random(&sources)?;
+    let mirrors = cluster.nodes.values().filter(|node| node.region != SimCluster::region_of(source));
+    let mirrors: Vec<NodeId> = mirrors.map(|node| node.id).collect();
+    let mirror = cluster.pick_random(&mirrors).and_then(|node| cluster.running_process(node))?;
+    let connection = cluster.open_connection(mirror, source, None)?;
+    let source = cluster.running_process(source)?;
+    let mark = sessions::source_mark(cluster.process(source)?.hosts.get(&shard)?);
+    let through_seq = Some(mark.seq).filter(|seq| *seq > Seq::ZERO && cluster.percent_chance(30));
+    cluster.coverage.record_hit(match through_seq {
+        Some(_) => "residency: a rogue node requests a repair",
+        None => "residency: a rogue mirror fetches a shard",
+    });
+    let fetch = FeedInput::Fetch {
+        shard,
+        from: Seq(1),
+        through_seq,
+        prev_chain_hash: ChainHash::GENESIS,
+        mark: Some(mark),
+    };
+    sessions::step_session(cluster, connection, FeedInput::Credit(1 << 20));
+    sessions::step_session(cluster, connection, fetch);
+    cluster.schedule_after(0, Event::SessionTick(connection, 1));
+    close_later(cluster, connection);
+    Some(())
+}

@@ -1,0 +1,63 @@
+//! Simulates a stream that is restricted to some regions, and changes to those regions.
+
+use std::collections::BTreeSet;
+
+use meridian_metadata::catalog::{Change, CreateStream, Membership, StreamSettings, UpdateStream};
+use meridian_types::{ShardNo, StreamName, TenantId};
+
+use super::SimCluster;
+use super::catalog_rows::{region_id, region_name};
+
+/// Creates a stream in some of the regions, and makes the clients use its shards.
+pub(super) fn create_restricted_stream(cluster: &mut SimCluster) -> Option<()> {
+    let mut regions = cluster.live_regions();
+    let certain_member = cluster.pick_random(&regions)?;
+    regions.retain(|region| *region == certain_member || cluster.percent_chance(50));
+    cluster.trace.write_line(0, format_args!("the stream is restricted to regions {regions:?}"));
+    let settings = StreamSettings {
+        partitions: cluster.swarm_config.partition_count,
+        regions: regions.iter().copied().map(region_name).collect(),
+        ..StreamSettings::default()
+    };
+    let name = StreamName::new("restricted").expect("the stream name is valid");
+    cluster.commit_catalog_change(Change::CreateStream(CreateStream {
+        tenant: TenantId::DEFAULT,
+        name,
+        settings,
+    }))?;
+    cluster.stream_shards = cluster.catalog.state.shard_sets().next()?.shards;
+    cluster.checkers.residency.restricted_shards = Some(cluster.stream_shards);
+    regions.into_iter().for_each(|region| cluster.checkers.residency.record_joined(region));
+    Some(())
+}
+
+/// Adds a region to the stream, or cancels a region's departure from it.
+pub(super) fn add_region(cluster: &mut SimCluster) -> Option<()> {
+    let candidates =
+        [regions_with(cluster, None), regions_with(cluster, Some(Membership::Draining))].concat();
+    let region = cluster.pick_random(&candidates)?;
+    let mut regions = regions_with(cluster, Some(Membership::Active));
+    regions.push(region);
+    set_regions(cluster, &regions)?;
+    cluster.checkers.residency.record_joined(region);
+    Some(())
+}
+
+/// Returns the live regions whose state in the stream's set is `membership`.
+pub(super) fn regions_with(cluster: &SimCluster, membership: Option<Membership>) -> Vec<usize> {
+    let shard_no = ShardNo(cluster.stream_shards.first);
+    let mut regions = cluster.live_regions();
+    regions.retain(|region| cluster.catalog.state.membership(region_id(*region), shard_no) == membership);
+    regions
+}
+
+/// Returns `None` if the catalog rejects the change.
+fn set_regions(cluster: &mut SimCluster, regions: &[usize]) -> Option<()> {
+    let stream = cluster.catalog.state.streams_of(TenantId::DEFAULT, None).next()?.clone();
+    let names: BTreeSet<_> = regions.iter().copied().map(region_name).collect();
+    let settings = StreamSettings { regions: names, ..stream.settings.clone() };
+    let update = UpdateStream { id: stream.id, settings, expected_version: None };
+    let reply = cluster.try_catalog_change(Change::UpdateStream(update)).map(drop);
+    cluster.trace.write_line(cluster.now_us, format_args!("the stream gets regions {regions:?}: {reply:?}"));
+    reply.ok()
+}

@@ -1,0 +1,85 @@
+//! Simulates an operator who changes the cluster's topology, and the background tasks that finish those changes.
+
+use meridian_metadata::catalog::{Membership, RegionState};
+use meridian_types::ShardNo;
+
+use super::catalog_rows::{region_id, region_index};
+use super::{Event, SimCluster, regions, relays, stream_regions};
+use crate::topology::TopologyChange;
+
+/// Interval at which background tasks check whether a change can advance, in µs.
+const ADVANCE_INTERVAL_US: u64 = 150_000;
+
+/// Starts the operator, unless the run's topology is fixed. Runs before any node exists.
+pub(super) fn start(cluster: &mut SimCluster) {
+    let Some(plan) = cluster.topology.clone() else { return };
+    cluster.trace.write_line(0, format_args!("{plan:?}"));
+    if plan.is_stream_restricted {
+        stream_regions::create_restricted_stream(cluster);
+    }
+    cluster.schedule_after(1_500_000, Event::ChangeTopology);
+    cluster.schedule_after(0, Event::AdvanceTopology);
+}
+
+pub(super) fn make_random_change(cluster: &mut SimCluster) {
+    let Some(plan) = cluster.topology.clone().filter(|_| !cluster.faults_stopped) else { return };
+    let delay_us = 1 + cluster.random_up_to(2 * plan.change_interval_us);
+    cluster.schedule_after(delay_us, Event::ChangeTopology);
+    let Some(change) = cluster.pick_random(&plan.changes) else { return };
+    let outcome = match change {
+        TopologyChange::AddRegion => regions::add_region(cluster),
+        TopologyChange::AddRegionToStream => stream_regions::add_region(cluster),
+        _ => None,
+    };
+    if outcome.is_some() {
+        cluster.fault_count += 1;
+        cluster.coverage.record_hit(format!("topology: {change:?}"));
+    }
+}
+
+pub(super) fn advance_changes(cluster: &mut SimCluster) {
+    cluster.schedule_after(ADVANCE_INTERVAL_US, Event::AdvanceTopology);
+    regions::activate_joining_regions(cluster);
+    move_producers(cluster);
+    if !cluster.faults_stopped && cluster.percent_chance(15) {
+        relays::fetch_as_rogue_mirror(cluster);
+    }
+}
+
+/// Moves producers out of regions that reject their batches, as a failover publisher does. A producer may stay for a
+/// while, and now and then one moves without need, so that added regions have producers too.
+fn move_producers(cluster: &mut SimCluster) {
+    let (catalog, shard_no) = (&cluster.catalog.state, ShardNo(cluster.stream_shards.first));
+    let mut writable_regions = cluster.live_regions();
+    writable_regions.retain(|region| {
+        !cluster.is_leaving(*region)
+            && catalog.membership(region_id(*region), shard_no) == Some(Membership::Active)
+    });
+    for producer in 0..cluster.swarm_config.producer_count {
+        let must_move = !writable_regions.contains(&cluster.clients.region_of(producer));
+        let move_percent = if must_move { 25 } else { u32::from(!cluster.faults_stopped) };
+        if cluster.percent_chance(move_percent)
+            && let Some(region) = cluster.pick_random(&writable_regions)
+        {
+            cluster.move_producer(producer, region);
+        }
+    }
+}
+
+/// Describes each change that is still in progress.
+pub(super) fn unfinished_changes(cluster: &SimCluster) -> Vec<String> {
+    let (catalog, mut problems) = (&cluster.catalog.state, Vec::new());
+    for row in catalog.regions() {
+        let region = region_index(row.id);
+        if matches!(row.state, RegionState::Joining | RegionState::Draining) {
+            problems.push(format!("region {region} is {}", row.state));
+        }
+        if row.state == RegionState::Removed && cluster.nodes.values().any(|node| node.region == region) {
+            problems.push(format!("removed region {region} still has nodes"));
+        }
+        if catalog.membership(row.id, ShardNo(cluster.stream_shards.first)) == Some(Membership::Draining) {
+            problems.push(format!("region {region} is still leaving the stream"));
+        }
+    }
+    problems
+}

@@ -32,6 +32,7 @@ pub(crate) enum Request {
     PeerMessage(NodeId, Message),
     Connected(NodeId),
     FlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
+    LogEnd(oneshot::Sender<Seq>),
 }
 
 /// A handle for sending requests to a shard's task.
@@ -149,6 +150,13 @@ impl ShardHandle {
         let (reply, response) = oneshot::channel();
         self.requests.send(Request::FlushedBy(node, reply)).await.ok()?;
         response.await.ok().flatten()
+    }
+
+    /// Returns the last appended seq, once the task has handled all earlier requests. `None` if the node is stopping.
+    pub async fn appended_seq(&self) -> Option<Seq> {
+        let (reply, response) = oneshot::channel();
+        self.requests.send(Request::LogEnd(reply)).await.ok()?;
+        response.await.ok()
     }
 
     /// Returns a snapshot of the shard's progress.

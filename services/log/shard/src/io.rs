@@ -130,6 +130,8 @@ pub enum Input {
     },
     /// A client's batch.
     Publish(Publish),
+    /// A client's batch for a shard that accepts no new batches. It is acknowledged only if it is already stored.
+    PublishIfDuplicate(Publish),
     /// A request to write state rows, such as consumer group state, to the shard log.
     StoreRows(StoreRows),
     /// A linearizable read of the last committed seq.
@@ -211,6 +213,12 @@ pub enum PublishRejection {
     /// Part of the log is damaged on this node and the shard has no leader, so nothing can be appended.
     #[error("part of this shard's log is damaged on this node; appends are rejected until it is repaired")]
     Damaged,
+    /// The region is leaving the cluster or the shard's set, and the batch is not stored.
+    #[error(
+        "the batch was not stored: this region is being removed from the cluster or from the stream; \
+         publish to another region"
+    )]
+    Closed,
 }
 
 /// The reason why a replica stopped accepting replicated frames. The offending frame was not appended.

@@ -63,7 +63,7 @@ pub use open_plan::OpenPlan;
 pub use past_producers::find_past_producer;
 pub use peers::{NoPeers, Peers};
 pub use pending_requests::{PublishError, PublishReply};
-pub use placement::{GroupPlacement, Placement, SingleNodePlacement};
+pub use placement::{Placement, SingleNodePlacement};
 pub use producers::{ProducerCache, SequenceCheck};
 pub use progress::{ReplicaProgress, ShardTotals};
 pub use quarantine::Quarantine;

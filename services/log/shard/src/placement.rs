@@ -4,23 +4,22 @@ use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId};
 
 use crate::{Election, ReplicaSet};
 
-/// Decides whether a starting shard elects itself or waits for the region's placement group.
+/// Decides whether a starting shard elects itself or waits for the region's placement group, and what it may append.
 pub trait Placement: Send + Sync + 'static {
     /// Returns an election result if this node can elect itself, or `None` if the placement group holds the election.
     /// The result's epoch is higher than any epoch that the replica has promised or written.
     ///
     /// A restarted process must call this again, because an election is valid only until the leader restarts.
     fn start_election(&self, shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election>;
-}
 
-/// The `Placement` for shards whose leaders are elected by the region's placement group. The group announces each
-/// election result, so a shard never starts an election itself.
-#[derive(Clone, Copy, Debug)]
-pub struct GroupPlacement;
+    /// Whether the shard may still append new events of a user's stream.
+    fn accepts_events(&self, _shard: ShardId) -> bool {
+        true
+    }
 
-impl Placement for GroupPlacement {
-    fn start_election(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<Election> {
-        None
+    /// Whether the shard may still append transaction markers, state rows and events of system streams.
+    fn accepts_internal_writes(&self, _shard: ShardId) -> bool {
+        true
     }
 }
 

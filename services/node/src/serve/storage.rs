@@ -10,18 +10,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{RetentionPolicy as CatalogRetention, StreamRow};
+use meridian_metadata::CatalogHandle;
+use meridian_metadata::catalog::{RetentionPolicy as CatalogRetention, ShardWrite, StreamRow, accepts_write};
 use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
-    CleanerConfig, CleanupReport, EarlyDeletion, GroupPlacement, HostConfig, LaneRetention, RetentionLookup,
-    ShardHost,
+    CleanerConfig, CleanupReport, EarlyDeletion, Election, HostConfig, LaneRetention, Placement,
+    RetentionLookup, ShardHost,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
 use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig,
     WriterHandle,
 };
-use meridian_types::{Seq, ShardId};
+use meridian_types::{LeaderEpoch, LogEnd, Seq, ShardId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
@@ -30,6 +31,23 @@ use super::error::ServeError;
 use crate::config::{NodeConfig, WhenDiskFull};
 use crate::data_dir::DataDir;
 use crate::fatal::log_and_abort;
+
+/// The region's placement group elects the shards' leaders, and the catalog decides what they may append.
+struct ClusterPlacement(CatalogHandle);
+
+impl Placement for ClusterPlacement {
+    fn start_election(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<Election> {
+        None
+    }
+
+    fn accepts_events(&self, shard: ShardId) -> bool {
+        accepts_write(&self.0.state(), shard, ShardWrite::Events)
+    }
+
+    fn accepts_internal_writes(&self, shard: ShardId) -> bool {
+        accepts_write(&self.0.state(), shard, ShardWrite::Internal)
+    }
+}
 
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
@@ -98,7 +116,7 @@ impl Storage {
             reader,
             writer.clone(),
             node.clock.clone(),
-            Arc::new(GroupPlacement),
+            Arc::new(ClusterPlacement(node.catalog.clone())),
             node.region.peers(),
             Arc::new(partition_count_of),
             recovered,

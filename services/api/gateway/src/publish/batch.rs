@@ -524,6 +524,9 @@ pub(crate) fn publish_error(error: PublishError) -> ApiError {
                 ApiError::new(Reason::PartitionsChanged, message).with("partitions", partitions)
             }
             PublishRejection::Damaged => ApiError::new(Reason::Damaged, message),
+            PublishRejection::Closed => ApiError::new(Reason::NotReady, message)
+                .with("closed", true)
+                .retry_after(Duration::from_secs(1)),
         },
     }
 }

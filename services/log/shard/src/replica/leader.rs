@@ -186,7 +186,14 @@ impl Replica {
         self.commit_and_apply(out);
     }
 
-    pub(super) fn publish(&mut self, publish: Publish, now: Timestamp, out: &mut Vec<Effect>) {
+    /// Appends a batch, unless it is a duplicate or `may_append` is false.
+    pub(super) fn publish(
+        &mut self,
+        publish: Publish,
+        may_append: bool,
+        now: Timestamp,
+        out: &mut Vec<Effect>,
+    ) {
         let Publish { request, tenant, stream, partition, batch, event_count, producer, partitioning } =
             publish;
         let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
@@ -207,7 +214,7 @@ impl Replica {
                 SequenceCheck::Expired
                     if partitioning.is_some_and(|partitioning| partitioning.may_continue_sequence) => {}
                 SequenceCheck::Expired | SequenceCheck::OutOfSequence(_)
-                    if partitioning.is_some_and(|c| c.is_outdated()) => {}
+                    if !may_append || partitioning.is_some_and(|c| c.is_outdated()) => {}
                 SequenceCheck::Duplicate(original_batch) => {
                     let ack = Ack {
                         lane,
@@ -260,6 +267,9 @@ impl Replica {
             let rejection =
                 PublishRejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
             return self.reject_after_confirming_leadership(request, rejection, out);
+        }
+        if !may_append {
+            return self.reject_after_confirming_leadership(request, PublishRejection::Closed, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
         let log_epoch = epoch.in_origin();

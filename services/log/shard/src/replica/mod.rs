@@ -300,7 +300,8 @@ impl Replica {
             Input::PeerMessage { node, message, applied_point } => {
                 self.on_message(node, message, applied_point, out)
             }
-            Input::Publish(publish) => self.publish(publish, now, out),
+            Input::Publish(publish) => self.publish(publish, true, now, out),
+            Input::PublishIfDuplicate(publish) => self.publish(publish, false, now, out),
             Input::StoreRows(rows) => self.store_rows(rows, now, out),
             Input::Read { request } => self.read_committed_mark(request, out),
             Input::Mirror { epoch, frame } => self.append_mirrored_frame(epoch, frame, out),

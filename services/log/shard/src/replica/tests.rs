@@ -30,7 +30,8 @@ impl Fixture {
     }
 
     fn step(&mut self, input: Input) -> Vec<Effect> {
-        if let Input::Publish(Publish { stream, partition, producer: Some(producer), .. }) = &input
+        if let Input::Publish(publish) | Input::PublishIfDuplicate(publish) = &input
+            && let Publish { stream, partition, producer: Some(producer), .. } = publish
             && self.replica.must_load_producer(*stream, *partition, producer.id)
         {
             self.replica.load_producer(*stream, *partition, producer.id, None, None);
@@ -249,6 +250,21 @@ fn acks_retry_with_original_offset_after_commit() {
     let late_retry_acks = acks_in(&fixture.step(Input::Publish(build_publish(4, 2, Some((7, 4))))));
     assert!(late_retry_acks[0].1.is_duplicate && late_retry_acks[0].1.base_offset == Offset(4));
     assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no twin");
+}
+
+#[test]
+fn closed_shard_acks_duplicates_and_rejects_new_batches() {
+    let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
+    fixture.flush_all();
+    fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0)))));
+    fixture.flush_all();
+    let retry_acks = acks_in(&fixture.step(Input::PublishIfDuplicate(build_publish(2, 4, Some((7, 0))))));
+    assert!(retry_acks[0].1.is_duplicate);
+    for (request, producer) in [(3, Some((7, 4))), (4, Some((7, 5))), (5, Some((9, 1))), (6, None)] {
+        let effects = fixture.step(Input::PublishIfDuplicate(build_publish(request, 1, producer)));
+        assert_eq!(rejections_in(&effects), [PublishRejection::Closed], "{producer:?}");
+    }
+    assert_eq!(fixture.frames.len(), 2, "one epoch start, one batch");
 }
 
 /// Returns a publish whose producer chose the partition by key, assuming `assumed_partitions` partitions. The stream

@@ -1,0 +1,107 @@
+//! Decides from the nodes' reports whether a region that leaves the cluster or a shard set has handed over its frames.
+
+use std::collections::BTreeMap;
+
+use meridian_types::{NodeId, RegionId, Seq, ShardId, counted, listed};
+
+use super::region_state::RegionState;
+use super::shard_set_rows::Membership;
+use super::state::Catalog;
+
+/// A node's report on its logs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeLogs {
+    /// The catalog revision that the node had applied before it looked at its logs.
+    pub revision: u64,
+    pub shards: BTreeMap<ShardId, ShardLog>,
+}
+
+/// A node's report on one replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShardLog {
+    /// The last frame that is or may yet be committed: the last appended frame in the shard's origin, and the last
+    /// applied frame in a mirror.
+    pub end: Seq,
+    /// On the leader, the last applied frame that a majority of the replicas has. Zero on other nodes.
+    pub durable: Seq,
+    /// Whether a lane has an open transaction. Reported only in the shard's origin.
+    pub has_open_transaction: bool,
+}
+
+/// Checks that every node of `region` has applied the catalog's `revision`, and that every other active region has
+/// the frames of those shards that `is_included` selects and that it stores.
+///
+/// Besides the region's own shards, this covers the shards of origins that have ended or are leaving too, because the
+/// region may have the longest copy.
+///
+/// # Errors
+/// What the region is waiting for, as a phrase that follows "waiting for".
+pub fn check_drained(
+    catalog: &Catalog,
+    region: RegionId,
+    revision: u64,
+    reports: &BTreeMap<NodeId, NodeLogs>,
+    is_included: impl Fn(ShardId) -> bool,
+) -> Result<(), String> {
+    let name = |id: RegionId| catalog.region(id).map(|row| row.name.to_string()).unwrap_or_default();
+    let nodes_of = |id: RegionId| catalog.nodes().filter(move |node| node.region == id).map(|node| node.id);
+    let silent_nodes: Vec<NodeId> = nodes_of(region)
+        .filter(|node| reports.get(node).is_none_or(|report| report.revision < revision))
+        .collect();
+    if !silent_nodes.is_empty() {
+        return Err(format!(
+            "every node of region {} to confirm that it has stopped writing (not confirmed: {})",
+            name(region),
+            listed(silent_nodes)
+        ));
+    }
+    let has_active_origin = |shard: ShardId| {
+        let origin = shard.origin.region;
+        origin != region
+            && !catalog.has_ended(shard.origin)
+            && catalog.region(origin).is_some_and(|row| row.state != RegionState::Draining)
+            && catalog.membership(origin, shard.no) == Some(Membership::Active)
+    };
+    let mut ends: BTreeMap<ShardId, Seq> = BTreeMap::new();
+    for (&shard, log) in
+        nodes_of(region).filter_map(|node| reports.get(&node)).flat_map(|report| &report.shards)
+    {
+        if !is_included(shard) || has_active_origin(shard) || !catalog.may_store(region, shard.no) {
+            continue;
+        }
+        if log.has_open_transaction {
+            return Err(format!(
+                "the open transactions in region {} to commit, abort or time out",
+                name(region)
+            ));
+        }
+        let end = ends.entry(shard).or_default();
+        *end = log.end.max(*end);
+    }
+    for other in catalog.active_regions().filter(|row| row.id != region && nodes_of(row.id).next().is_some())
+    {
+        let responses: Vec<&NodeLogs> = nodes_of(other.id).filter_map(|node| reports.get(&node)).collect();
+        let is_missing = |(shard, end): &(&ShardId, &Seq)| {
+            let logs = responses.iter().filter_map(|report| report.shards.get(*shard));
+            catalog.membership(other.id, shard.no) == Some(Membership::Active)
+                && logs.map(|log| log.durable).max().unwrap_or_default() < **end
+        };
+        let missing_count = ends.iter().filter(is_missing).count();
+        if missing_count == 0 {
+            continue;
+        }
+        let cause = if responses.is_empty() {
+            " (the region is unreachable)"
+        } else if catalog.link(region, other.id).pause.is_some() {
+            " (the link may be paused; see `meridian link list`)"
+        } else {
+            ""
+        };
+        return Err(format!(
+            "region {} to mirror the rest of {}{cause}",
+            other.name,
+            counted(missing_count, "shard")
+        ));
+    }
+    Ok(())
+}

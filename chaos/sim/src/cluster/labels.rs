@@ -34,7 +34,7 @@ pub fn replica_input_label(input: &Input) -> &'static str {
         Input::Removed { .. } => "Removed",
         Input::Connected => "Connected",
         Input::PeerMessage { message, .. } => self::message_label(message),
-        Input::Publish(_) => "Publish",
+        Input::Publish(_) | Input::PublishIfDuplicate(_) => "Publish",
         Input::StoreRows(_) => "Keep",
         Input::Read { .. } => "Read",
         Input::Mirror { .. } => "Copy",

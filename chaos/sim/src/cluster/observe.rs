@@ -219,6 +219,7 @@ pub(super) fn on_reject(
         PublishRejection::OutOfSequence { .. } => "reject: OutOfSequence",
         PublishRejection::PartitionsChanged { .. } => "reject: PartitionsChanged",
         PublishRejection::Damaged => "reject: Damaged",
+        PublishRejection::Closed => "reject: Closed",
     });
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     match host.pending_requests.get(&request) {

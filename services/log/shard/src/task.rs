@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::MaybeTraces;
+use meridian_batch::{BatchView, MaybeTraces};
 use meridian_storage::index::{FrameEffects, Index, IndexError};
 use meridian_storage::{
     DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
 };
-use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId};
+use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -333,7 +333,23 @@ impl TaskState {
                     partitioning.current_partitions =
                         partitioning.current_partitions.max((self.task.partition_counts)(publish.stream));
                 }
-                self.step(Input::Publish(publish));
+                let (placement, shard) = (&self.task.placement, self.task.shard);
+                let is_internal = || {
+                    publish.tenant == TenantId::SYSTEM
+                        || BatchView::new(&publish.batch).is_ok_and(|batch| batch.is_control())
+                };
+                if placement.accepts_events(shard)
+                    || (is_internal() && placement.accepts_internal_writes(shard))
+                {
+                    self.step(Input::Publish(publish));
+                } else {
+                    self.step(Input::PublishIfDuplicate(publish));
+                }
+            }
+            Request::StoreRows(.., reply)
+                if !self.task.placement.accepts_internal_writes(self.task.shard) =>
+            {
+                reply.complete(Err(PublishRejection::Closed));
             }
             Request::StoreRows(tenant, payload, reply) => {
                 let request = self.pending_requests.add(Responder::Publish(reply));
@@ -387,6 +403,7 @@ impl TaskState {
                 }
             }
             Request::FlushedBy(node, reply) => drop(reply.send(self.task.replica.flushed_seq_of(node))),
+            Request::LogEnd(reply) => drop(reply.send(self.task.replica.log_end().seq)),
         }
     }
 

@@ -299,6 +299,7 @@ pub(crate) fn forward_result_to_wire(
             build_rejection(Code::PartitionsChanged, i32::from(is_next_in_sequence), partitions as i32)
         }
         Some(Err(PublishRejection::Damaged)) => build_rejection(Code::Damaged, 0, 0),
+        Some(Err(PublishRejection::Closed)) => build_rejection(Code::Closed, 0, 0),
         None => build_rejection(Code::Stopped, 0, 0),
     };
     v1::ForwardAnswer { id, answer: Some(response) }
@@ -333,6 +334,7 @@ pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Re
                 is_next_in_sequence: reject.got != 0,
             },
             Code::Damaged => PublishRejection::Damaged,
+            Code::Closed => PublishRejection::Closed,
             Code::Stopped | Code::Unspecified => return None,
         })),
     }

@@ -21,6 +21,7 @@ use super::metering::LifecycleChange;
 use super::nodes::check_node;
 use super::quotas::{check_stream_quota, update_partition_count};
 use super::regions::change_region;
+use super::removal::remove_region;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_changes::{
@@ -48,7 +49,7 @@ fn required_feature_level(change: &Change) -> FeatureLevel {
         Change::TrimStream(_) => FeatureLevel::Retention,
         Change::RecordTrimTimes(_) => FeatureLevel::V0_3,
         Change::PutShareGroup(_) => FeatureLevel::V0_3,
-        Change::Region(_) => FeatureLevel::V0_3,
+        Change::Region(_) | Change::RemoveRegion(..) => FeatureLevel::V0_3,
         Change::UpdateLink(_) => FeatureLevel::V0_3,
         Change::ShardSets(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
@@ -140,6 +141,7 @@ impl Catalog {
             Change::RegisterNode(node) => self.register_node(node),
             Change::RemoveNode(id) => self.remove_node(id),
             Change::RestoreRegion(restore) => self.restore_region(restore),
+            Change::RemoveRegion(region, step) => remove_region(self, region, step),
             Change::Region(change) => change_region(self, change, at),
             Change::ChangeAccess(change) => self.change_access(change, at),
             Change::Audit(change) => apply_audit_change(self, change, at),

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::links::UpdateLink;
 use super::past_incarnation::PastIncarnation;
 use super::region_change::RegionChange;
+use super::removal_step::RemovalStep;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::shard_set_wire::ShardSetChange;
 use super::trim_times::TrimTimes;
@@ -75,6 +76,8 @@ pub enum Change {
     RestoreRegion(RestoreRegion),
     /// Adds a region, or changes a region's state.
     Region(RegionChange),
+    /// Starts, advances, cancels or forces the removal of a region.
+    RemoveRegion(RegionId, RemovalStep),
     /// Records which nodes have seen a stream's deletion, and which events published after the deletion were discarded
     /// or republished.
     SettleDeletion(SettleDeletion),

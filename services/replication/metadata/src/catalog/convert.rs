@@ -21,6 +21,7 @@ use super::error::{CatalogError, CatalogErrorCode, malformed_error};
 use super::fields::{invalid_name_error, parse_cursor, parse_uuid, to_u16};
 use super::past_incarnation::{PastIncarnation, from_legacy_field};
 use super::region_state::RegionState;
+use super::removal_step::{removal_from_wire, removal_to_wire};
 use super::reply::{Outcome, Reply};
 use super::rows::{
     NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
@@ -75,6 +76,7 @@ impl From<&Command> for v1::CatalogCommand {
             }),
             Change::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
             Change::Region(change) => WireChange::ChangeRegion(change.into()),
+            Change::RemoveRegion(region, step) => WireChange::RemoveRegion(removal_to_wire(*region, step)),
             Change::Audit(change) => WireChange::Audit(change.into()),
             Change::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
             Change::RaiseFeatureLevel(level) => {
@@ -149,6 +151,10 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }),
             WireChange::ChangeAccess(change) => Change::ChangeAccess(change.try_into()?),
             WireChange::ChangeRegion(change) => Change::Region(change.try_into()?),
+            WireChange::RemoveRegion(removal) => {
+                let (region, step) = removal_from_wire(removal)?;
+                Change::RemoveRegion(region, step)
+            }
             WireChange::Audit(change) => Change::Audit(change.try_into()?),
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
@@ -284,6 +290,7 @@ impl From<&RegionRow> for v1::CatalogRegion {
             },
             added_at_ms: region.added_at.map(|time| time.0),
             history_from_ms: region.history_from.map(|time| time.0),
+            removal: region.removal.map(Into::into),
         }
     }
 }
@@ -298,6 +305,7 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
             state: wire.state().into(),
             added_at: wire.added_at_ms.map(Timestamp),
             history_from: wire.history_from_ms.map(Timestamp),
+            removal: wire.removal.map(Into::into),
             name: RegionName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
             incarnation: Incarnation(incarnation),
             shard_count: to_u16("shards", wire.shards)?,

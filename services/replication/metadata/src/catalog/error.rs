@@ -49,6 +49,7 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::FeatureLevel
             | CatalogErrorCode::RegionNotFound
             | CatalogErrorCode::RegionExists
+            | CatalogErrorCode::RegionNotRemovable
             | CatalogErrorCode::NodeChanged
             | CatalogErrorCode::NodeNotFound
             | CatalogErrorCode::NodeRemoved

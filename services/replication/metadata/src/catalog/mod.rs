@@ -14,6 +14,7 @@ mod billing_changes;
 mod command;
 mod convert;
 mod deletions;
+mod drain;
 mod error;
 mod feature_level;
 mod fields;
@@ -29,6 +30,8 @@ mod quotas;
 mod region_change;
 mod region_state;
 mod regions;
+mod removal;
+mod removal_step;
 mod reply;
 mod restore;
 mod retention;
@@ -53,6 +56,7 @@ pub use command::{
     AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
     RestoreRegion, SettleDeletion, UpdateStream,
 };
+pub use drain::{NodeLogs, ShardLog, check_drained};
 pub use error::{CatalogError, CatalogErrorCode};
 pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
@@ -63,6 +67,8 @@ pub use past_incarnation::PastIncarnation;
 pub use quotas::QuotaHolder;
 pub use region_change::{AddRegion, RegionChange};
 pub use region_state::RegionState;
+pub use removal::{ShardWrite, accepts_write, check_removal};
+pub use removal_step::{Removal, RemovalStep};
 pub use reply::{Outcome, Reply};
 pub use restore::has_recovered;
 pub use retention::RetentionPolicy;

@@ -23,6 +23,10 @@ impl Catalog {
                 format!("region {} does not exist", node.region),
             ));
         }
+        if let Some(region) = self.region(node.region).filter(|region| region.is_removed()) {
+            let message = format!("cannot add node {}: region {} was removed", node.id, region.name);
+            return Err(catalog_error(Code::RegionNotFound, message));
+        }
         if node.max_feature_level < self.feature_level {
             return Err(catalog_error(
                 Code::FeatureLevel,

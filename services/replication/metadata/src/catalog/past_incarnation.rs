@@ -49,6 +49,13 @@ impl PastIncarnation {
         past_incarnation
     }
 
+    /// Records that no other region has the shard's frames after `seq` any more.
+    pub(super) fn limit_remote_seq(&mut self, no: meridian_types::ShardNo, seq: Seq) {
+        if let Some(remote_seq) = self.highest_remote_seqs.get_mut(usize::from(no.0)) {
+            *remote_seq = seq.min(*remote_seq);
+        }
+    }
+
     /// Merges in the per-node seqs from `previous`, because a node that did not report this time still has its data.
     pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
         for (node, seqs) in &previous.shard_seqs_by_node {

@@ -11,6 +11,7 @@ use meridian_types::{
 
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
+use super::removal_step::Removal;
 use crate::catalog::FeatureLevel;
 
 /// A region, which is a failure domain.
@@ -31,6 +32,8 @@ pub struct RegionRow {
     pub added_at: Option<Timestamp>,
     /// The region copies only the events that were received from this time on. `None` if it copies all events.
     pub history_from: Option<Timestamp>,
+    /// Set while the region is being removed, and afterwards.
+    pub removal: Option<Removal>,
 }
 
 impl RegionRow {
@@ -46,7 +49,13 @@ impl RegionRow {
             state: RegionState::Active,
             added_at: None,
             history_from: None,
+            removal: None,
         }
+    }
+
+    /// Whether the region's removal has finished. A removed witness keeps the state `Witness`.
+    pub fn is_removed(&self) -> bool {
+        self.state == RegionState::Removed || (self.state == RegionState::Witness && self.removal.is_some())
     }
 
     /// The origin of the region's current incarnation.

@@ -15,7 +15,7 @@ use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_metadata::catalog::RegionRow;
 use meridian_storage::StateRow;
 use meridian_types::limits::{BATCH_BYTES, PARTITIONS};
-use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId, shard_of_group};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId};
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
@@ -96,8 +96,9 @@ async fn find_group_in_replicas(
     id: &GroupId,
     region: &RegionRow,
 ) -> Result<GroupRecord, ApiError> {
-    let shard_number = shard_of_group(id.tenant, &id.name, region.shard_count);
-    let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no: shard_number }).collect();
+    let state = manager.catalog().state();
+    let shards: Vec<ShardId> =
+        region.origins().filter_map(|origin| state.shard_of_group(origin, id.tenant, &id.name)).collect();
     let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
     let rows = manager.reads().read_rows(shards.clone(), &query).await?;
     let unreachable_shard =

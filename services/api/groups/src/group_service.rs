@@ -11,9 +11,7 @@ use meridian_coordination::stored::{
 };
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{
-    Cursor, Partition, Principal, ShardId, StreamId, StreamName, TenantId, Timestamp, shard_of_group,
-};
+use meridian_types::{Cursor, Partition, Principal, ShardId, StreamId, StreamName, TenantId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 use v1::ask_group_request::Ask;
@@ -299,23 +297,21 @@ impl GroupApi {
             name => Some(parse_group_name(name)?),
         };
         let (state, listed_region) = (self.0.catalog().state(), self.0.region_or_local(&request.region)?.id);
-        let shards = state.regions().flat_map(|region| {
-            // If a group name is given, read only that name's shard: in each region, all groups with the same name are
-            // in one shard.
-            let group_shard_number =
-                name.as_ref().map(|name| shard_of_group(principal.tenant, name.as_str(), region.shard_count));
-            let region_shards = region.origins().flat_map(|origin| region.shards_of(origin));
-            region_shards.filter(move |shard| {
-                group_shard_number.is_none_or(|group_shard_number| shard.no == group_shard_number)
+        // If a group name is given, read only that name's shard: in each region, all groups with the same name are in one
+        // shard.
+        let may_have_name = |shard: &ShardId| {
+            name.as_ref().is_none_or(|name| {
+                state.shard_of_group(shard.origin, principal.tenant, name.as_str()) == Some(*shard)
             })
-        });
+        };
+        let shards = state.regions().flat_map(|region| state.group_shards(region.id, principal.tenant));
+        let shards: BTreeSet<ShardId> = shards.filter(may_have_name).collect();
         let key_prefix = match &name {
             None => tenant_groups_prefix(principal.tenant),
             Some(name) => prefix_for_group_name(principal.tenant, name.as_str()),
         };
         let query = StateRowQuery { key_prefix, after_key, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
-        let rows =
-            Box::pin(self.0.reads().confirmed_rows(shards.collect::<BTreeSet<ShardId>>(), &query)).await?;
+        let rows = Box::pin(self.0.reads().confirmed_rows(shards, &query)).await?;
         // If a shard returned a full page, it may have more groups, so the listing is complete only up to that page's
         // last key.
         let last_complete_key = rows

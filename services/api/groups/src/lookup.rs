@@ -10,7 +10,7 @@ use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{Origin, RegionId, ShardId, shard_of_group};
+use meridian_types::{Origin, RegionId, ShardId, ShardNo};
 use meridian_wire::{ApiError, v1};
 
 use super::errors::invalid_argument;
@@ -84,9 +84,11 @@ fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
 impl GroupManager {
     /// Returns the shard of this region that stores a group.
     pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
-        let local_origin = self.host().local_origin();
-        let shards = self.catalog().state().region(local_origin.region).map_or(1, |row| row.shard_count);
-        ShardId { origin: local_origin, no: shard_of_group(id.tenant, &id.name, shards) }
+        let (state, origin) = (self.catalog().state(), self.host().local_origin());
+        // Use the tenant's shards even in a region that does not store them, so that nothing is written elsewhere.
+        let shards =
+            state.tenant(id.tenant).and_then(|row| row.shards).or_else(|| state.shard_range(origin, None));
+        ShardId { origin, no: shards.map_or(ShardNo(0), |shards| shards.shard_of_group(id.tenant, &id.name)) }
     }
 
     /// Returns the record of a group that applies in this region, or `None` if no log has it. Only the group's
@@ -131,10 +133,8 @@ impl GroupManager {
     /// Returns the shards that may store a group, except the shard of the group's coordinator in this region.
     fn other_candidate_shards(&self, id: &GroupId) -> Vec<ShardId> {
         let catalog_state = self.catalog().state();
-        let shards = catalog_state.regions().flat_map(|region| {
-            let shard_number = shard_of_group(id.tenant, &id.name, region.shard_count);
-            region.origins().map(move |origin| ShardId { origin, no: shard_number })
-        });
+        let origins = catalog_state.regions().flat_map(|region| region.origins());
+        let shards = origins.filter_map(|origin| catalog_state.shard_of_group(origin, id.tenant, &id.name));
         let coordinator_shard = self.shard_of_group(id);
         shards.filter(|shard| *shard != coordinator_shard).collect()
     }

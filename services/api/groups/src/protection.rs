@@ -59,7 +59,7 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     }
     let mut shards: Vec<ShardId> = Vec::new();
     for region in catalog.regions() {
-        shards.extend(region.origins().flat_map(|origin| region.shards_of(origin)));
+        shards.extend(catalog.group_shards(region.id, stream.tenant));
     }
     let shard_reads: Vec<_> =
         shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();

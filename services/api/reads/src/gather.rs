@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use meridian_metadata::catalog::{RegionRow, StreamRow};
-use meridian_types::{Lane, NodeId, Partition, ShardId, ShardNo, shard_of};
+use meridian_metadata::catalog::StreamRow;
+use meridian_types::{Lane, NodeId, Partition, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
@@ -42,28 +42,22 @@ impl Reads {
         ApiError::new(Reason::ShardUnreachable, message).with("shard", shard).retry_after(CLIENT_RETRY_DELAY)
     }
 
-    /// Returns the shard of a lane, or `None` if its origin is not in the catalog.
+    /// Returns the shard of a lane, or `None` if its origin is not in the catalog or has no lanes of the stream.
     pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
-        let state = self.catalog().state();
-        let origin_region = state.region(lane.origin.region)?;
-        let is_known_origin = origin_region.origins().any(|origin| origin == lane.origin);
-        let shard_number = shard_of(lane.stream, lane.partition, origin_region.shard_count);
-        is_known_origin.then_some(ShardId { origin: lane.origin, no: shard_number })
+        self.catalog().state().shard_of(lane)
     }
 
-    /// Returns the shards of a stream's partitions, for all origins.
+    /// Returns the shards of a stream's partitions, for all origins. Empty if this region does not store the stream.
     pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
-        let partitions = || (0..row.settings.partitions).map(Partition);
-        let list_shards_in_region = |region: &RegionRow| {
-            let shard_numbers: BTreeSet<ShardNo> =
-                partitions().map(|partition| shard_of(row.id, partition, region.shard_count)).collect();
-            let shards = region.origins().flat_map(|origin| {
-                shard_numbers.iter().map(move |&shard_number| ShardId { origin, no: shard_number })
-            });
-            shards.collect::<Vec<_>>()
-        };
-        state.regions().flat_map(|region| list_shards_in_region(region)).collect()
+        let ranges =
+            state.origins_of(row).filter_map(|origin| Some((origin, state.shard_range(origin, row.shards)?)));
+        let shards = ranges.flat_map(|(origin, range)| {
+            let partitions = (0..row.settings.partitions).map(Partition);
+            partitions.map(move |partition| ShardId { origin, no: range.shard_of(row.id, partition) })
+        });
+        let local_region = self.host().local_origin().region;
+        shards.filter(|shard| state.may_store(local_region, shard.no)).collect()
     }
 
     /// Queries each shard once. `local` queries the shards that this node serves. `remote` queries shards on another

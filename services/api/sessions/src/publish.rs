@@ -48,8 +48,8 @@ impl ProtocolSession {
     ) -> Result<Offset, ApiError> {
         let (gateway, started_at) = (self.0.publish_call.authenticated_gateway()?, Instant::now());
         let stream_row = self.0.publish_call.authorized_stream(stream)?;
-        let (shard, min_regions) =
-            (gateway.host().local_shard_id(stream, partition), gateway.required_regions(None, &stream_row)?);
+        let shard = gateway.host().local_shard_id(stream, partition, stream_row.shards);
+        let min_regions = gateway.required_regions(None, &stream_row)?;
         let require_regions = require_regions && min_regions > 1;
         let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.

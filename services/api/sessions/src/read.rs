@@ -465,8 +465,7 @@ async fn current_extents(
     let (state, local_origin) = (gateway.catalog().state(), gateway.host().local_origin());
     let partitions = || (0..stream_row.settings.partitions).map(Partition);
     let lanes: Vec<Lane> = state
-        .regions()
-        .flat_map(|region| region.origins())
+        .origins_of(stream_row)
         .flat_map(|origin| {
             partitions().map(move |partition| Lane { stream: stream_row.id, partition, origin })
         })

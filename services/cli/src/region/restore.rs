@@ -346,6 +346,8 @@ fn collect_past_shards(
                 holders: past_holders,
                 elsewhere_lacks: non_founder_lag,
                 through: highest_seq_by_shard,
+                // The node that performs the restore adds the shards of shard sets.
+                set_shards: Vec::new(),
             }
         })
         .collect()
@@ -433,7 +435,13 @@ mod tests {
         let node = |id: u32, region: &str| v1::Node { id, region: region.into(), ..v1::Node::default() };
         let decider_set = v1::Deciders { nodes: deciders.to_vec() };
         GetTopologyResponse {
-            regions: vec![v1::Region { id: 1, name: "us".into(), incarnation: 1, shards: 2, ..Default::default() }],
+            regions: vec![v1::Region {
+                id: 1,
+                name: "us".into(),
+                incarnation: 1,
+                shards: 2,
+                ..Default::default()
+            }],
             nodes: vec![
                 node(1, "us"),
                 node(2, "us"),
@@ -486,7 +494,13 @@ mod tests {
     fn lists_holders_of_each_past_incarnation() {
         let mut topology = topology(&[]);
         topology.regions[0].incarnation = 2;
-        topology.regions.push(v1::Region { id: 2, name: "eu".into(), incarnation: 2, shards: 1, ..Default::default() });
+        topology.regions.push(v1::Region {
+            id: 2,
+            name: "eu".into(),
+            incarnation: 2,
+            shards: 1,
+            ..Default::default()
+        });
         let mut reports = [
             node_report(3, "us", [5, 0], 0),
             node_report(4, "us", [0, 0], 0),
@@ -509,6 +523,7 @@ mod tests {
                     through: through.to_vec(),
                     holders,
                     elsewhere_lacks: elsewhere_lacks.to_vec(),
+                    set_shards: Vec::new(),
                 }
             };
         let expected = [

@@ -12,7 +12,8 @@ use meridian_storage::{
     DroppedRun, Entry, FrameKind, RecoveredShard, RecoveredVolume, Submission, VolumeReader, WriterHandle,
 };
 use meridian_types::{
-    Boot, Clock, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, ShardId, ShardNo, StreamId,
+    Boot, Clock, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, ShardId, ShardNo, ShardRange,
+    StreamId,
 };
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -42,7 +43,7 @@ pub struct HostConfig {
     pub boot_count: Boot,
     /// This node's region and its current incarnation.
     pub local_origin: Origin,
-    /// Number of shards of the local origin.
+    /// Number of the region's own shards, which are in no shard set.
     pub shard_count: u16,
     /// Bytes of recent frames cached in memory, across all shards.
     pub tail_cache_bytes: usize,
@@ -332,15 +333,16 @@ impl ShardHost {
         Ok(handle)
     }
 
-    /// Returns the ID of the shard that stores the local origin's lane of a partition.
-    pub fn local_shard_id(&self, stream: StreamId, partition: Partition) -> ShardId {
-        let shard_no = meridian_types::shard_of(stream, partition, self.shared.config.shard_count);
-        ShardId { origin: self.shared.config.local_origin, no: shard_no }
+    /// Returns the ID of the shard that stores the local origin's lane of a partition. `set` is the stream's shard set,
+    /// or `None` if the stream is on the region's own shards.
+    pub fn local_shard_id(&self, stream: StreamId, partition: Partition, set: Option<ShardRange>) -> ShardId {
+        let shards = set.unwrap_or(ShardRange { first: 0, count: self.shared.config.shard_count });
+        ShardId { origin: self.shared.config.local_origin, no: shards.shard_of(stream, partition) }
     }
 
-    /// Returns the shard that stores the local origin's lane of a partition, if it is open on this node.
+    /// Returns the one of the region's own shards to which a partition maps, if it is open on this node.
     pub fn local_shard(&self, stream: StreamId, partition: Partition) -> Option<ShardHandle> {
-        self.get(self.local_shard_id(stream, partition))
+        self.get(self.local_shard_id(stream, partition, None))
     }
 
     /// Returns all open shards, sorted by ID.

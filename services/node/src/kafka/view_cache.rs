@@ -124,8 +124,9 @@ impl<'a> LeaderLookup<'a> {
     fn build_view(&mut self, row: &StreamRow) -> StreamView {
         let stream_writer_regions = writer_regions(self.parts);
         let partition_count = row.settings.partitions;
-        let leader_of_partition =
-            |partition| self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition)));
+        let leader_of_partition = |partition| {
+            self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition), row.shards))
+        };
         let partition_leaders = (0..partition_count).map(leader_of_partition).collect();
         let topic_rules = meridian_kafka::topic_rules(&row.settings.labels);
         StreamView {

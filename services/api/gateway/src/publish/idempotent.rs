@@ -127,7 +127,8 @@ pub(crate) async fn publish_idempotent(
     }
     let mut may_continue_sequence = false;
     for CandidatePartition { partition, partition_count } in candidates.previous_partitions {
-        if !gateway.region().supports_batch_lookup(gateway.host().local_shard_id(stream_row.id, partition)) {
+        let shard = gateway.host().local_shard_id(stream_row.id, partition, stream_row.shards);
+        if !gateway.region().supports_batch_lookup(shard) {
             continue;
         }
         let partitioning = Some(KeyPartitioning {

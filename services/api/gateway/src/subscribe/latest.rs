@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::StreamRow;
-use meridian_types::{Cursor, Lane, Offset, ShardId};
+use meridian_types::{Cursor, Lane, Offset, ShardId, ShardRange};
 use meridian_wire::ApiError;
 
 use crate::gateway::Gateway;
@@ -27,13 +27,11 @@ pub(crate) async fn latest_cursor_and_transactions(
     stream_row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
     let local_origin = gateway.host().local_origin();
-    // Query every shard of this region, not only the stream's known shards, because the stream may have gained
-    // partitions that this node does not know of yet.
-    let catalog_state = gateway.catalog().state();
-    let current_shards = catalog_state
-        .region(local_origin.region)
-        .into_iter()
-        .flat_map(|region| region.shards_of(local_origin));
+    // Query every shard that the stream can use, not only those of its known partitions, because the stream may have
+    // gained partitions that this node does not know of yet.
+    let shard_range = gateway.catalog().state().shard_range(local_origin, stream_row.shards);
+    let current_shards =
+        shard_range.into_iter().flat_map(ShardRange::iter).map(|no| ShardId { origin: local_origin, no });
     let (local_shards, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
         .reads()
         .shards_of_stream(stream_row)

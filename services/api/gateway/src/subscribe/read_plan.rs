@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use meridian_region::ReadableReplicas;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, shard_of};
+use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, ShardRange};
 
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::read_source::{ReadSource, choose_source};
@@ -67,8 +67,8 @@ pub(crate) struct ReadPlan {
     /// Whether a lane that is absent from the cursor is expected to start at offset 0. If so, a lane whose first event
     /// is at a higher offset has a gap.
     is_from_start: bool,
-    /// For each origin, its shard count and the number of partitions being read.
-    counts_by_origin: BTreeMap<Origin, (u16, u32)>,
+    /// For each origin, the stream's shards and the number of partitions being read.
+    counts_by_origin: BTreeMap<Origin, (ShardRange, u32)>,
     shards: BTreeMap<ShardId, ShardState>,
     /// Shards whose source has not confirmed yet that it serves them.
     unconfirmed_shards: BTreeSet<ShardId>,
@@ -121,7 +121,7 @@ impl ReadPlan {
     }
 
     /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
-    pub fn add_lanes(&mut self, origin: Origin, shards: u16, partitions: u32) {
+    pub fn add_lanes(&mut self, origin: Origin, shards: ShardRange, partitions: u32) {
         let (_, followed_partitions) = self.counts_by_origin.entry(origin).or_insert((shards, 0));
         let added_partitions = *followed_partitions..partitions;
         *followed_partitions = partitions.max(*followed_partitions);
@@ -176,7 +176,7 @@ impl ReadPlan {
         let is_selected = self.partition_filter.is_empty() || self.partition_filter.contains(&lane.partition);
         let is_lane_in_subscription =
             lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
-        let shard_number = shard_of(lane.stream, lane.partition, *shards);
+        let shard_number = shards.shard_of(lane.stream, lane.partition);
         is_lane_in_subscription.then_some(ShardId { origin: lane.origin, no: shard_number })
     }
 
@@ -245,8 +245,9 @@ impl ReadPlan {
         self.unconfirmed_shards.insert(id);
         let (origins, stream) = (&self.counts_by_origin, self.cursor.stream);
         let is_in_shard = |lane: &Lane| {
-            let shard_count = origins.get(&lane.origin).map_or(1, |(shard_count, _)| *shard_count);
-            lane.origin == id.origin && shard_of(stream, lane.partition, shard_count) == id.no
+            let shard_number =
+                origins.get(&lane.origin).map(|(shards, _)| shards.shard_of(stream, lane.partition));
+            lane.origin == id.origin && shard_number == Some(id.no)
         };
         self.due_lanes.retain(|lane| !is_in_shard(lane));
         self.queued_lanes.retain(|lane| !is_in_shard(lane));

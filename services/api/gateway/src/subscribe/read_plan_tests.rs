@@ -11,6 +11,7 @@ use super::*;
 const STREAM: StreamId = StreamId(7);
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 const SHARD_COUNT: u16 = 4;
+const SHARDS: ShardRange = ShardRange { first: 0, count: SHARD_COUNT };
 const NODE_A: NodeId = NodeId(1);
 const NODE_B: NodeId = NodeId(2);
 const NODE_C: NodeId = NodeId(3);
@@ -20,12 +21,12 @@ fn lane(partition: u32) -> Lane {
 }
 
 fn shard(partition: u32) -> ShardId {
-    ShardId { origin: ORIGIN, no: shard_of(STREAM, Partition(partition), SHARD_COUNT) }
+    ShardId { origin: ORIGIN, no: SHARDS.shard_of(STREAM, Partition(partition)) }
 }
 
 fn plan_with_partitions(partitions: u32) -> ReadPlan {
     let mut plan = ReadPlan::new(Cursor::start(STREAM));
-    plan.add_lanes(ORIGIN, SHARD_COUNT, partitions);
+    plan.add_lanes(ORIGIN, SHARDS, partitions);
     plan
 }
 
@@ -197,7 +198,7 @@ fn cursor_beyond_end_waits() {
     let mut cursor = Cursor::start(STREAM);
     cursor.set(ORIGIN, Partition(0), Offset(8));
     let mut plan = ReadPlan::new(cursor);
-    plan.add_lanes(ORIGIN, SHARD_COUNT, 1);
+    plan.add_lanes(ORIGIN, SHARDS, 1);
     let _ = plan.update_source(shard(0), &replicas_including_local());
     plan.on_source_confirmed(shard(0), ReadSource::Local);
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
@@ -240,9 +241,9 @@ fn reads_new_partitions_and_origins_from_start() {
     let _ = plan.next_read().unwrap();
     let _ = plan.apply_read(lane(0), vec![], Offset(0));
     assert!(plan.has_caught_up());
-    plan.add_lanes(ORIGIN, SHARD_COUNT, 40);
+    plan.add_lanes(ORIGIN, SHARDS, 40);
     let restored_origin = Origin { incarnation: Incarnation(2), ..ORIGIN };
-    plan.add_lanes(restored_origin, SHARD_COUNT, 40);
+    plan.add_lanes(restored_origin, SHARDS, 40);
     assert!(!plan.has_caught_up());
     for shard in plan.shards() {
         let _ = plan.update_source(shard, &replicas_including_local());

@@ -275,11 +275,10 @@ impl Subscription {
     /// Adds lanes to the read plan for any new partitions, and for the new origins of restored regions.
     fn update_lanes(&mut self, row: &StreamRow) {
         let catalog_state = self.gateway.catalog().state();
-        let mut origins = Vec::new();
-        for region in catalog_state.regions() {
-            for origin in region.origins() {
-                self.plan.add_lanes(origin, region.shard_count, row.settings.partitions);
-                origins.push(origin);
+        let origins: Vec<_> = catalog_state.origins_of(row).collect();
+        for &origin in &origins {
+            if let Some(shards) = catalog_state.shard_range(origin, row.shards) {
+                self.plan.add_lanes(origin, shards, row.settings.partitions);
             }
         }
         self.update_merge(row, &origins);

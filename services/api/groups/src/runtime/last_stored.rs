@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
 use meridian_shard::ShardHost;
-use meridian_types::{Hlc, Partition, ShardId, StreamId, shard_of};
+use meridian_types::{Hlc, Lane, Partition, StreamId};
 
 /// Reads the latest HLCs from this node's shard replicas.
 pub struct LatestHlcs {
@@ -20,10 +20,8 @@ impl LatestHlcs {
     /// Returns an upper bound on the HLC of all locally readable events of the partition, from any origin.
     pub fn get(&self, stream: StreamId, partition: Partition) -> Hlc {
         let state = self.catalog.state();
-        let shards = state.regions().flat_map(|region| {
-            let shard_number = shard_of(stream, partition, region.shard_count);
-            region.origins().map(move |origin| ShardId { origin, no: shard_number })
-        });
+        let origins = state.regions().flat_map(|region| region.origins());
+        let shards = origins.filter_map(|origin| state.shard_of(Lane { stream, partition, origin }));
         shards.filter_map(|shard| Some(self.host.get(shard)?.progress().hlc)).max().unwrap_or_default()
     }
 }

@@ -1,8 +1,8 @@
 //! Describes the surviving data of an ended incarnation: how much of each shard remains, and on which nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_types::{Incarnation, NodeId, Origin, RegionId, Seq};
+use meridian_types::{Incarnation, NodeId, Origin, RegionId, Seq, ShardNo};
 use meridian_wire::v1;
 
 use super::error::{CatalogError, malformed_error};
@@ -11,29 +11,39 @@ use super::fields::to_u16;
 /// A node's applied seq for each shard, keyed by origin and shard number.
 pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
 
-/// The data that survives from a region's past incarnation, as nodes reported it before a restore.
+/// The data that survives from a region's past incarnation, as nodes reported it before a restore. Each list of seqs has
+/// one entry for each of [`PastIncarnation::shard_numbers`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PastIncarnation {
     pub origin: Origin,
-    /// Highest seq that any other region stores, indexed by shard number.
+    /// Highest seq that any other region stores.
     pub highest_remote_seqs: Vec<Seq>,
-    /// Highest seq stored by each node of the restored region, indexed by shard number. Nodes removed since the restore
-    /// are left out.
+    /// Highest seq stored by each node of the restored region. Nodes removed since the restore are left out.
     pub shard_seqs_by_node: BTreeMap<NodeId, Vec<Seq>>,
+    /// The shards of shard sets that have surviving frames, in ascending order.
+    pub set_shards: Vec<ShardNo>,
 }
 
 impl PastIncarnation {
     /// Builds the record from the nodes' applied seqs, which are always committed. Each report is (node, whether the
     /// node remains in the restored region, its applied seq per shard).
     pub fn from_reports(origin: Origin, shards: u16, reports: &[(NodeId, bool, ShardPositions)]) -> Self {
+        let positions = reports.iter().flat_map(|(_, _, seqs)| seqs);
+        let set_shards: BTreeSet<ShardNo> = positions
+            .filter(|((shard_origin, _), seq)| *shard_origin == origin && **seq > Seq::ZERO)
+            .filter_map(|((_, no), _)| u16::try_from(*no).ok().map(ShardNo))
+            .filter(|no| no.is_in_set())
+            .collect();
         let mut past_incarnation = Self {
             origin,
-            highest_remote_seqs: vec![Seq::ZERO; usize::from(shards)],
+            highest_remote_seqs: vec![Seq::ZERO; usize::from(shards) + set_shards.len()],
             shard_seqs_by_node: BTreeMap::new(),
+            set_shards: set_shards.into_iter().collect(),
         };
         for (node, is_local, seqs) in reports {
-            let seqs: Vec<Seq> = (0..u32::from(shards))
-                .map(|shard_no| seqs.get(&(origin, shard_no)).copied().unwrap_or_default())
+            let seqs: Vec<Seq> = past_incarnation
+                .shard_numbers()
+                .map(|no| seqs.get(&(origin, u32::from(no.0))).copied().unwrap_or_default())
                 .collect();
             if !is_local {
                 past_incarnation.highest_remote_seqs = past_incarnation
@@ -49,6 +59,48 @@ impl PastIncarnation {
         past_incarnation
     }
 
+    /// Number of the region's own shards, which precede those of sets.
+    pub(super) fn own_shard_count(&self) -> usize {
+        self.highest_remote_seqs.len().saturating_sub(self.set_shards.len())
+    }
+
+    /// Iterates over the shards that the record covers, in ascending order.
+    pub fn shard_numbers(&self) -> impl Iterator<Item = ShardNo> {
+        (0..=u16::MAX).take(self.own_shard_count()).map(ShardNo).chain(self.set_shards.iter().copied())
+    }
+
+    fn index_of(&self, no: ShardNo) -> Option<usize> {
+        match self.set_shards.binary_search(&no) {
+            Ok(index) => Some(self.own_shard_count() + index),
+            Err(_) => Some(usize::from(no.0)).filter(|index| *index < self.own_shard_count()),
+        }
+    }
+
+    /// Returns the record for exactly these shards. Those that it did not cover have no frames.
+    pub(super) fn covering(&self, shards: &BTreeSet<ShardNo>) -> Self {
+        let select = |seqs: &Vec<Seq>| -> Vec<Seq> {
+            let seq_of = |no: &ShardNo| self.index_of(*no).and_then(|index| seqs.get(index).copied());
+            shards.iter().map(|no| seq_of(no).unwrap_or_default()).collect()
+        };
+        Self {
+            origin: self.origin,
+            highest_remote_seqs: select(&self.highest_remote_seqs),
+            shard_seqs_by_node: self
+                .shard_seqs_by_node
+                .iter()
+                .map(|(node, seqs)| (*node, select(seqs)))
+                .collect(),
+            set_shards: shards.iter().copied().filter(|no| no.is_in_set()).collect(),
+        }
+    }
+
+    /// Extends this record to the shards of both records, and returns `other` extended likewise.
+    fn align_with(&mut self, other: &Self) -> Self {
+        let shards: BTreeSet<ShardNo> = self.shard_numbers().chain(other.shard_numbers()).collect();
+        *self = self.covering(&shards);
+        other.covering(&shards)
+    }
+
     /// Records that no other region has the shard's frames after `seq` any more.
     pub(super) fn limit_remote_seq(&mut self, no: meridian_types::ShardNo, seq: Seq) {
         if let Some(remote_seq) = self.highest_remote_seqs.get_mut(usize::from(no.0)) {
@@ -58,6 +110,7 @@ impl PastIncarnation {
 
     /// Merges in the per-node seqs from `previous`, because a node that did not report this time still has its data.
     pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
+        let previous = self.align_with(previous);
         for (node, seqs) in &previous.shard_seqs_by_node {
             let current_seqs = self.shard_seqs_by_node.entry(*node).or_insert_with(|| seqs.clone());
             for (current_seqs, previous) in current_seqs.iter_mut().zip(seqs) {
@@ -68,9 +121,8 @@ impl PastIncarnation {
 
     /// Merges another record of the same incarnation. Where both records have a seq for a shard, keeps the higher seq.
     pub fn merge(&mut self, other: &Self) {
-        self.merge_node_seqs(other);
-        let shard_count = self.highest_remote_seqs.len().max(other.highest_remote_seqs.len());
-        self.highest_remote_seqs.resize(shard_count, Seq::ZERO);
+        let other = self.align_with(other);
+        self.merge_node_seqs(&other);
         for (seq, other_seq) in self.highest_remote_seqs.iter_mut().zip(&other.highest_remote_seqs) {
             *seq = (*seq).max(*other_seq);
         }
@@ -79,7 +131,8 @@ impl PastIncarnation {
     /// Returns the highest seq of the shard that survives on any node of this region or in any other region. Returns
     /// `None` if there is no such shard.
     pub fn highest_seq(&self, shard: u16) -> Option<Seq> {
-        let shard_seq_in = |seqs: &Vec<Seq>| seqs.get(usize::from(shard)).copied();
+        let index = self.index_of(ShardNo(shard))?;
+        let shard_seq_in = |seqs: &Vec<Seq>| seqs.get(index).copied();
         shard_seq_in(&self.highest_remote_seqs)
             .map(|seq| self.shard_seqs_by_node.values().filter_map(shard_seq_in).fold(seq, Seq::max))
     }
@@ -90,7 +143,7 @@ impl PastIncarnation {
 impl From<&PastIncarnation> for v1::PastShards {
     fn from(past: &PastIncarnation) -> Self {
         let highest_seqs: Vec<u64> =
-            (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
+            past.shard_numbers().filter_map(|no| past.highest_seq(no.0)).map(|seq| seq.0).collect();
         let to_seq_deficits = |seqs: &[Seq]| -> Vec<u64> {
             highest_seqs
                 .iter()
@@ -112,6 +165,7 @@ impl From<&PastIncarnation> for v1::PastShards {
                 remote_seqs
             },
             through: highest_seqs,
+            set_shards: past.set_shards.iter().map(|no| no.0.into()).collect(),
         }
     }
 }
@@ -130,6 +184,17 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
             region: RegionId(to_u16("region", origin.region)?),
             incarnation: Incarnation(to_u16("incarnation", origin.incarnation)?),
         };
+        let set_shards = wire.set_shards.iter().map(|no| to_u16("shard", *no).map(ShardNo));
+        let set_shards: Vec<ShardNo> = set_shards.collect::<Result<_, _>>()?;
+        if !set_shards.is_sorted_by(|a, b| a < b)
+            || set_shards.len() > wire.through.len()
+            || !set_shards.iter().all(|no| no.is_in_set())
+        {
+            return Err(malformed_error(
+                "invalid set_shards in a region restore: expected the ascending numbers of shards in shard sets, each \
+                 with an entry in `through`",
+            ));
+        }
         let to_seqs = |to_seq_deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
             let to_seq_deficits = to_seq_deficits.into_iter().chain(std::iter::repeat(default_deficit));
             wire.through
@@ -142,7 +207,7 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
         let wire_holders = wire.holders.into_iter();
         let seqs =
             wire_holders.map(|holder| (NodeId(holder.node), to_seqs(holder.lacks, u64::MAX))).collect();
-        Ok(Self { origin, highest_remote_seqs, shard_seqs_by_node: seqs })
+        Ok(Self { origin, highest_remote_seqs, shard_seqs_by_node: seqs, set_shards })
     }
 }
 
@@ -158,6 +223,6 @@ pub(super) fn from_legacy_field(
     (!highest_remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation {
         origin,
         highest_remote_seqs,
-        shard_seqs_by_node: BTreeMap::new(),
+        ..PastIncarnation::default()
     })
 }

@@ -100,9 +100,9 @@ impl Catalog {
             let row = self
                 .region(region_id)
                 .ok_or_else(|| malformed_error(format!("region {region_id} does not exist")))?;
-            let has_ended = incarnation < row.incarnation || past.origin == region.origin();
-            let covers_all_shards = |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shard_count);
-            if !has_ended
+            let covers_all_shards =
+                |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shard_count) + past.set_shards.len();
+            if !self.has_ended_shards_after_restore(past.origin, region.id)
                 || !covers_all_shards(&past.highest_remote_seqs)
                 || !past.shard_seqs_by_node.values().all(covers_all_shards)
             {
@@ -122,15 +122,19 @@ impl Catalog {
         Ok(incarnations_by_origin.into_values().collect())
     }
 
-    /// Returns every incarnation that will have ended once `region` is restored, with its shard count.
+    /// Whether any of the origin's shards will have ended once `region` is restored. The origin cannot supply such a
+    /// shard again, so the restored region must know which of its nodes have it.
+    fn has_ended_shards_after_restore(&self, origin: Origin, region: RegionId) -> bool {
+        self.has_ended(origin)
+            || self.region(region).is_some_and(|row| row.origin() == origin)
+            || self.shards_of(origin).any(|shard| self.shard_has_ended(shard))
+    }
+
+    /// Returns every incarnation that will have ended shards once `region` is restored, with its own shard count.
     pub fn past_origins_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
-        let list_ended_origins = |row: &Arc<RegionRow>| {
-            let (shards, current_origin) = (row.shard_count, row.origin());
-            let is_past_after_restore =
-                move |origin: &Origin| *origin != current_origin || current_origin.region == region;
-            row.origins().filter(is_past_after_restore).map(move |origin| (origin, shards))
-        };
-        self.regions().flat_map(list_ended_origins).collect()
+        let origins =
+            self.regions().flat_map(|row| row.origins().map(move |origin| (origin, row.shard_count)));
+        origins.filter(|(origin, _)| self.has_ended_shards_after_restore(*origin, region)).collect()
     }
 
     /// Returns the region's nodes that have a replacement but are not removed yet. Their disks are lost or abandoned.

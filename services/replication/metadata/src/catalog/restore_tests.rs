@@ -93,6 +93,7 @@ fn records_surviving_data_per_incarnation() {
             .iter()
             .map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16]))
             .collect(),
+        set_shards: Vec::new(),
     };
     let restore_region =
         |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {

@@ -9,7 +9,8 @@ use meridian_types::{
 };
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
-use super::rows::{StreamRow, StreamSettings, TenantRow};
+use super::past_incarnation::PastIncarnation;
+use super::rows::{RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_rows::{Membership, SetUsers, ShardSetRow};
 use super::state::Catalog;
 
@@ -366,6 +367,23 @@ pub(super) fn settle_shard_sets(catalog: &mut Catalog) {
                 catalog,
                 ShardSetRow { regions: Some(members), erased_nodes, users, ..ShardSetRow::clone(set) },
             );
+        }
+    }
+    forget_erased_past_shards(catalog);
+}
+
+/// Removes erased shards from the records of restores, so that no node is retained for them.
+fn forget_erased_past_shards(catalog: &mut Catalog) {
+    for region in catalog.regions.clone().values() {
+        let is_erased = |no: &ShardNo| catalog.must_erase(region.id, *no);
+        if region.past_incarnations.iter().any(|past| past.set_shards.iter().any(is_erased)) {
+            let prune = |past: &PastIncarnation| {
+                past.covering(&past.shard_numbers().filter(|no| !is_erased(no)).collect())
+            };
+            let past_incarnations = region.past_incarnations.iter().map(prune).collect();
+            catalog
+                .regions
+                .insert_mut(region.id, Arc::new(RegionRow { past_incarnations, ..RegionRow::clone(region) }));
         }
     }
 }

@@ -121,7 +121,9 @@ impl Reads {
         let Some(region) = state.region(origin.region) else {
             return OriginEnds::unknown(stream, covered_hlc);
         };
-        let replicas = region.shards_of(origin).filter_map(|shard| self.host().get(shard));
+        let shards = state.shard_range(origin, state.stream(stream).and_then(|row| row.shards));
+        let shard_numbers = shards.into_iter().flat_map(|shards| shards.iter());
+        let replicas = shard_numbers.filter_map(|no| self.host().get(meridian_types::ShardId { origin, no }));
         let covered_hlc = replicas.map(|replica| replica.progress().hlc).fold(covered_hlc, Hlc::max);
         let previous_ends = shared_ends.latest();
         if previous_ends.covered_hlc == Hlc::ZERO || previous_ends.lane_ends.lanes().next().is_some() {

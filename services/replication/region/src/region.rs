@@ -300,6 +300,7 @@ impl Region {
                 partition: publish.partition.0,
                 batch: publish.batch,
                 choice: publish.partitioning.map(partitioning_to_wire),
+                set_shard: shard.no.is_in_set().then_some(shard.no.0.into()),
             })),
         };
         // Time out the send so that the caller can route again, because a stalled leader eventually stops reading and

@@ -7,7 +7,7 @@ use futures::Stream;
 use meridian_batch::{BatchView, Producer, Sequence};
 use meridian_mirror::DurableMark;
 use meridian_shard::{Publish, PublishError, PublishRejection, RequestId, ShardHost, ShardTotals};
-use meridian_types::{LeaderEpoch, NodeId, Partition, RegionName, Seq, StreamId, TenantId};
+use meridian_types::{LeaderEpoch, NodeId, Partition, RegionName, Seq, ShardId, ShardNo, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -196,9 +196,13 @@ async fn handle_forwarded_publish(
     forwarding_node: NodeId,
     publish: v1::ForwardPublish,
 ) {
-    let id = publish.id;
+    let (id, set_shard) = (publish.id, publish.set_shard);
+    let find_shard = |publish: &Publish| match set_shard {
+        Some(no) => host.get(ShardId { origin: host.local_origin(), no: ShardNo(no.try_into().ok()?) }),
+        None => host.local_shard(publish.stream, publish.partition),
+    };
     let pending_outcome = match decode_publish(publish) {
-        Ok(publish) => match host.local_shard(publish.stream, publish.partition) {
+        Ok(publish) => match find_shard(&publish) {
             Some(shard) if region.has_recovered(shard.id) => shard.begin_publish(publish).await,
             _ => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         },

@@ -383,6 +383,7 @@ mod tests {
             origin: Origin { region: meridian_types::RegionId(1), incarnation: Incarnation(incarnation) },
             highest_remote_seqs: remote_seqs.iter().copied().map(Seq).collect(),
             shard_seqs_by_node: [(NodeId(3), node_seqs.iter().copied().map(Seq).collect())].into(),
+            set_shards: Vec::new(),
         };
         let reported_incarnations = vec![past_incarnations(1, &[5, 0], &[1, 9])];
         let surveyed_incarnations =

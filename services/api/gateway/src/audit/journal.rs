@@ -263,7 +263,7 @@ impl Gateway {
 
     async fn publish_audit_backlog(&self) -> Result<(), ApiError> {
         let row = self.open_audit_stream().await?;
-        let shard = self.host().local_shard_id(row.id, Partition(0));
+        let shard = self.host().local_shard_id(row.id, Partition(0), row.shards);
         if self.local_leader(shard)?.is_none() {
             return Ok(());
         }

@@ -288,7 +288,7 @@ impl Gateway {
             producer: batch_info.producer,
             partitioning,
         };
-        let shard = self.host().local_shard_id(publish_request.stream, publish_request.partition);
+        let shard = self.host().local_shard_id(stream.id, partition, stream.shards);
         let AckPolicy { min_regions, deadline } = ack_policy;
         let started_at = Instant::now();
         Ok(CheckedBatch {

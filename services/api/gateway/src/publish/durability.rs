@@ -74,7 +74,8 @@ impl Gateway {
     pub fn frame_position(&self, ack: &Ack) -> FramePosition {
         // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
         // of the region.
-        let local_shard = self.host().local_shard_id(ack.lane.stream, ack.lane.partition);
+        let set = self.catalog().state().stream(ack.lane.stream).and_then(|row| row.shards);
+        let local_shard = self.host().local_shard_id(ack.lane.stream, ack.lane.partition, set);
         FramePosition { shard: ShardId { origin: ack.lane.origin, ..local_shard }, seq: ack.seq }
     }
 

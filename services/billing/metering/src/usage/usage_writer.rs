@@ -40,7 +40,7 @@ impl UsageMeter {
 
     /// Returns the region's usage shard and its leader epoch, if this node leads it.
     fn led_usage_shard(&self, context: &MeteringContext) -> Option<(ShardHandle, LeaderEpoch)> {
-        let shard = self.host().local_shard_id(context.usage_stream.id, Partition(0));
+        let shard = self.host().local_shard_id(context.usage_stream.id, Partition(0), None);
         let Route::Local(handle) = self.region().route(shard) else { return None };
         let epoch = handle.progress().leader_epoch?;
         Some((handle, epoch))

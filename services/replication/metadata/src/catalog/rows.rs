@@ -89,8 +89,8 @@ impl RegionRow {
         let mut node_seqs_by_shard: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past_incarnations {
             for (node, seqs) in &past.shard_seqs_by_node {
-                for (no, seq) in (0..).zip(seqs).filter(|(_, seq)| **seq > Seq::ZERO) {
-                    let shard = ShardId { origin: past.origin, no: ShardNo(no) };
+                for (no, seq) in past.shard_numbers().zip(seqs).filter(|(_, seq)| **seq > Seq::ZERO) {
+                    let shard = ShardId { origin: past.origin, no };
                     node_seqs_by_shard.entry(shard).or_default().insert(*node, *seq);
                 }
             }
@@ -98,7 +98,7 @@ impl RegionRow {
         node_seqs_by_shard
     }
 
-    /// Iterates over the shards of one of this region's origins.
+    /// Iterates over an origin's own shards. `Catalog::shards_of` adds those of shard sets.
     pub fn shards_of(&self, origin: Origin) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shard_count).map(move |no| ShardId { origin, no: ShardNo(no) })
     }

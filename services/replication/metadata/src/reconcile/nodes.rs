@@ -268,6 +268,7 @@ mod tests {
             origin: PAST_INCARNATION_SHARD.origin,
             highest_remote_seqs: vec![Seq::ZERO; 16],
             shard_seqs_by_node: [(NodeId(3), seq_by_shard)].into(),
+            set_shards: Vec::new(),
         };
         let restore = RestoreRegion {
             region: RegionId(1),

@@ -84,6 +84,22 @@ tests:
       - {expr: &stalls 'count by (alertname) (ALERTS{alertstate="firing", alertname="MeridianLinkStalls"})', eval_time: 6m, exp_samples: []}
       - {expr: *stalls, eval_time: 11m, exp_samples: [{labels: '{alertname="MeridianLinkStalls"}', value: 2}]}
 
+  - name: paused and throttled links are states, not faults
+    interval: 1m
+    input_series:
+      - {series: 'meridian_node_info{region="us",node="1",job="meridian",instance="us-1"}', values: '1+0x20'}
+      - {series: 'meridian_link_backlog_seconds{source="eu",job="meridian",instance="us-1"}', values: '0+60x20'}
+      - {series: 'meridian_link_paused{source="eu",job="meridian",instance="us-1"}', values: '1+0x20'}
+      - {series: 'meridian_link_backlog_seconds{source="ap",job="meridian",instance="us-1"}', values: '0+60x20'}
+      - {series: 'meridian_link_throttled{source="ap",job="meridian",instance="us-1"}', values: '1+0x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 11m, exp_samples: [{labels: '{alertname="MeridianLinkPaused"}', value: 1}]}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MeridianLinkPaused"}', value: 1}
+          - {labels: '{alertname="MeridianLinkThrottled"}', value: 1}
+
   - name: MeridianCopiesDiffer
     interval: 1m
     input_series:

@@ -32,7 +32,9 @@ groups:
 
       - alert: MeridianFallsBehind
         # A link counts as catching up if its lag falls by more than 0.1 seconds per second.
-        expr: meridian_link_backlog_seconds > 60 and deriv(meridian_link_backlog_seconds[10m]) > -0.1
+        expr: >
+          meridian_link_backlog_seconds > 60 and deriv(meridian_link_backlog_seconds[10m]) > -0.1
+          unless (meridian_link_paused == 1 or meridian_link_throttled == 1)
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -47,6 +49,26 @@ groups:
         annotations:
           summary: "Replication from region {{ $labels.source }} to {{ $labels.instance }} has stalled"
           runbook_url: docs/operate/runbook.md#meridianlinkstalls
+
+      - alert: MeridianLinkPaused
+        # A state that an operator chose, not a fault.
+        expr: max by (source, region) (meridian_link_paused * on (job, instance) group_left (region) meridian_node_info) == 1
+        labels: {severity: info}
+        annotations:
+          summary: "The link from region {{ $labels.source }} to region {{ $labels.region }} is paused"
+          runbook_url: docs/operate/runbook.md#meridianlinkpaused
+
+      - alert: MeridianLinkThrottled
+        expr: >
+          max by (source, region) (
+            (meridian_link_backlog_seconds > 60 and meridian_link_throttled == 1)
+            * on (job, instance) group_left (region) meridian_node_info
+          )
+        for: 10m
+        labels: {severity: info}
+        annotations:
+          summary: "The link from region {{ $labels.source }} to region {{ $labels.region }} is at its bandwidth limit, and is {{ $value | humanizeDuration }} behind"
+          runbook_url: docs/operate/runbook.md#meridianlinkthrottled
 
       - alert: MeridianCopiesDiffer
         # The delay gives automatic repair time to fix damaged data.

@@ -71,6 +71,10 @@ fn merge_into(target: &mut Link, other_link: Link) {
     }
     target.round_trip_us = target.round_trip_us.into_iter().chain(other_link.round_trip_us).min();
     target.reconnects += other_link.reconnects;
+    target.wire_bytes += other_link.wire_bytes;
+    if other_link.control() == link::Control::Paused || target.control() == link::Control::Unspecified {
+        target.control = other_link.control;
+    }
     target.faults.extend(other_link.faults);
     target.transactions.extend(other_link.transactions);
     if target.relay.is_empty() {
@@ -172,6 +176,17 @@ mod tests {
         ])
         .unwrap();
         assert_eq!(merged_links.at_risk, report_with_risk(5, 0).at_risk);
+    }
+
+    #[test]
+    fn link_is_throttled_or_paused_if_any_node_is() {
+        use link::Control::{Paused, Throttled, Unspecified};
+        let merge = |controls: [link::Control; 2]| {
+            let report = |control: link::Control| Link { control: control.into(), ..link("eu", "us", 1) };
+            merge_links(controls.map(report))[0].control()
+        };
+        assert_eq!([merge([Unspecified, Throttled]), merge([Throttled, Unspecified])], [Throttled; 2]);
+        assert_eq!([merge([Paused, Throttled]), merge([Throttled, Paused])], [Paused; 2]);
     }
 
     #[test]

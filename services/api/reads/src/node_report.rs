@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::catalog::MAX_FEATURE_LEVEL;
-use meridian_mirror::{LinkState, LinkStatus};
+use meridian_mirror::{LinkControl, LinkState, LinkStatus};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::v1;
 
@@ -37,6 +37,7 @@ pub fn node_usage(reads: &Reads) -> Option<v1::NodeUsage> {
     let usage = v1::NodeUsage {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_at_ms: reads.node_info().started_at().0,
+        held_limit_bytes: Some(reads.host().reader().retention_holds().max_bytes()),
         ..v1::NodeUsage::default()
     };
     reads.overview_state().disk_samples.lock().fill_disk_fields(usage)
@@ -76,7 +77,14 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
         LinkState::Stalled => v1::link::State::Stalled,
         LinkState::Faulted => v1::link::State::Faulted,
     };
+    let control = match status.control {
+        LinkControl::None => v1::link::Control::Unspecified,
+        LinkControl::Paused => v1::link::Control::Paused,
+        LinkControl::Throttled => v1::link::Control::Throttled,
+    };
     v1::Link {
+        control: control.into(),
+        wire_bytes: status.wire_bytes,
         relay: status.relay_region.map(String::from).unwrap_or_default(),
         origin: status.origin_region.map(String::from).unwrap_or_default(),
         region,

@@ -168,7 +168,7 @@ fn format_transaction_lines(link: &LinkRow) -> Vec<String> {
 
 fn state_tone(state: &str) -> Tone {
     match state {
-        "live" => Tone::Normal,
+        "live" | "paused" | "throttled" => Tone::Normal,
         "stalled" | "faulted" => Tone::Error,
         _ => Tone::Warning,
     }

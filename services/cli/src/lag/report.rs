@@ -140,7 +140,7 @@ fn build_link_row(link: &Link, reported_by: &str) -> LinkRow {
         state: match link.state() {
             link::State::Unspecified => "unknown",
             link::State::Connecting => "connecting",
-            link::State::Live => "live",
+            link::State::Live => meridian_topology::link::control_name(link).unwrap_or("live"),
             link::State::Stalled => "stalled",
             link::State::Faulted => "faulted",
         },
@@ -215,6 +215,13 @@ mod tests {
         assert_eq!((report.at_risk.len(), report.at_risk[0].events), (1, 3));
         assert_eq!((report.at_risk[0].state, report.at_risk[0].seconds), (Known::Known, Some(0.02)));
         assert_eq!((report.unreachable[0].region.as_str(), report.unreachable.len()), ("eu", 1));
+    }
+
+    #[test]
+    fn paused_link_has_its_own_state_and_a_known_backlog() {
+        let paused_link = Link { control: link::Control::Paused.into(), ..link("eu", "us", 7) };
+        let row = build_link_row(&paused_link, "us");
+        assert_eq!((row.state, row.events), ("paused", Some(7)));
     }
 
     #[test]

@@ -160,15 +160,11 @@ fn format_node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names:
 
 /// Returns a link's state as a coloured label.
 fn state_label(link: &WorldLink) -> StyledLine {
-    let (tone, label) = match link.state() {
-        State::Live => (Tone::Normal, "live"),
-        State::CatchingUp => (Tone::Warning, "catching up"),
-        State::Relayed => (Tone::Warning, "relayed"),
-        State::Connecting => (Tone::Warning, "connecting"),
-        State::Unspecified => (Tone::Warning, "unknown"),
-        State::Stalled => (Tone::Error, "stalled"),
-        State::Faulted => (Tone::Error, "faulted"),
-        State::Unreachable => (Tone::Error, "unreachable"),
+    let label = meridian_topology::link::state_name(link);
+    let tone = match link.state() {
+        State::Stalled | State::Faulted | State::Unreachable => Tone::Error,
+        _ if matches!(label, "live" | "paused" | "throttled") => Tone::Normal,
+        _ => Tone::Warning,
     };
     StyledLine::styled(tone, label)
 }
@@ -273,7 +269,7 @@ mod tests {
             disk_bytes: 100 << 30,
             disk_free_bytes: 59 << 30,
             stored_bytes: 0,
-            full_in_ms: None,
+            ..NodeUsage::default()
         };
         WorldRegion {
             name: name.into(),

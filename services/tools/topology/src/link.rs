@@ -1,1 +1,368 @@
 //! Implements `meridian link`, which limits, compresses, pauses and resumes the links between regions.
+
+use std::time::{Duration, SystemTime};
+
+use clap::builder::BoolishValueParser;
+use clap::{ArgGroup, Args, Subcommand};
+use meridian_connect::target::Target;
+use meridian_sdk::SdkError;
+use meridian_sdk::v1::world_link::State;
+use meridian_sdk::v1::{self, LinkSettings, LinkUpdate, WorldLink, link};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::table::table_page;
+use meridian_terminal::{human, output, prompt, timestamp};
+use meridian_types::{Timestamp, parse_bytes};
+use serde_json::{Value, json};
+
+/// Subcommands of `meridian link`.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// List each direction between two regions, with its state and settings.
+    List(Common),
+    /// Set the bandwidth limit or the compression of one direction. Warns first if the limit would cause gaps.
+    Set(Set),
+    /// Stop mirroring one region's events to another. Warns first if the pause would cause gaps.
+    Pause(Pause),
+    /// End a pause. The destination then catches up, within the link's bandwidth limit.
+    Resume(Change),
+}
+
+/// Options of all `link` subcommands.
+#[derive(Debug, Args)]
+pub struct Common {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// Fail if no node responds within this time.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Arguments of the subcommands that change a link.
+#[derive(Debug, Args)]
+pub struct Change {
+    /// The region in which the events are published.
+    from: String,
+    /// The region that mirrors them.
+    to: String,
+    /// Show the effect, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Arguments for `link set`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("settings").args(["limit", "compression"]).required(true).multiple(true)))]
+pub struct Set {
+    /// Bandwidth limit in bytes per second, after compression, such as 10MiB. `none` removes the limit.
+    #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
+    limit: Option<Limit>,
+    /// Whether to compress events on the link: on or off.
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    compression: Option<bool>,
+    #[command(flatten)]
+    change: Change,
+}
+
+/// Arguments for `link pause`.
+#[derive(Debug, Args)]
+pub struct Pause {
+    /// Resume automatically after this time, such as 2h. Default: stay paused until `link resume`.
+    #[arg(long = "for", value_name = "TIME", value_parser = human::parse_duration)]
+    duration: Option<Duration>,
+    /// Resume automatically at this time, such as 2030-03-04T06:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse_absolute_time, conflicts_with = "duration")]
+    until: Option<Timestamp>,
+    #[command(flatten)]
+    change: Change,
+}
+
+/// A bandwidth limit in bytes per second. `None` means unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Limit(Option<u64>);
+
+fn parse_limit(text: &str) -> Result<Limit, String> {
+    match text {
+        "none" | "unlimited" => Ok(Limit(None)),
+        _ => parse_bytes(text.strip_suffix("/s").unwrap_or(text)).map(|bytes| Limit(Some(bytes))),
+    }
+}
+
+pub async fn run(command: Command) -> Outcome {
+    match command {
+        Command::List(args) => list(&args).await,
+        Command::Set(Set { limit, compression, change }) => {
+            let update = LinkUpdate {
+                max_bytes_per_second: limit.and_then(|limit| limit.0),
+                remove_limit: limit == Some(Limit(None)),
+                compression,
+                ..LinkUpdate::default()
+            };
+            apply(&change, || update).await
+        }
+        Command::Pause(Pause { duration, until, change }) => {
+            let end_after = |duration: Duration| {
+                now_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+            };
+            let update = || LinkUpdate {
+                paused: Some(true),
+                paused_until_ms: until.map(|until| until.0).or(duration.map(end_after)),
+                ..LinkUpdate::default()
+            };
+            apply(&change, update).await
+        }
+        Command::Resume(change) => {
+            apply(&change, || LinkUpdate { paused: Some(false), ..LinkUpdate::default() }).await
+        }
+    }
+}
+
+/// Returns `paused` or `throttled` if an operator's setting holds back a link that otherwise works.
+pub fn control_name(link: &v1::Link) -> Option<&'static str> {
+    match (link.state(), link.control()) {
+        (link::State::Live, link::Control::Paused) => Some("paused"),
+        (link::State::Live, link::Control::Throttled) => Some("throttled"),
+        _ => None,
+    }
+}
+
+/// Returns the word for a link's state in the cluster overview.
+pub fn state_name(link: &WorldLink) -> &'static str {
+    let unless_controlled = |name| link.link.as_ref().and_then(control_name).unwrap_or(name);
+    match link.state() {
+        State::Live => unless_controlled("live"),
+        State::CatchingUp => unless_controlled("catching up"),
+        State::Relayed => unless_controlled("relayed"),
+        State::Connecting => "connecting",
+        State::Unspecified => "unknown",
+        State::Stalled => "stalled",
+        State::Faulted => "faulted",
+        State::Unreachable => "unreachable",
+    }
+}
+
+async fn list(args: &Common) -> Outcome {
+    let admin = args.target.any_region_client(args.timeout)?.admin();
+    let links = admin.list_links().await.map_err(to_failure)?;
+    let overview = admin.world(Duration::ZERO).await?;
+    let state_of = |link: &LinkSettings| {
+        let status = overview.links.iter().find(|row| row.origin == link.origin && row.region == link.region);
+        status.map_or("unknown", state_name)
+    };
+    if args.json {
+        let to_row = |link: &LinkSettings| {
+            let mut row = to_json(link);
+            row["state"] = state_of(link).into();
+            row
+        };
+        output::print_json(&links.iter().map(to_row).collect::<Vec<_>>())?;
+    } else if links.is_empty() {
+        eprintln!("the cluster has one region, so it has no links");
+    } else {
+        let columns =
+            [Text("from"), Text("to"), Text("state"), Number("limit"), Text("compression"), Text("paused")];
+        let rows = links.iter().map(|link| {
+            vec![
+                link.origin.clone(),
+                link.region.clone(),
+                state_of(link).to_owned(),
+                link.max_bytes_per_second.map(format_rate).unwrap_or_default(),
+                on_or_off(link.compression).to_owned(),
+                pause_end(link).unwrap_or_default(),
+            ]
+        });
+        output::print_text(table_page(&columns, rows).print_text())?;
+    }
+    Ok(Exit::Ok)
+}
+
+/// Previews an update, asks for confirmation if it is harmful, and applies it. `update` is called again after the
+/// confirmation, so that a pause of a given length starts only then.
+async fn apply(args: &Change, update: impl Fn() -> LinkUpdate) -> Outcome {
+    let admin = args.common.target.any_region_client(args.common.timeout)?.admin();
+    let preview = admin.preview_link_update(&args.from, &args.to, update()).await.map_err(to_failure)?;
+    let warnings = warnings(&preview, now_ms());
+    for warning in &warnings {
+        eprintln!("meridian: warning: {warning}");
+    }
+    let (mut link, mut changed) = (preview.link.clone(), false);
+    if !args.dry_run {
+        let can_slow_link = update().paused == Some(true) || update().max_bytes_per_second.is_some();
+        if can_slow_link && !warnings.is_empty() && !args.yes {
+            match prompt::is_interactive() {
+                true => prompt::confirm("change the link anyway?")?,
+                false => prompt::abort_on_piped_no()?,
+            }
+        }
+        let response = admin.update_link(&args.from, &args.to, update()).await.map_err(to_failure)?;
+        (link, changed) = (response.link, response.changed);
+    }
+    let link = link.unwrap_or_default();
+    if args.common.json {
+        let mut row = to_json(&link);
+        row["changed"] = changed.into();
+        row["gap_at_ms"] = json!(preview.gap_at_ms);
+        row["warnings"] = json!(warnings);
+        output::print_json(&row)?;
+    } else {
+        let note = match (args.dry_run, changed) {
+            (true, _) => " (dry run; nothing was changed)",
+            (false, false) => " (unchanged)",
+            (false, true) => "",
+        };
+        output::print_line(format_args!("{}{note}", describe(&link)))?;
+    }
+    Ok(Exit::Ok)
+}
+
+/// Describes the harm that the previewed settings can do.
+fn warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) -> Vec<String> {
+    let Some(link) = preview.link.as_ref().filter(|link| link.paused || link.max_bytes_per_second.is_some())
+    else {
+        return Vec::new();
+    };
+    let (from, to) = (&link.origin, &link.region);
+    let stream_name = |stream: &v1::StreamRef| format!("{}/{}", stream.tenant, stream.stream);
+    let mut warnings = Vec::new();
+    match (preview.published_bytes_per_second, link.max_bytes_per_second) {
+        (None, _) => warnings.push(format!(
+            "cannot forecast gaps, because {from} has not reported its publish rate; it is unreachable or has \
+             just started"
+        )),
+        (Some(rate), Some(limit)) if limit < rate => warnings.push(format!(
+            "the limit of {} is below the publish rate of {from}, {}, so {to} falls further behind{}",
+            format_rate(limit),
+            format_rate(rate),
+            if link.compression { " unless compression makes up the difference" } else { "" }
+        )),
+        _ => {}
+    }
+    if let (Some(at_ms), Some(stream)) = (preview.gap_at_ms, &preview.gap_stream) {
+        warnings.push(format!(
+            "{to} can get gaps in {}, from {}. At the current publish rate of {}, {from} then deletes events \
+             of stream {} that {to} has not mirrored. To avoid gaps, resume the link or raise its limit before \
+             then, or increase the stream's retention or storage.held_for_regions (room for {} now)",
+            human::format_approx_duration(Duration::from_millis(at_ms.saturating_sub(now_ms))),
+            timestamp::format_utc(at_ms),
+            format_rate(preview.published_bytes_per_second()),
+            stream_name(stream),
+            human::bytes(preview.held_limit_bytes()),
+        ));
+    }
+    if !preview.blocked_streams.is_empty() {
+        let names: Vec<String> = preview.blocked_streams.iter().map(stream_name).collect();
+        warnings.push(format!(
+            "during the pause, {from} cannot acknowledge publishes to streams whose min-regions needs {to}: {}",
+            names.join(", ")
+        ));
+    }
+    warnings
+}
+
+fn describe(link: &LinkSettings) -> String {
+    format!(
+        "link {} -> {}: {}, {}, compression {}",
+        link.origin,
+        link.region,
+        pause_end(link).map_or_else(|| "not paused".to_owned(), |end| format!("paused {end}")),
+        link.max_bytes_per_second
+            .map_or_else(|| "no limit".to_owned(), |limit| format!("limit {}", format_rate(limit))),
+        on_or_off(link.compression)
+    )
+}
+
+fn to_json(link: &LinkSettings) -> Value {
+    json!({
+        "origin": link.origin,
+        "region": link.region,
+        "max_bytes_per_second": link.max_bytes_per_second,
+        "compression": link.compression,
+        "paused": link.paused,
+        "paused_until_ms": link.paused_until_ms,
+    })
+}
+
+/// Describes the end of the link's pause. `None` if it is not paused.
+fn pause_end(link: &LinkSettings) -> Option<String> {
+    let end = link.paused_until_ms.map_or_else(|| "resumed".to_owned(), timestamp::format_utc);
+    link.paused.then(|| format!("until {end}"))
+}
+
+fn format_rate(bytes_per_second: u64) -> String {
+    format!("{}/s", human::bytes(bytes_per_second))
+}
+
+fn on_or_off(is_on: bool) -> &'static str {
+    if is_on { "on" } else { "off" }
+}
+
+fn now_ms() -> u64 {
+    let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn to_failure(error: SdkError) -> Failure {
+    match error {
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => Failure {
+            exit_code: Exit::Rejected,
+            message: "the node does not support link settings; upgrade all nodes to 0.3.0 or later"
+                .to_owned(),
+        },
+        error => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limit_is_a_size_per_second_or_none() {
+        assert_eq!(parse_limit("10MiB/s"), Ok(Limit(Some(10 << 20))));
+        assert_eq!(parse_limit("none"), Ok(Limit(None)));
+        assert!(parse_limit("10Mbit").is_err());
+    }
+
+    #[test]
+    fn control_replaces_only_healthy_states() {
+        let name = |state: State, inner_state: link::State| {
+            let control = link::Control::Paused.into();
+            let link = v1::Link { state: inner_state.into(), control, ..v1::Link::default() };
+            state_name(&WorldLink { state: state.into(), link: Some(link), ..WorldLink::default() })
+        };
+        assert_eq!(name(State::CatchingUp, link::State::Live), "paused");
+        assert_eq!(name(State::Faulted, link::State::Faulted), "faulted");
+        assert_eq!(name(State::Unreachable, link::State::Live), "unreachable");
+    }
+
+    #[test]
+    fn warns_of_low_limit_and_says_when_gaps_start() {
+        let link = LinkSettings {
+            origin: "us".into(),
+            region: "eu".into(),
+            max_bytes_per_second: Some(1 << 20),
+            ..LinkSettings::default()
+        };
+        let mut preview = v1::PreviewLinkUpdateResponse {
+            link: Some(link),
+            published_bytes_per_second: Some(1 << 20),
+            ..Default::default()
+        };
+        assert!(warnings(&preview, 0).is_empty());
+        preview.published_bytes_per_second = Some(2 << 20);
+        preview.gap_at_ms = Some(600_000);
+        preview.gap_stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
+        let text = warnings(&preview, 0).join("\n");
+        for part in ["1.0 MiB/s is below", "gaps in 10 min, from 1970-01-01T00:10:00Z", "shop/orders"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}

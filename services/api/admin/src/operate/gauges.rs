@@ -4,8 +4,9 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::time::Duration;
 
+use meridian_metadata::catalog::RegionState;
 use meridian_metadata::{Role, Status};
-use meridian_mirror::{LinkState, LinkStatus};
+use meridian_mirror::{LinkControl, LinkState, LinkStatus};
 use meridian_types::NodeId;
 use meridian_wire::v1::AtRisk;
 use prometheus_client::metrics::family::Family;
@@ -24,6 +25,9 @@ pub async fn collect_metrics(admin: &Admin) {
     admin.update_gap_metrics();
     update_group_gauges(admin).await;
     set_link_gauges(metrics, &admin.links().statuses());
+    for region in admin.catalog().state().regions().filter(|region| region.state == RegionState::Removed) {
+        remove_link_gauges(metrics, &SourceLabel { source: region.name.to_string() });
+    }
     admin.gateway().stream_counts().export(&admin.catalog().state(), metrics);
     set_raft_gauges(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
     let (status, leader) = admin.region().placement_group_status();
@@ -91,6 +95,8 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
             (&metrics.link_backlog_known, link.is_lag_known),
             (&metrics.link_live, link.state == LinkState::Live),
             (&metrics.link_relayed, link.relay_region.is_some()),
+            (&metrics.link_paused, link.control == LinkControl::Paused),
+            (&metrics.link_throttled, link.control == LinkControl::Throttled),
         ] {
             family.get_or_create(&label).set(flag.into());
         }
@@ -108,12 +114,33 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
         );
         set_or_remove(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|rtt| rtt.as_secs_f64()));
         metrics.link_faulted_shards.get_or_create(&label).set(saturating_i64(link.faults.len()));
+        metrics.link_received_bytes.get_or_create(&label).set(link.wire_bytes);
         metrics.link_legs.get_or_create(&label).set(link.extra_connections.into());
         metrics.link_stalled_connections.get_or_create(&label).set(link.stall_count);
         metrics.link_stalls.get_or_create(&label).set(saturating_i64(link.stall_count));
         metrics.link_stalled_seconds.get_or_create(&label).set(link.stalled_time.as_secs_f64());
         metrics.link_stalled_ms.get_or_create(&label).set(saturating_i64(link.stalled_time.as_millis()));
     }
+}
+
+/// Removes the gauges of a link that no longer exists, so that their last values raise no alerts.
+fn remove_link_gauges(metrics: &Metrics, label: &SourceLabel) {
+    for family in [
+        &metrics.link_backlog_known,
+        &metrics.link_backlog_events,
+        &metrics.link_backlog_bytes,
+        &metrics.link_backlog_ms,
+        &metrics.link_live,
+        &metrics.link_relayed,
+        &metrics.link_paused,
+        &metrics.link_throttled,
+        &metrics.link_faulted_shards,
+        &metrics.link_legs,
+    ] {
+        family.remove(label);
+    }
+    metrics.link_backlog_seconds.remove(label);
+    metrics.link_round_trip_seconds.remove(label);
 }
 
 fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, leader: Option<NodeId>) {
@@ -185,6 +212,9 @@ mod tests {
             [some_string("1"), some_string("7"), None, None],
             "a clock was corrected"
         );
+
+        remove_link_gauges(&metrics, &SourceLabel { source: "eu".into() });
+        assert!(!metrics.encode().contains("meridian_link_backlog_known{"), "the region was removed");
 
         let render_stray_events_line = |value| {
             metrics.stray_events.set(value);

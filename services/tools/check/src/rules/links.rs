@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use meridian_sdk::v1::WorldLink;
+use meridian_sdk::v1::link::Control;
 use meridian_sdk::v1::world_link::State;
 use meridian_terminal::human;
 
@@ -47,11 +48,30 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
             new_finding(Verdict::Problem, format!("no events are arriving from {origin}"))
                 .with_advice("Check the network between the two regions", network_manual_link)
         }
+        _ if status.control() == Control::Paused => new_finding(
+            Verdict::Warning,
+            format!("the link from {origin} is paused"),
+        )
+        .with_advice(
+            "Resume it with `meridian link resume` before retention deletes events that it has not mirrored",
+            "docs/operate/links.md#pause-a-link",
+        ),
         State::Relayed => new_finding(
             Verdict::Warning,
             format!("events from {origin} are relayed through {}", status.relay),
         )
         .with_advice("Check the direct network link between the two regions", network_manual_link),
+        State::CatchingUp if status.control() == Control::Throttled && link.caught_up_in_ms.is_none() => {
+            let lag_text = human::format_approx_duration(lag);
+            new_finding(
+                Verdict::Warning,
+                format!("the link from {origin} is throttled, and its mirror is {lag_text} behind"),
+            )
+            .with_advice(
+                "If the lag keeps growing, raise the limit with `meridian link set`",
+                "docs/operate/links.md#limit-the-bandwidth",
+            )
+        }
         State::CatchingUp if link.caught_up_in_ms.is_none() && lag >= MAX_MIRROR_LAG => {
             let lag_text = human::format_approx_duration(lag);
             new_finding(

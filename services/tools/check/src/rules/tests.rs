@@ -47,7 +47,7 @@ fn healthy_node(id: u32, region: &str) -> NodeFacts {
         disk_bytes: 100 << 30,
         disk_free_bytes: 60 << 30,
         stored_bytes: 40 << 30,
-        full_in_ms: None,
+        ..NodeUsage::default()
     };
     let new_certificate = |is_ca, days| CertificateEnd {
         listener: "client".into(),
@@ -248,6 +248,21 @@ const CASES: &[TestCase] = &[
             };
         },
         &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
+    ),
+    (
+        |facts| {
+            use meridian_sdk::v1::link::Control;
+            for (link, control) in facts.overview.links.iter_mut().zip([Control::Paused, Control::Throttled])
+            {
+                link.state = State::CatchingUp.into();
+                let backlog = Some(Backlog { events: 9, oldest_ms: 300_000, ..Backlog::default() });
+                link.link = Some(Link { control: control.into(), backlog, ..Link::default() });
+            }
+        },
+        &[
+            (Check::Links, Warning, "eu", "the link from us is paused"),
+            (Check::Links, Warning, "ap", "the link from us is throttled, and its mirror is 5 min behind"),
+        ],
     ),
     (
         // This publish rate is close to the link's capacity, which is 32 MiB per round trip for each of three nodes.

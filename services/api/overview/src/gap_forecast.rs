@@ -1,0 +1,137 @@
+//! Forecasts when a paused or limited link starts to lose events, because the origin deletes them before the link has
+//! mirrored them.
+//!
+//! The forecast is the earliest time at the current publish rate. It assumes that all events go to one lane of the
+//! stream, and that they do not compress.
+
+use meridian_wire::v1::{WorldLink, WorldRegion};
+
+/// What the forecast needs to know about a link and its origin. Times are in seconds from now, and rates are in bytes
+/// per second.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GapForecast {
+    pub publish_rate: f64,
+    /// Bytes of expired events that the origin retains for other regions.
+    pub hold_bytes: u64,
+    backlog_bytes: f64,
+    backlog_age: f64,
+    /// 0 if the link is not paused, and infinite if the pause has no end.
+    pause_end: f64,
+    /// Infinite if the link has no limit.
+    limit: f64,
+}
+
+impl GapForecast {
+    /// Returns `None` if the origin has not reported its publish rate. `pause_ms` is the remaining time of the pause:
+    /// 0 if there is none, and `None` if it has no end.
+    pub fn new(
+        origin: &WorldRegion,
+        link: Option<&WorldLink>,
+        pause_ms: Option<u64>,
+        limit: Option<u64>,
+    ) -> Option<Self> {
+        let past_rates: Vec<f64> =
+            origin.history.iter().filter_map(|sample| Some(sample.published?.bytes)).collect();
+        let mean_rate = past_rates.iter().sum::<f64>() / past_rates.len().max(1) as f64;
+        let backlog = link.and_then(|link| link.link.as_ref()?.backlog).unwrap_or_default();
+        // A node with a full disk retains nothing for other regions.
+        let usages = origin.nodes.iter().filter_map(|node| node.usage.as_ref());
+        let holds = usages.filter_map(|usage| Some(usage.held_limit_bytes?.min(usage.disk_free_bytes)));
+        Some(Self {
+            publish_rate: origin.published?.bytes.max(mean_rate),
+            hold_bytes: holds.min()?,
+            backlog_bytes: backlog.bytes as f64,
+            backlog_age: backlog.oldest_ms as f64 / 1e3,
+            pause_end: pause_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
+            limit: limit.map_or(f64::INFINITY, |limit| limit as f64),
+        })
+    }
+
+    /// Returns the time until a stream with this retention at the origin gets a gap, or `None` if it gets none.
+    pub fn ms_until_gap(&self, retention_ms: Option<u64>, retention_bytes: Option<u64>) -> Option<u64> {
+        let by_size = retention_bytes.and_then(|bytes| self.time_until_backlog_exceeds(bytes as f64));
+        let by_age = retention_ms.and_then(|ms| {
+            let retention = ms as f64 / 1e3;
+            // With few publishes, the size of the backlog says little, and only its age delays the gap.
+            let first_expiry = retention - self.backlog_age;
+            let time = self.time_until_backlog_exceeds(self.publish_rate * retention)?.max(first_expiry);
+            (time < self.pause_end || self.publish_rate > self.limit).then_some(time)
+        });
+        by_size.into_iter().chain(by_age).map(|seconds| (seconds * 1e3) as u64).min()
+    }
+
+    /// Returns the time at which the backlog outgrows `unexpired_bytes` and the hold together.
+    fn time_until_backlog_exceeds(&self, unexpired_bytes: f64) -> Option<f64> {
+        let headroom = (unexpired_bytes + self.hold_bytes as f64 - self.backlog_bytes).max(0.0);
+        let time_if_paused = if headroom > 0.0 { headroom / self.publish_rate } else { 0.0 };
+        if time_if_paused < self.pause_end {
+            return Some(time_if_paused);
+        }
+        let growth = self.publish_rate - self.limit;
+        (growth > 0.0).then(|| self.pause_end + (headroom - self.publish_rate * self.pause_end) / growth)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_wire::v1::{NodeUsage, Rate, RegionSample, WorldNode};
+
+    use super::*;
+
+    const MINUTE_MS: Option<u64> = Some(60_000);
+    /// The origin publishes 100 bytes per second, and holds expired events for 10 s.
+    const PAUSED: GapForecast = GapForecast {
+        publish_rate: 100.0,
+        hold_bytes: 1_000,
+        backlog_bytes: 0.0,
+        backlog_age: 0.0,
+        pause_end: f64::INFINITY,
+        limit: f64::INFINITY,
+    };
+
+    #[test]
+    fn pause_causes_gap_after_retention_and_hold() {
+        assert_eq!(PAUSED.ms_until_gap(MINUTE_MS, None), Some(70_000));
+        assert_eq!(PAUSED.ms_until_gap(MINUTE_MS, Some(500)), Some(15_000));
+        assert_eq!(PAUSED.ms_until_gap(None, None), None);
+        assert_eq!(GapForecast { pause_end: 69.0, ..PAUSED }.ms_until_gap(MINUTE_MS, None), None);
+        let behind = GapForecast { backlog_bytes: 2_000.0, backlog_age: 20.0, ..PAUSED };
+        assert_eq!(behind.ms_until_gap(MINUTE_MS, None), Some(50_000));
+    }
+
+    #[test]
+    fn limit_causes_gap_only_below_publish_rate() {
+        let gap = |pause_end, limit| GapForecast { pause_end, limit, ..PAUSED }.ms_until_gap(MINUTE_MS, None);
+        assert_eq!(gap(0.0, 100.0), None);
+        assert_eq!(gap(0.0, 50.0), Some(140_000));
+        assert_eq!(gap(30.0, 50.0), Some(110_000), "the pause uses 3,000 of the 7,000 bytes");
+    }
+
+    #[test]
+    fn idle_origin_causes_gap_only_without_hold() {
+        let idle = GapForecast { publish_rate: 0.0, ..PAUSED };
+        assert_eq!(idle.ms_until_gap(MINUTE_MS, None), None);
+        let without_hold = GapForecast { hold_bytes: 0, ..idle };
+        assert_eq!(without_hold.ms_until_gap(MINUTE_MS, None), MINUTE_MS);
+        assert_eq!(GapForecast { pause_end: 59.0, ..without_hold }.ms_until_gap(MINUTE_MS, None), None);
+    }
+
+    #[test]
+    fn uses_higher_rate_and_smallest_hold() {
+        let rate = |bytes| Some(Rate { events: 1.0, bytes });
+        let node = |limit, disk_free_bytes| WorldNode {
+            usage: Some(NodeUsage { held_limit_bytes: Some(limit), disk_free_bytes, ..NodeUsage::default() }),
+            ..WorldNode::default()
+        };
+        let sample = |bytes| RegionSample { published: rate(bytes), ..RegionSample::default() };
+        let origin = WorldRegion {
+            published: rate(10.0),
+            history: vec![sample(20.0), sample(40.0)],
+            nodes: vec![node(900, 5_000), node(900, 700)],
+            ..WorldRegion::default()
+        };
+        let forecast = GapForecast::new(&origin, None, None, None).unwrap();
+        assert_eq!((forecast.publish_rate, forecast.hold_bytes), (30.0, 700));
+        assert!(GapForecast::new(&WorldRegion { published: None, ..origin }, None, None, None).is_none());
+    }
+}

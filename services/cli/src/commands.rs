@@ -52,6 +52,9 @@ pub enum Command {
     /// Show the replication lag between regions and each region's data at risk (RPO).
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Lag(lag::Args),
+    /// Control the links between regions: limit their bandwidth, compress, pause and resume them.
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
+    Link(meridian_topology::link::Command),
     /// List gaps: events that were deleted everywhere before a region could mirror them.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Gap(gap::Command),
@@ -178,6 +181,7 @@ impl Command {
             Self::Queue(command) => block_on(queue::run(command)),
             Self::Verify(args) => block_on(verify::run(args)),
             Self::Lag(args) => block_on(lag::run(args)),
+            Self::Link(command) => block_on(meridian_topology::link::run(command)),
             Self::Gap(command) => block_on(gap::run(command)),
             Self::Transaction(command) => block_on(transaction::run(command)),
             Self::Top(args) => block_on(top::run(args)),
@@ -277,6 +281,10 @@ mod tests {
             "meridian region set-replication 5 --cluster c.json --region us",
             "meridian verify flights --json --cluster c.json",
             "meridian lag --watch --json --cluster c.json",
+            "meridian link list --json --cluster c.json",
+            "meridian link set us eu --limit 10MiB --compression on --dry-run --endpoint a:1",
+            "meridian link pause us eu --for 2h --yes --endpoint a:1",
+            "meridian link resume us eu --endpoint a:1",
             "meridian gap list --json --cluster c.json",
             "meridian gap list flights --endpoint a:1",
             "meridian transaction list flights --json --cluster c.json",

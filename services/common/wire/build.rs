@@ -8,7 +8,7 @@ use prost::Message as _;
 mod codegen;
 
 /// The files with the services of the client listener, in the order of docs/reference/permissions.md.
-const CLIENT_PROTOS: [&str; 9] = [
+const CLIENT_PROTOS: [&str; 10] = [
     "events.proto",
     "streams.proto",
     "groups.proto",
@@ -16,6 +16,7 @@ const CLIENT_PROTOS: [&str; 9] = [
     "backup.proto",
     "cluster.proto",
     "topology.proto",
+    "links.proto",
     "access.proto",
     "billing.proto",
 ];

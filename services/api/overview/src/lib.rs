@@ -3,6 +3,7 @@
 //! Stale data is marked as such and unknown data is omitted. This crate makes no calls and reads no clock.
 
 mod disk;
+mod gap_forecast;
 mod history;
 mod ingest_rate;
 mod links;
@@ -13,6 +14,7 @@ mod view;
 
 pub use disk::DiskSamples;
 pub use disk::DiskUsage;
+pub use gap_forecast::GapForecast;
 pub use history::{HISTORY_RETENTION_MS, RegionHistory, SAMPLE_INTERVAL_MS};
 pub use ingest_rate::{IngestSamples, sum_ingest_rates};
 pub use links::merge_links;

@@ -152,6 +152,7 @@ mod tests {
             disk_free_bytes: 60 << 30,
             stored_bytes: 3 << 30,
             full_in_ms: Some(3 * 24 * 3_600_000),
+            ..NodeUsage::default()
         };
         let response = |usage| GetNodeResponse {
             node: Some(node.clone()),

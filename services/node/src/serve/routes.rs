@@ -8,6 +8,7 @@ use meridian_wire::v1::backup_service_server::BackupServiceServer;
 use meridian_wire::v1::billing_service_server::BillingServiceServer;
 use meridian_wire::v1::event_service_server::EventServiceServer;
 use meridian_wire::v1::group_service_server::GroupServiceServer;
+use meridian_wire::v1::link_service_server::LinkServiceServer;
 use meridian_wire::v1::queue_service_server::QueueServiceServer;
 use meridian_wire::v1::stream_service_server::StreamServiceServer;
 use meridian_wire::v1::topology_service_server::TopologyServiceServer;
@@ -19,6 +20,7 @@ use tonic_health::server::HealthReporter;
 use meridian_admin::access::access_service::AccessApi;
 use meridian_admin::admin::Admin;
 use meridian_admin::backup_service::BackupApi;
+use meridian_admin::operate::link_service::LinkApi;
 use meridian_admin::operate::node_proxy::NodeProxy;
 use meridian_admin::operate::topology_service::TopologyApi;
 use meridian_admin::streams::stream_service::StreamApi;
@@ -31,7 +33,7 @@ use meridian_metering::billing::billing_service::BillingApi;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Service names for health checks. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 13] = [
+const HEALTH_SERVICE_NAMES: [&str; 14] = [
     "",
     v1::event_service_server::SERVICE_NAME,
     v1::group_service_server::SERVICE_NAME,
@@ -39,6 +41,7 @@ const HEALTH_SERVICE_NAMES: [&str; 13] = [
     v1::stream_service_server::SERVICE_NAME,
     v1::cluster_service_server::SERVICE_NAME,
     v1::topology_service_server::SERVICE_NAME,
+    v1::link_service_server::SERVICE_NAME,
     v1::access_service_server::SERVICE_NAME,
     v1::billing_service_server::SERVICE_NAME,
     v1::backup_service_server::SERVICE_NAME,
@@ -106,6 +109,9 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
     let topology_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         TopologyServiceServer::new(TopologyApi(admin.with_gateway(caller_gateway)))
     });
+    let link_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        LinkServiceServer::new(LinkApi(admin.with_gateway(caller_gateway)))
+    });
     let access_service =
         AuthService::new(gateway, |caller_gateway| AccessServiceServer::new(AccessApi(caller_gateway)));
     let routes = Routes::new(health_service)
@@ -119,6 +125,7 @@ pub async fn build_routes(admin: &Admin) -> Result<(Routes, HealthService), toni
         .add_service(billing_service)
         .add_service(backup_service)
         .add_service(topology_service)
+        .add_service(link_service)
         .add_service(cluster);
     Ok((routes.prepare(), health))
 }

@@ -19,6 +19,7 @@ mod kafka_groups;
 mod lag;
 mod latest;
 mod latest_by_key;
+mod link_settings;
 mod metering;
 mod mirror_retention;
 mod overview;

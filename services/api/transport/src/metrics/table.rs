@@ -144,6 +144,9 @@ metrics! {
         link_live: Family<SourceLabel, Gauge>, "1 if the replication link is live. A link relayed through a third region counts as live even \
          while that region waits for a lost region";
         link_relayed: Family<SourceLabel, Gauge>, "1 if events are relayed through a third region";
+        link_paused: Family<SourceLabel, Gauge>, "1 if an operator has paused the link";
+        link_throttled: Family<SourceLabel, Gauge>, "1 if events are waiting because of the link's bandwidth limit";
+        link_received_bytes: Family<SourceLabel, Counter>, "Bytes of events received on the link, after compression";
         link_round_trip_seconds: Family<SourceLabel, Seconds>, "Round-trip time of the link in seconds; absent until measured";
         link_faulted_shards: Family<SourceLabel, Gauge>, "Shards whose mirror has diverged or is damaged";
         link_stalled_connections: Family<SourceLabel, Counter>, "Link connections that were closed because they made no progress";

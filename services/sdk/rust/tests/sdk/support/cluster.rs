@@ -342,6 +342,7 @@ fn fixed_node_usage() -> v1::NodeUsage {
         disk_free_bytes: 60 << 30,
         stored_bytes: 3 << 30,
         full_in_ms: Some(3 * 24 * 3_600_000),
+        ..v1::NodeUsage::default()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Implements `meridian region`, which changes settings of a whole region or restores it.
+//! Implements `meridian region`, which lists, adds, changes and restores whole regions.
 
 mod restore;
 
@@ -8,10 +8,16 @@ use clap::{Args, Subcommand};
 use meridian_connect::target::Target;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::human;
+use meridian_topology::{region_add, region_list};
 
 /// Region commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// List the regions with their states, and the progress of those that are joining.
+    List(region_list::Args),
+    /// Add a region or a witness to the running cluster. Safe to repeat.
+    #[command(long_about = region_add::HELP)]
+    Add(region_add::Args),
     /// Set a region's replication factor, for both its own shards and mirrored shards. Returns when the change is
     /// committed. Replica sets then change one node at a time; `shard list` shows the progress. Safe to repeat.
     #[command(visible_alias = "set-replication-factor")]
@@ -37,6 +43,8 @@ pub struct SetReplication {
 
 pub async fn run(command: Command) -> Outcome {
     let args = match command {
+        Command::List(args) => return region_list::run(args).await,
+        Command::Add(args) => return region_add::run(args, crate::node::request_from_config).await,
         Command::SetReplication(args) => args,
         Command::Restore(args) => return restore::run(args).await,
     };

@@ -55,6 +55,17 @@ const TRACING_MEMORY_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
 /// The memory limit that `meridian_kafka` enforces for Kafka group members and share sessions.
 const KAFKA_GROUP_MEMORY_BYTES: u64 = 64 << 20;
 
+/// The dimensions of the cluster that a node's memory use depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterSize {
+    /// Number of other nodes in this node's region.
+    pub region_peers: usize,
+    pub remote_regions: usize,
+    pub remote_nodes: usize,
+    /// Number of shards that this node's region stores, including mirrors.
+    pub shards: usize,
+}
+
 impl NodeConfig {
     /// Returns an upper bound on the process's memory use, whatever clients and peers do. The bound includes:
     ///
@@ -78,18 +89,22 @@ impl NodeConfig {
     /// - frames fetched to repair damaged ones;
     /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_bound(&self) -> ByteSize {
-        let remote_node_count =
-            self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
-        self.memory_bound_for_peers(self.region_peer_count(), remote_node_count)
+        let (regions, nodes) = (&self.cluster.regions, &self.cluster.nodes);
+        self.memory_bound_for(ClusterSize {
+            region_peers: self.region_peer_count(),
+            remote_regions: regions.iter().filter(|region| region.name != self.node.region).count(),
+            remote_nodes: nodes.iter().filter(|node| node.region != self.node.region).count(),
+            shards: regions.iter().map(|region| usize::from(region.shards)).sum(),
+        })
     }
 
-    /// Like [`Self::memory_bound`], for the given numbers of other nodes in this region and in other regions.
-    pub fn memory_bound_for_peers(&self, region_peer_count: usize, remote_node_count: usize) -> ByteSize {
+    /// Like [`Self::memory_bound`], for a cluster whose size has changed since it was bootstrapped.
+    pub fn memory_bound_for(&self, size: ClusterSize) -> ByteSize {
         let limits = &self.limits;
-        let shard_count: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();
-        let link_count = self.cluster.regions.len().saturating_sub(1) as u64;
-        let extra_link_connections = (remote_node_count as u64).saturating_sub(link_count);
-        let region_peer_count = region_peer_count as u64;
+        let [region_peer_count, link_count, remote_node_count, shard_count] =
+            [size.region_peers, size.remote_regions, size.remote_nodes, size.shards]
+                .map(|count| count as u64);
+        let extra_link_connections = remote_node_count.saturating_sub(link_count);
         let bytes_per_connection = match self.tls.effective_client_mode() {
             Some(_) => CONNECTION_MEMORY_BYTES + TLS_OVERHEAD_BYTES,
             None => CONNECTION_MEMORY_BYTES,
@@ -128,7 +143,7 @@ impl NodeConfig {
             extra_link_connections
                 .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
             LINK_READ_MEMORY_BYTES,
-            (remote_node_count as u64).saturating_mul(BYTES_PER_REMOTE_NODE),
+            remote_node_count.saturating_mul(BYTES_PER_REMOTE_NODE),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,
             if self.telemetry.traces { TRACING_MEMORY_BYTES } else { 0 },

@@ -27,6 +27,7 @@ pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use host_port::{HostPort, HostPortError};
 pub use log_level::{check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets};
+pub use memory::ClusterSize;
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
 pub use tls::{ClientMode, PeerTlsMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};
@@ -591,14 +592,6 @@ impl NodeConfig {
     /// Resolves `file` relative to the configuration file's directory.
     pub fn resolve_path(&self, file: &Path) -> PathBuf {
         self.file.parent().unwrap_or(Path::new("")).join(file)
-    }
-
-    /// The region that this node is in.
-    pub fn region(&self) -> &RegionEntry {
-        // `check` guarantees that the node's region is listed. An unchecked configuration falls back to the first
-        // region.
-        let local_region = self.cluster.regions.iter().find(|r| r.name == self.node.region);
-        local_region.unwrap_or(&self.cluster.regions[0])
     }
 
     /// Whether this node is one of the nodes that bootstrap the cluster.

@@ -58,8 +58,8 @@ fn error_with_extra_toml(extra_toml: &str) -> String {
 fn parses_config_and_applies_defaults() {
     let config = parse(VALID_CONFIG).unwrap();
     assert_eq!(config.node.id, NodeId(2));
-    assert_eq!(config.region().id, RegionId(2));
-    assert_eq!(config.region().shards, DEFAULT_SHARDS);
+    let region = config.region_by_name(&config.node.region).unwrap();
+    assert_eq!((region.id, region.shards), (RegionId(2), DEFAULT_SHARDS));
     assert_eq!(config.data_dir(), Path::new("world/eu-1"));
     assert_eq!(config.limits.publish_bytes_in_flight, ByteSize::from_mib(64));
     assert_eq!(config.log.format, LogFormat::Text);
@@ -311,8 +311,11 @@ fn joining_node_must_advertise_addresses() {
     assert!(founder_config.contains("node.advertise_peer: node 2 is a founder"), "{founder_config}");
     let modified_toml =
         joining_node_config(ADVERTISE_SETTINGS).replacen("region = \"eu\"", "region = \"ap\"", 1);
-    let message = parse(&modified_toml).unwrap_err().to_string();
-    assert!(message.contains("node.region: ap is not listed in cluster.regions"), "{message}");
+    assert_eq!(
+        parse(&modified_toml).unwrap().node.region.as_str(),
+        "ap",
+        "only the catalog lists added regions"
+    );
 }
 
 /// `VALID_CONFIG` with `extra_nodes` more nodes in `region`, numbered from 3.

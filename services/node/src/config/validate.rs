@@ -7,6 +7,7 @@ use std::time::Duration;
 use meridian_types::limits::SHARDS;
 use meridian_wire::endpoint_host;
 
+use super::wan_table::WanError;
 use super::{ConfigError, NodeConfig, Span};
 
 /// Minimum size of a volume file, which must fit the largest batch and its headers in one write.
@@ -221,12 +222,6 @@ impl NodeConfig {
         if local_node.advertise_peer == local_node.advertise_client {
             return Err(self.setting_error("node.advertise_client", "must differ from node.advertise_peer"));
         }
-        if self.region_by_name(&local_node.region).is_none() {
-            return Err(self.setting_error(
-                "node.region",
-                format!("{} is not listed in cluster.regions", local_node.region),
-            ));
-        }
         Ok(())
     }
 
@@ -417,9 +412,12 @@ impl NodeConfig {
             return Ok(());
         }
         let regions: Vec<_> = self.cluster.regions.iter().map(|r| r.name.clone()).collect();
-        self.wan
-            .resolve_round_trips(&regions)
-            .map_err(|error| self.setting_error(format!("wan.{}", error.key()), error.to_string()))?;
+        match self.wan.resolve_round_trips(&regions) {
+            Ok(_) => {}
+            // The keys of a node in an added region name regions that `cluster.regions` does not list.
+            Err(WanError::UnknownPair { .. }) if self.region_by_name(&self.node.region).is_none() => {}
+            Err(error) => return Err(self.setting_error(format!("wan.{}", error.key()), error.to_string())),
+        }
         // WAN simulation requires all peer addresses to be loopback addresses, because the simulated latency would
         // otherwise add to real network latency.
         let peer_settings = self.cluster.nodes.iter().enumerate();

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use meridian_admin::access::new_key::{enable_scram, try_enable_scram};
 use meridian_admin::admin::Admin;
+use meridian_admin::operate::joining::activate_when_caught_up;
 use meridian_admin::operate::overview::samples::run_overview_sampler;
 use meridian_gateway::admission::key_usage::run_key_usage_writer;
 use meridian_gateway::grpc_web::GrpcWebHandler;
@@ -132,6 +133,7 @@ impl ClientServers {
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());
         tasks.spawn(run_overview_sampler(admin.clone()));
+        tasks.spawn(activate_when_caught_up(admin.clone()));
         let (routes, health) =
             build_routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
         let (kafka_ready, shutdown) = (CancellationToken::new(), CancellationToken::new());

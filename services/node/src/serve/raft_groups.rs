@@ -99,7 +99,11 @@ impl RaftGroups {
             placement_dialer.clone(),
             peer_validator.clone(),
             durable_marks.clone(),
-            Arc::new(CatalogShards { catalog: catalog.clone(), local_origin: startup_origin }),
+            Arc::new(CatalogShards {
+                catalog: catalog.clone(),
+                region: local_node.region.clone(),
+                incarnation: startup_origin.incarnation,
+            }),
         );
         let mut tasks = JoinSet::new();
         for dialer in [&link_dialer, &placement_dialer, &client_request_dialer] {
@@ -220,12 +224,11 @@ fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &D
 }
 
 /// The origin under which this process writes: its region's incarnation at startup. A new incarnation requires a
-/// restart.
+/// restart. At its first start, a node of an added region gets the region's id only once it has joined.
 fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
     let catalog_origin = state.region_by_name(&config.node.region).map(|region| region.origin());
-    let first_incarnation_origin =
-        || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
-    catalog_origin.or_else(first_incarnation_origin).unwrap_or_default()
+    let configured_id = config.region_by_name(&config.node.region).map(|region| region.id);
+    catalog_origin.unwrap_or(Origin::first(configured_id.unwrap_or_default()))
 }
 
 fn cluster_plan(config: &NodeConfig) -> ClusterPlan {

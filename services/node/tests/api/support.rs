@@ -1,6 +1,7 @@
 //! Test harness: in-process nodes, raw gRPC clients and request builders.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use meridian_types::{
 };
 use meridian_wire::v1::event_service_client::EventServiceClient;
 use meridian_wire::v1::stream_service_client::StreamServiceClient;
+use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 use meridian_wire::v1::{self, cluster_service_client::ClusterServiceClient};
 use meridian_wire::{ApiError, Reason};
 use tokio::task::JoinHandle;
@@ -131,8 +133,78 @@ impl TestNode {
         Self { config, channel, disk_staller: DiskStaller::default(), clock, stop_token, task: None }
     }
 
-    /// Starts the node and waits until it is ready. Returns `false` if a port is in use.
-    async fn try_start(&mut self) -> bool {
+    /// Adds a region with one node to this node's cluster, and waits until both nodes know that it is active.
+    pub async fn add_region(&self, name: &str) -> Self {
+        let node =
+            self.add_region_with(v1::AddRegionRequest { name: name.into(), ..Default::default() }).await;
+        node.wait_for_region_state(name, v1::RegionState::Active).await;
+        self.wait_for_region_state(name, v1::RegionState::Active).await;
+        node
+    }
+
+    /// Adds a region with one node, and starts the node. Waits until the node serves clients, unless it is a witness.
+    pub async fn add_region_with(&self, request: v1::AddRegionRequest) -> Self {
+        let mut node = self.format_node_in(&request.name);
+        let request = v1::AddRegionRequest { founders: vec![node.config.node.id.0], ..request };
+        self.topology().add_region(request.clone()).await.unwrap();
+        self.admit(&node).await;
+        if request.witness {
+            node.task = Some(node.spawn());
+        } else {
+            node.restart().await;
+        }
+        node
+    }
+
+    /// Formats a new node of `region`, configured like this node. [`TestNode::restart`] starts it.
+    pub fn format_node_in(&self, region: &str) -> Self {
+        static NEXT_NODE_ID: AtomicU32 = AtomicU32::new(50);
+        let ports = meridian_node::ports::reserve_free(4).unwrap();
+        let address = |index: usize| std::net::SocketAddr::from(([127, 0, 0, 1], ports[index]));
+        let mut config = self.config.clone();
+        config.file = tempfile::tempdir_in(&*RUN_DIR).unwrap().keep().join("node.toml");
+        config.node.id = NodeId(NEXT_NODE_ID.fetch_add(1, Ordering::Relaxed));
+        config.node.region = RegionName::new(region).unwrap();
+        config.node.advertise_client = Some(format!("http://{}", address(0)));
+        config.node.advertise_peer = Some(format!("http://{}", address(1)));
+        (config.listen.client, config.listen.peer, config.listen.admin) =
+            (address(0), address(1), address(2));
+        config.listen.kafka = config.listen.kafka.map(|_| address(3));
+        Self::format_data_dir(config, self.clock.clone(), |_| {})
+    }
+
+    /// Admits `node` to this node's cluster.
+    pub async fn admit(&self, node: &Self) {
+        let (peer, client) = node.config.advertised_addresses();
+        let request = v1::AddNodeRequest {
+            node: node.config.node.id.0,
+            region: node.config.node.region.to_string(),
+            disk_uuid: data_dir::read_identity(&node.config).unwrap().disk.to_string(),
+            peer,
+            client,
+            ..Default::default()
+        };
+        self.cluster().add_node(request).await.unwrap();
+    }
+
+    /// Returns a region's status, or `None` if this node does not know the region or cannot answer yet.
+    pub async fn region_status(&self, name: &str) -> Option<v1::RegionStatus> {
+        let regions =
+            self.topology().list_regions(v1::ListRegionsRequest {}).await.ok()?.into_inner().regions;
+        regions.into_iter().find(|status| status.region.as_ref().is_some_and(|region| region.name == name))
+    }
+
+    pub async fn wait_for_region_state(&self, name: &str, state: v1::RegionState) {
+        wait_until(&format!("region {name} is {state:?}"), async || {
+            self.region_status(name)
+                .await
+                .and_then(|status| status.region)
+                .is_some_and(|row| row.state() == state)
+        })
+        .await;
+    }
+
+    fn spawn(&mut self) -> JoinHandle<Result<(), ServeError>> {
         self.stop_token = CancellationToken::new();
         let disk = self.disk_staller.clone();
         let task = serve_with_environment(
@@ -141,7 +213,12 @@ impl TestNode {
             self.clock.clone(),
             move |real_disk| disk.wrap(real_disk),
         );
-        let task = tokio::spawn(Box::pin(task));
+        tokio::spawn(Box::pin(task))
+    }
+
+    /// Starts the node and waits until it is ready. Returns `false` if a port is in use.
+    async fn try_start(&mut self) -> bool {
+        let task = self.spawn();
         let start = std::time::Instant::now();
         loop {
             if task.is_finished() {
@@ -195,6 +272,10 @@ impl TestNode {
 
     pub fn cluster(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::new(self.channel.clone())
+    }
+
+    pub fn topology(&self) -> TopologyServiceClient<Channel> {
+        TopologyServiceClient::new(self.channel.clone())
     }
 
     /// Opens a separate connection to the node.

@@ -590,10 +590,11 @@ fn should_bootstrap(
 }
 
 /// Checks that the configured regions match the regions that the catalog recorded at bootstrap. A difference would
-/// otherwise be silently ignored.
+/// otherwise be silently ignored. Regions that were added later appear in no configuration file.
 fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapError> {
+    let genesis_regions = state.all_regions().filter(|region| region.added_at.is_none());
     let registered_regions: BTreeMap<_, _> =
-        state.regions().map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
+        genesis_regions.map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
     let configured_regions: BTreeMap<_, _> =
         plan.regions.iter().map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
     if registered_regions == configured_regions {

@@ -3,20 +3,29 @@
 use std::collections::BTreeMap;
 
 use meridian_metadata::CatalogHandle;
-use meridian_types::{NodeId, Origin, Seq, ShardId};
+use meridian_types::{Incarnation, NodeId, Origin, RegionName, Seq, ShardId};
 
 use crate::inputs::ShardCatalog;
 
-/// A `ShardCatalog` that is backed by the cluster's catalog, for a node whose origin is `local_origin`.
+/// A `ShardCatalog` that is backed by the cluster's catalog.
 pub struct CatalogShards {
     pub catalog: CatalogHandle,
-    /// The region and incarnation that this process serves.
-    pub local_origin: Origin,
+    /// The region that this process serves. A node of an added region learns the region's id only with the catalog.
+    pub region: RegionName,
+    /// The incarnation that this process serves.
+    pub incarnation: Incarnation,
+}
+
+impl CatalogShards {
+    fn local_origin(&self) -> Origin {
+        let region = self.catalog.state().region_by_name(&self.region).map(|region| region.id);
+        Origin { region: region.unwrap_or_default(), incarnation: self.incarnation }
+    }
 }
 
 impl ShardCatalog for CatalogShards {
     fn desired_shards(&self) -> Vec<ShardId> {
-        self.catalog.state().servable_shards(self.local_origin)
+        self.catalog.state().servable_shards(self.local_origin())
     }
 
     fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
@@ -24,7 +33,7 @@ impl ShardCatalog for CatalogShards {
         state.region(shard.origin.region).map(|region| region.recovery_targets(shard)).unwrap_or_default()
     }
 
-    fn may_store(&self, region: &meridian_types::RegionName, shard: ShardId) -> bool {
+    fn may_store(&self, region: &RegionName, shard: ShardId) -> bool {
         let state = self.catalog.state();
         state.region_by_name(region).is_some_and(|region| state.may_store(region.id, shard.no))
     }
@@ -36,7 +45,7 @@ impl ShardCatalog for CatalogShards {
     fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let state = self.catalog.state();
         let region =
-            state.region(self.local_origin.region).filter(|region| region.origin() == self.local_origin);
+            state.region_by_name(&self.region).filter(|region| region.incarnation == self.incarnation);
         region.map(|region| region.past_shard_holders()).unwrap_or_default()
     }
 }

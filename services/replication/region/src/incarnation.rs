@@ -4,7 +4,7 @@
 use meridian_metadata::CatalogHandle;
 use meridian_types::{Origin, RegionName};
 
-/// Waits until the region's origin differs from `local_origin`, and returns the new origin.
+/// Waits until the region's incarnation differs from that of `local_origin`, and returns the new origin.
 pub async fn wait_until_restored(
     catalog: &CatalogHandle,
     region: &RegionName,
@@ -14,7 +14,7 @@ pub async fn wait_until_restored(
     loop {
         catalog_changes.mark_unchanged();
         match catalog.state().region_by_name(region) {
-            Some(row) if row.origin() != local_origin => {
+            Some(row) if row.incarnation != local_origin.incarnation => {
                 tracing::warn!(now = %row.origin(), "the region was restored: this process must restart");
                 return row.origin();
             }

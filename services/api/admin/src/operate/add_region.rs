@@ -32,18 +32,22 @@ pub(super) async fn add_region(
         shards => u16::try_from(shards)
             .map_err(|_| invalid_argument(format!("it must have 1 to {SHARDS} shards, not {shards}")))?,
     };
-    admin.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
-        error.message = format!("cannot add region {name}: {}", error.message);
-        error
-    })?;
     let add = AddRegion {
-        name,
+        name: name.clone(),
         shard_count,
         founders: request.founders.into_iter().map(NodeId).collect(),
         history_from,
         is_witness: request.witness,
         replace: request.replace,
     };
+    if !state.has_feature_level(FeatureLevel::V0_3) {
+        // Check the request first, because a raised feature level rules out a downgrade.
+        add.check(&state)?;
+        admin.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
+            error.message = format!("cannot add region {name}: {}", error.message);
+            error
+        })?;
+    }
     match admin.gateway().commit_change(Change::Region(RegionChange::Add(add))).await? {
         Outcome::RegionChanged(row) => Ok(v1::AddRegionResponse {
             region: Some(region_row(&row)),

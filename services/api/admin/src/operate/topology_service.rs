@@ -4,6 +4,7 @@ use meridian_wire::v1;
 use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
+use super::joining::list_regions;
 use crate::admin::Admin;
 
 /// Implements TopologyService.
@@ -16,5 +17,12 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         request: Request<v1::AddRegionRequest>,
     ) -> Result<Response<v1::AddRegionResponse>, Status> {
         self.0.gateway().to_grpc_response(add_region(&self.0, request.into_inner()).await)
+    }
+
+    async fn list_regions(
+        &self,
+        _: Request<v1::ListRegionsRequest>,
+    ) -> Result<Response<v1::ListRegionsResponse>, Status> {
+        self.0.gateway().to_grpc_response(list_regions(&self.0).await)
     }
 }

@@ -22,6 +22,24 @@ pub(super) fn change_region(catalog: &mut Catalog, change: RegionChange, now: Ti
     Ok(Outcome::RegionChanged(row))
 }
 
+impl AddRegion {
+    /// Checks the command against `catalog` without applying it.
+    ///
+    /// # Errors
+    /// The error with which the catalog would reject the command.
+    pub fn check(&self, catalog: &Catalog) -> Result<(), CatalogError> {
+        add_region(catalog, self.clone(), Timestamp(0)).map(drop)
+    }
+}
+
+impl RegionRow {
+    /// Returns the time before which the region gets no events of other regions, except those of the system tenant. It
+    /// is never later than the region's addition, because the region counts as a copy of every later event.
+    pub fn history_start(&self) -> Option<Timestamp> {
+        self.history_from.zip(self.added_at).map(|(from, added_at)| from.min(added_at))
+    }
+}
+
 fn add_region(catalog: &Catalog, mut add: AddRegion, now: Timestamp) -> Result<RegionRow, CatalogError> {
     add.founders.sort_unstable();
     check_settings(&add)?;
@@ -55,6 +73,8 @@ fn check_settings(add: &AddRegion) -> Result<(), CatalogError> {
         "it needs at least one founder; list the ids of its first nodes".to_owned()
     } else if add.is_witness && add.founders.len() > 1 {
         "a witness has exactly one node".to_owned()
+    } else if add.is_witness && add.history_from.is_some() {
+        "a witness stores no events, so its history cannot be limited".to_owned()
     } else if let Some(node) = add.founders.iter().find(|node| !(1..=NODE_IDS).contains(&node.0)) {
         format!("invalid node id {node}: expected 1 to {NODE_IDS}")
     } else if let Some(pair) = add.founders.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -138,3 +158,7 @@ fn activate_region(catalog: &Catalog, id: RegionId) -> Result<RegionRow, Catalog
     let state = if region.state == RegionState::Joining { RegionState::Active } else { region.state };
     Ok(RegionRow { state, ..RegionRow::clone(region) })
 }
+
+#[cfg(test)]
+#[path = "regions_tests.rs"]
+mod tests;

@@ -1,0 +1,184 @@
+//! Tracks a joining region's progress, and makes the region active once it has caught up.
+
+use std::time::Duration;
+
+use meridian_metadata::catalog::{Catalog, Change, RegionChange, RegionRow, RegionState};
+use meridian_types::listed;
+use meridian_wire::v1::world_link::State;
+use meridian_wire::{ApiError, v1};
+
+use super::overview::get_world::cluster_overview;
+use super::overview::local_region::current_region_report;
+use super::rows::region_row;
+use crate::admin::Admin;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Makes this node's region active once it has copied the other regions' events. Every node of a joining region runs
+/// this task, so a join survives the restart or loss of any of them.
+pub async fn activate_when_caught_up(admin: Admin) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let state = admin.catalog().state();
+        let Some(region) = state.region_by_name(&admin.local_node().region) else { return };
+        match region.state {
+            RegionState::Joining => {}
+            // Keep polling, because the removal of a joining region can be cancelled.
+            RegionState::Draining => continue,
+            RegionState::Active | RegionState::Removed | RegionState::Witness => return,
+        }
+        let Ok(report) = current_region_report(&admin).await else { continue };
+        let nodes = report.region.map(|region| region.nodes).unwrap_or_default();
+        if join_blocker(&required_origins(&state, region), &nodes, &report.inbound).is_some() {
+            continue;
+        }
+        match admin.gateway().propose_change(Change::Region(RegionChange::Activate(region.id))).await {
+            Ok(_) => tracing::info!(region = %region.name, "the region has caught up and is now active"),
+            Err(error) => tracing::debug!(%error, "failed to make the region active; retrying"),
+        }
+    }
+}
+
+/// Implements ListRegions.
+pub(super) async fn list_regions(admin: &Admin) -> Result<v1::ListRegionsResponse, ApiError> {
+    admin.check_readable()?;
+    let state = admin.catalog().state();
+    let overview = if state.live_regions().any(|region| region.state == RegionState::Joining) {
+        Box::pin(cluster_overview(admin, &v1::GetWorldRequest::default())).await?
+    } else {
+        v1::GetWorldResponse::default()
+    };
+    let regions = state.all_regions().map(|region| region_status(&state, region, &overview));
+    Ok(v1::ListRegionsResponse { regions: regions.collect() })
+}
+
+fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldResponse) -> v1::RegionStatus {
+    let nodes = state.nodes().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
+    let mut status = v1::RegionStatus { region: Some(region_row(region)), nodes, ..Default::default() };
+    if region.state != RegionState::Joining {
+        return status;
+    }
+    let is_missing = |node: &u32| !status.nodes.contains(node);
+    let founders = region.founders.iter().filter(|node| !state.is_removed(**node));
+    let missing_founders: Vec<u32> = founders.map(|node| node.0).filter(is_missing).collect();
+    let report = overview.regions.iter().find(|report| report.name == region.name.as_str());
+    let report = report.filter(|report| report.age_ms.is_some() && report.unreachable.is_empty());
+    status.waiting_for = match report {
+        _ if !missing_founders.is_empty() => {
+            format!("`meridian node add` for these founders: {}", listed(&missing_founders))
+        }
+        None => "a majority of its nodes to start".to_owned(),
+        Some(report) => {
+            let origins = required_origins(state, region);
+            let is_required = |link: &&v1::WorldLink| {
+                link.region == region.name.as_str() && origins.contains(&link.origin.as_str())
+            };
+            let links: Vec<v1::WorldLink> = overview.links.iter().filter(is_required).cloned().collect();
+            (status.backlog, status.caught_up_in_ms) = total_backlog(&links);
+            join_blocker(&origins, &report.nodes, &links)
+                .unwrap_or_else(|| "a majority of the catalog's voters".to_owned())
+        }
+    };
+    status
+}
+
+/// Returns the names of the regions whose events `region` must have before it becomes active. A region that is joining
+/// too, or has no nodes, may never respond.
+fn required_origins<'a>(state: &'a Catalog, region: &RegionRow) -> Vec<&'a str> {
+    let others = state.live_regions().filter(|other| other.id != region.id);
+    others
+        .filter(|other| other.state != RegionState::Joining && !state.remaining_nodes(&other.name).is_empty())
+        .map(|other| other.name.as_str())
+        .collect()
+}
+
+/// Returns what a joining region with these nodes and inbound links still waits for, or `None` if it has caught up.
+fn join_blocker(origins: &[&str], nodes: &[v1::WorldNode], links: &[v1::WorldLink]) -> Option<String> {
+    // A node reports only the mirrors that it leads, so the links are incomplete without its report.
+    let silent_nodes = nodes.iter().filter(|node| node.usage.is_none()).filter_map(|node| node.node.as_ref());
+    let mut silent_nodes = silent_nodes.filter(|node| node.live != Some(false) && node.joined != Some(false));
+    if let Some(node) = silent_nodes.next() {
+        return Some(format!("a report from node {}", node.id));
+    }
+    origins.iter().find_map(|origin| {
+        let link = links.iter().find(|link| link.origin == *origin);
+        let is_lag_known = link.and_then(|link| link.link.as_ref()?.known) == Some(true);
+        match link.map_or(State::Unspecified, v1::WorldLink::state) {
+            State::Live if is_lag_known => None,
+            State::Live | State::CatchingUp | State::Relayed => {
+                Some(format!("the events of region {origin}"))
+            }
+            State::Stalled | State::Faulted => {
+                Some(format!("the link from region {origin}, which makes no progress (see `meridian lag`)"))
+            }
+            State::Unspecified | State::Connecting | State::Unreachable => {
+                Some(format!("a connection to region {origin}"))
+            }
+        }
+    })
+}
+
+/// Returns the sum of the links' backlogs, and the time that the slowest link needs if every lagging link has a forecast.
+fn total_backlog(links: &[v1::WorldLink]) -> (Option<v1::Backlog>, Option<u64>) {
+    let (mut total, mut slowest_ms) = (v1::Backlog::default(), Some(0));
+    for link in links {
+        let backlog = link.link.as_ref().and_then(|link| link.backlog).unwrap_or_default();
+        total.events += backlog.events;
+        total.bytes += backlog.bytes;
+        if backlog.events > 0 && link.state() != State::Live {
+            slowest_ms = slowest_ms.zip(link.caught_up_in_ms).map(|(slowest, link)| slowest.max(link));
+        }
+    }
+    (Some(total), slowest_ms.filter(|millis| *millis > 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(origin: &str, state: State, events: u64, caught_up_in_ms: Option<u64>) -> v1::WorldLink {
+        let backlog = Some(v1::Backlog { events, bytes: 10 * events, ..Default::default() });
+        let link = Some(v1::Link { backlog, known: Some(true), ..Default::default() });
+        v1::WorldLink {
+            origin: origin.into(),
+            state: state.into(),
+            link,
+            caught_up_in_ms,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn region_is_caught_up_once_every_required_link_is_live() {
+        let blocker = |links: &[v1::WorldLink]| join_blocker(&["us", "eu"], &[], links);
+        let us = link("us", State::Live, 3, None);
+        assert_eq!(blocker(&[us.clone(), link("eu", State::Live, 0, None)]), None);
+        assert_eq!(blocker(std::slice::from_ref(&us)).unwrap(), "a connection to region eu");
+        let mut unknown = link("eu", State::Live, 0, None);
+        unknown.link.as_mut().unwrap().known = Some(false);
+        for eu in [unknown, link("eu", State::CatchingUp, 9, None), link("eu", State::Relayed, 0, None)] {
+            assert_eq!(blocker(&[us.clone(), eu]).unwrap(), "the events of region eu");
+        }
+    }
+
+    #[test]
+    fn waits_for_reports_of_live_nodes_only() {
+        let node =
+            |live| v1::WorldNode { node: Some(v1::Node { id: 4, live, ..Default::default() }), usage: None };
+        assert_eq!(join_blocker(&[], &[node(Some(true))], &[]).unwrap(), "a report from node 4");
+        assert_eq!(join_blocker(&[], &[node(Some(false))], &[]), None);
+    }
+
+    #[test]
+    fn forecast_is_that_of_the_slowest_link() {
+        let mut links = vec![
+            link("us", State::CatchingUp, 100, Some(9_000)),
+            link("eu", State::Relayed, 20, Some(2_000)),
+            link("ap", State::Live, 1, None),
+        ];
+        let (backlog, caught_up_in_ms) = total_backlog(&links);
+        assert_eq!((backlog.unwrap().bytes, caught_up_in_ms), (1_210, Some(9_000)));
+        links.push(link("uk", State::Stalled, 5, None));
+        assert_eq!(total_backlog(&links).1, None);
+    }
+}

@@ -1,0 +1,37 @@
+//! Adds, lists and removes the regions of a running cluster. Nodes of release 0.2.0 and earlier do not implement these
+//! calls.
+
+use meridian_wire::v1;
+use meridian_wire::v1::topology_service_client::TopologyServiceClient;
+
+use crate::SdkError;
+use crate::admin::Admin;
+
+/// Adds a region. Admit its founders afterwards with [`Admin::add_node`]. The call is idempotent.
+///
+/// # Errors
+/// [`SdkError`] if the name belongs to a region with different settings or to a removed region, if a node runs an older
+/// release, or if the request fails.
+pub async fn add_region(
+    admin: &Admin,
+    request: v1::AddRegionRequest,
+) -> Result<v1::AddRegionResponse, SdkError> {
+    let client = admin.client();
+    let call = client.call(client.options().attempt_timeout, |channel| {
+        let request = request.clone();
+        async move { TopologyServiceClient::new(channel).add_region(request).await }
+    });
+    Ok(call.await?.value)
+}
+
+/// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
+///
+/// # Errors
+/// [`SdkError`] if the request fails.
+pub async fn list_regions(admin: &Admin) -> Result<Vec<v1::RegionStatus>, SdkError> {
+    let client = admin.client();
+    let call = client.call(client.options().attempt_timeout, |channel| async move {
+        TopologyServiceClient::new(channel).list_regions(v1::ListRegionsRequest {}).await
+    });
+    Ok(call.await?.value.regions)
+}

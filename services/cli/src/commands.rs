@@ -89,7 +89,7 @@ pub enum Command {
     /// List shards with their leaders, replicas and progress, or move a replica.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Shard(shard::Command),
-    /// Set a region's replication factor, or restore a region that lost its quorum.
+    /// List, add, remove and restore regions, or set a region's replication factor.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Region(region::Command),
     /// Show your identity, check permissions, or create a new owner API key.
@@ -277,6 +277,9 @@ mod tests {
             "meridian node remove 2 --endpoint a:1",
             "meridian shard list --cluster c.json",
             "meridian shard move --shard us/3 --from 1 --to 4 --cluster c.json --region us",
+            "meridian region list --json --cluster c.json",
+            "meridian region add eu --config a.toml --config b.toml --from -7d --wait",
+            "meridian region add tie --founders 7 --witness --endpoint a:1",
             "meridian region restore us --lost 1,2 --dry-run --cluster c.json",
             "meridian region set-replication 5 --cluster c.json --region us",
             "meridian verify flights --json --cluster c.json",

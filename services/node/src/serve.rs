@@ -178,6 +178,10 @@ async fn run_components(
         cause = wait_for_restore(&node) => Some(Err(cause)),
         () = stop_token.cancelled() => None,
     };
+    if let Some(region) = node.catalog.state().region_by_name(&node.local_node.region) {
+        // The configuration does not have the id of an added region.
+        node.local_origin.region = region.id;
+    }
     let serve_result = match join_result {
         Some(Ok(())) => {
             let first_failure = async {

@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use super::console::{Console, RemoteAddr};
 use super::waiting::WaitReason;
 use super::{LateInitialisedServices, Node, ServingSlot};
-use crate::config::NodeConfig;
+use crate::config::{ClusterSize, NodeConfig};
 use crate::connection_limit::{AcceptedStream, ConnectionActivity, ConnectionInUseGuard, limit_connections};
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
@@ -278,15 +278,23 @@ pub(super) async fn update_memory_bound_metric(
     metrics: Arc<Metrics>,
 ) {
     let (mut changed, mut catalog_changed) = (region.watch_placement(), catalog.watch_applied());
-    let remote_node_count = remote_nodes_lookup(config.node.region.clone(), catalog);
-    let mut reported_node_counts = None;
+    let remote_nodes = remote_nodes_lookup(config.node.region.clone(), catalog.clone());
+    let mut reported_size = None;
     loop {
         let region_peers = region.placement().nodes().count().saturating_sub(1);
-        let remote_node_count = remote_node_count().len();
-        if reported_node_counts.replace((region_peers, remote_node_count))
-            != Some((region_peers, remote_node_count))
-        {
-            let memory_bound = config.memory_bound_for_peers(region_peers, remote_node_count);
+        let remote_node_count = remote_nodes().len();
+        let size = {
+            let state = catalog.state();
+            let local_region = state.region_by_name(&config.node.region);
+            ClusterSize {
+                region_peers,
+                remote_regions: state.live_regions().count().saturating_sub(1),
+                remote_nodes: remote_node_count,
+                shards: local_region.map_or(0, |row| state.servable_shards(row.origin()).len()),
+            }
+        };
+        if reported_size.replace(size) != Some(size) {
+            let memory_bound = config.memory_bound_for(size);
             metrics.memory_bound_bytes.set(i64::try_from(memory_bound.0).unwrap_or(i64::MAX));
             tracing::info!(%memory_bound, region_peers, remote_node_count, "memory is bounded by the configured limits");
         }

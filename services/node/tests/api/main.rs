@@ -2,6 +2,7 @@
 
 mod access;
 mod add_partitions;
+mod add_region;
 mod audit;
 mod billing;
 mod bootstrap;

@@ -80,6 +80,7 @@ pub mod settings;
 mod shell;
 mod stalls;
 mod tls;
+pub mod topology;
 mod trace;
 pub mod verify;
 

@@ -1,3 +1,5 @@
 //! The commands that add and remove regions and control the links between them.
 
 pub mod link;
+pub mod region_add;
+pub mod region_list;

@@ -10,6 +10,7 @@ pub mod at_risk;
 pub(crate) mod cluster_service;
 pub mod gauges;
 mod group_gauges;
+pub mod joining;
 pub mod link_service;
 pub mod node_proxy;
 pub(crate) mod nodes;

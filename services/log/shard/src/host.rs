@@ -1,6 +1,7 @@
 //! Opens a node's shards from the volume and the index, looks them up by ID, and runs their background maintenance.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::cleaner::{Cleaner, CleanerConfig};
 use crate::disk_pressure::DiskFullPolicy;
+use crate::erase;
 use crate::task::{PartitionCountLookup, PendingFrame, ShardTask};
 use crate::{
     OpenPlan, Peers, Placement, Reader, RecoveredState, RepairError, Replica, RetentionLookup, ShardHandle,
@@ -34,6 +36,12 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of new volume files that triggers an index flush. A time limit alone is not enough, because crash
 /// recovery rereads all files written since the last flush, and those could total gigabytes.
 const VOLUME_FILES_PER_FLUSH: usize = 8;
+
+/// Interval between checks of whether the files with an erased shard's frames are gone.
+const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns whether this node must never store the shards with a given number again. Once true, it stays true.
+pub type ErasedShardLookup = Arc<dyn Fn(ShardNo) -> bool + Send + Sync>;
 
 /// Configuration of a [`ShardHost`].
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +85,9 @@ pub enum OpenError {
     /// The node is shutting down.
     #[error("cannot open the shard: this node is shutting down")]
     Closed,
+    /// The node's region has left the shard's set, or the set is retired.
+    #[error("cannot open the shard: this region no longer stores it")]
+    Erased,
     /// A checkpoint frame cannot be decoded.
     #[error("frame {1} of shard {0}: {2}")]
     Checkpoint(ShardId, Seq, &'static str),
@@ -102,7 +113,13 @@ struct SharedResources {
 pub struct ShardHost {
     shared: SharedResources,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
-    tasks: Mutex<Vec<JoinHandle<()>>>,
+    tasks: Mutex<HashMap<ShardId, JoinHandle<()>>>,
+    is_erased: ErasedShardLookup,
+    /// Shards that are closed for good but not erased from the volume and the index yet, each with whether it may be in
+    /// doubt.
+    closed_shards: Mutex<BTreeMap<ShardId, bool>>,
+    /// Held during a cleaner pass, so that no compaction rewrites the frames of a shard while it is erased.
+    cleaner_lock: tokio::sync::Mutex<()>,
     promised_epochs: BTreeMap<ShardId, LeaderEpoch>,
     /// Whether the volume has a damaged area with unknown contents. Any shard may have lost frames in such an area,
     /// even a shard for which recovery found no data.
@@ -133,6 +150,7 @@ impl ShardHost {
         placement: Arc<dyn Placement>,
         peers: Arc<dyn Peers>,
         partition_counts: PartitionCountLookup,
+        is_erased: ErasedShardLookup,
         recovered: RecoveredVolume,
         on_fatal: Arc<dyn Fn(String) + Send + Sync>,
         traces: MaybeTraces,
@@ -160,6 +178,9 @@ impl ShardHost {
             shared,
             shards: Mutex::default(),
             tasks: Mutex::default(),
+            is_erased,
+            closed_shards: Mutex::default(),
+            cleaner_lock: tokio::sync::Mutex::default(),
             promised_epochs,
             has_hidden_damage,
             is_closed: AtomicBool::new(false),
@@ -174,12 +195,22 @@ impl ShardHost {
             .map(|shard_no| ShardId { origin: config.local_origin, no: ShardNo(shard_no) });
         let indexed_shards = host.shared.index.applied_marks()?;
         let mut recovered_shards = recovered.shards;
-        let shard_ids: std::collections::BTreeSet<ShardId> = local_shards
+        let shard_ids: BTreeSet<ShardId> = local_shards
             .chain(recovered_shards.keys().copied())
             .chain(indexed_shards.iter().map(|&(shard, _)| shard))
             .chain(host.promised_epochs.keys().copied())
             .collect();
         for id in shard_ids {
+            if (host.is_erased)(id.no) {
+                let recovered = recovered_shards.get(&id);
+                if recovered.is_some_and(erase::has_remains) || host.shared.index.applied_mark(id)?.is_some()
+                {
+                    host.closed_shards
+                        .lock()
+                        .insert(id, recovered.is_some_and(|shard| shard.doubt_from.is_some()));
+                }
+                continue;
+            }
             let handle =
                 host.start_shard(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
             host.shards.lock().insert(id, handle);
@@ -294,7 +325,7 @@ impl ShardHost {
                 .map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq),
         };
         let (handle, join_handle) = task.spawn();
-        self.tasks.lock().push(join_handle);
+        self.tasks.lock().insert(shard, join_handle);
         Ok(handle)
     }
 
@@ -316,7 +347,7 @@ impl ShardHost {
     /// origin's shard.
     ///
     /// # Errors
-    /// The node is shutting down, the index cannot be read, or a checkpoint frame cannot be decoded.
+    /// The node is shutting down, the shard is erased, the index cannot be read, or a checkpoint cannot be decoded.
     pub fn get_or_open(&self, shard: ShardId) -> Result<ShardHandle, OpenError> {
         if let Some(handle) = self.get(shard) {
             return Ok(handle);
@@ -327,6 +358,9 @@ impl ShardHost {
         }
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(OpenError::Closed);
+        }
+        if (self.is_erased)(shard.no) {
+            return Err(OpenError::Erased);
         }
         let handle = self.start_shard(shard, LaneSummary::default(), None)?;
         shards.insert(shard, handle.clone());
@@ -448,6 +482,7 @@ impl ShardHost {
         let mut scan_delay = config.lane_scan_interval;
         loop {
             let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
+            let _guard = self.cleaner_lock.lock().await;
             let result = self.run_cleaner_pass(&cleaner, config, &mut scan_delay, &on_report).await;
             if let Err(error) = result {
                 match error {
@@ -507,6 +542,92 @@ impl ShardHost {
         run_blocking(cleaner, move |cleaner| Ok(cleaner.remove_files(&released_files)?)).await
     }
 
+    /// Returns the shards that this node still has, although it must not store them any more.
+    pub fn shards_to_erase(&self) -> BTreeSet<ShardId> {
+        let mut shards: BTreeSet<ShardId> =
+            self.shards.lock().keys().copied().filter(|id| id.no.is_in_set()).collect();
+        shards.retain(|id| (self.is_erased)(id.no));
+        shards.extend(self.closed_shards.lock().keys());
+        shards
+    }
+
+    /// Stops shards that [`ShardHost::shards_to_erase`] returned, and removes them from the index. Their frames leave the
+    /// disk like other deleted data, or sooner through [`ShardHost::purge_erased`].
+    ///
+    /// # Errors
+    /// The volume or the index cannot be written. The call can be repeated.
+    pub async fn erase_shards(&self, shards: &BTreeSet<ShardId>) -> io::Result<()> {
+        for &shard in shards {
+            let (handle, task) = (self.get(shard), self.tasks.lock().remove(&shard));
+            if let Some(task) = task {
+                // Abort the task, because any remaining handle would keep it alive.
+                task.abort();
+                let _ = task.await;
+            }
+            self.closed_shards
+                .lock()
+                .entry(shard)
+                .or_insert(handle.is_some_and(|handle| handle.progress().is_damaged));
+            self.shards.lock().remove(&shard);
+            self.shared.peers.stop_feeding(shard);
+        }
+        let _guard = self.cleaner_lock.lock().await;
+        let truncations = shards.iter().map(|&shard| {
+            let is_in_doubt = self.closed_shards.lock().get(&shard) == Some(&true);
+            let entries = erase::closing_entries(shard, self.shared.config.boot_count, is_in_doubt);
+            let (flushed_tx, flushed_rx) = tokio::sync::oneshot::channel();
+            let on_flushed = Box::new(move |_| _ = flushed_tx.send(()));
+            self.shared.writer.submit(Submission { shard, entries, on_flushed });
+            flushed_rx
+        });
+        let truncations: Vec<_> = truncations.collect();
+        // Do not wait indefinitely, because on a full disk the write needs the cleaner to free space first.
+        tokio::time::timeout(CLOSE_TIMEOUT, futures::future::try_join_all(truncations))
+            .await?
+            .map_err(io::Error::other)?;
+        let (reader, erased, now) = (self.reader(), shards.clone(), self.shared.clock.now());
+        let erase_rows = move || erase::erase_from_index(&reader, &erased, now);
+        tokio::task::spawn_blocking(erase_rows).await?.map_err(io::Error::other)?;
+        self.flush_index().await;
+        self.closed_shards.lock().retain(|shard, _| !shards.contains(shard));
+        Ok(())
+    }
+
+    /// Waits until no file of this node holds a frame or state row of `shards`, which must be erased already.
+    /// [`ShardHost::run_cleaner`] must be running. Never returns while such a file is damaged.
+    ///
+    /// # Errors
+    /// The volume or the index cannot be read or written. The call can be repeated.
+    pub async fn purge_erased(&self, shards: BTreeSet<ShardId>) -> io::Result<()> {
+        let (index, volume) = (self.shared.index.clone(), self.shared.volume.clone());
+        let find_files = move || {
+            shards.iter().try_for_each(|shard| index.purge_state_rows(*shard)).map_err(io::Error::other)?;
+            erase::files_with_frames(&volume, &shards)
+        };
+        let files = tokio::task::spawn_blocking(find_files).await??;
+        let remaining_files = || -> Vec<u64> {
+            let existing = self.shared.volume.file_numbers_and_lengths().into_iter().map(|(file, _)| file);
+            existing.filter(|file| files.contains(file)).collect()
+        };
+        let guard = self.cleaner_lock.lock().await;
+        for file in remaining_files() {
+            self.shared.index.mark_file_overdue(file).map_err(io::Error::other)?;
+        }
+        drop(guard);
+        // The cleaner needs two passes for the file that is being written: one to close it, and one to compact it.
+        for _ in 0..2 {
+            self.trigger_cleanup();
+            tokio::time::sleep(PURGE_POLL_INTERVAL).await;
+        }
+        while !remaining_files().is_empty() {
+            tokio::time::sleep(PURGE_POLL_INTERVAL).await;
+        }
+        // Wait for the end of the pass that is removing the last file.
+        drop(self.cleaner_lock.lock().await);
+        let writer = self.shared.writer.clone();
+        tokio::task::spawn_blocking(move || writer.erase_recycled_data()).await?
+    }
+
     /// Flushes the index and waits for the flush to complete.
     pub async fn flush_index(&self) {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
@@ -535,7 +656,7 @@ impl ShardHost {
         let tasks = std::mem::take(&mut *self.tasks.lock());
         // Wait only briefly, because a `ShardHandle` that is still in use keeps its task alive. That is harmless when
         // the process is exiting.
-        let all_tasks = futures::future::join_all(tasks);
+        let all_tasks = futures::future::join_all(tasks.into_values());
         if tokio::time::timeout(CLOSE_TIMEOUT, all_tasks).await.is_err() {
             tracing::debug!("some shard tasks are still in use");
         }

@@ -138,6 +138,10 @@ impl Reader {
         self.tails.write().insert(shard, tail);
     }
 
+    pub(crate) fn remove_tail(&self, shard: ShardId) {
+        self.tails.write().remove(&shard);
+    }
+
     fn tail(&self, shard: ShardId) -> Option<Arc<LogTail>> {
         self.tails.read().get(&shard).cloned()
     }

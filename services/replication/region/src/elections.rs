@@ -126,7 +126,7 @@ async fn notify_removed(region: &Region, shard: ShardId, latest_epoch: LeaderEpo
 }
 
 fn log_open_error(shard: ShardId, error: &OpenError) {
-    if matches!(error, OpenError::Closed) {
+    if matches!(error, OpenError::Closed | OpenError::Erased) {
         return;
     }
     tracing::error!(%shard, %error, "failed to open the shard");

@@ -20,7 +20,10 @@ impl Region {
             host.all_shards().into_iter().filter(|shard| shard.id.origin == host.local_origin());
         for shard in local_origin_shards {
             let mut progress_rx = shard.watch_progress();
-            while !self.is_placed_elsewhere(shard.id) {
+            // An erased shard is not placed anywhere, and never gets a leader again.
+            while !self.is_placed_elsewhere(shard.id)
+                && self.0.shard_catalog.may_store(&self.0.identity.region, shard.id)
+            {
                 let placement = self.placement();
                 let is_member =
                     placement.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));

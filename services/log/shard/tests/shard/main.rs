@@ -3,6 +3,7 @@
 mod cleaner;
 mod digests;
 mod disk_pressure;
+mod erase;
 mod host;
 mod node;
 mod past_incarnation;

@@ -29,6 +29,11 @@ pub trait KeyValueStore: Send + Sync + 'static {
 
     /// Makes all writes durable, atomically across column families, and blocks until done.
     fn flush(&self) -> Result<(), KvError>;
+
+    /// Removes the remains of deleted keys in `range` from the disk, and blocks until done.
+    fn compact(&self, _family: Family, _range: &KeyRange) -> Result<(), KvError> {
+        Ok(())
+    }
 }
 
 /// The key order of a scan.

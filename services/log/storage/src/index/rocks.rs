@@ -188,6 +188,15 @@ impl KeyValueStore for RocksKeyValue {
             .flush_cfs_opt(&family_descriptors.iter().collect::<Vec<_>>(), &options)
             .map_err(|error| self.to_kv_error(Operation::Flush, error))
     }
+
+    fn compact(&self, family: Family, range: &KeyRange) -> Result<(), KvError> {
+        if !*self.compaction_enabled.lock() {
+            let detail = "the disk has too little free space to compact it".to_owned();
+            return Err(KvError::Failed { operation: Operation::Write, detail });
+        }
+        self.db.compact_range_cf(self.family(family)?, Some(&range.start_key), range.end_key.as_ref());
+        Ok(())
+    }
 }
 
 /// RocksDB's upper bound on the output of one compaction.

@@ -57,6 +57,17 @@ impl ReplayPoint {
         Ok(index.cursor(CursorKind::ReplayPoint, &[])?.and_then(|bytes| Self::decode(&bytes)))
     }
 
+    /// Records in the index's replay point that a shard is erased. Otherwise the point would refer to frames that the
+    /// index lacks, and the next start would read the whole volume.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read or written.
+    pub fn clear_log(index: &Index, shard: ShardId) -> Result<(), IndexError> {
+        let Some(mut point) = Self::load(index)? else { return Ok(()) };
+        point.log_tails.entry(shard).and_modify(|tail| *tail = EMPTY_LOG_TAIL);
+        index.put_cursor(CursorKind::ReplayPoint, &[], &point.encode())
+    }
+
     /// Returns whether all frames before this point are applied.
     pub(super) fn is_fully_applied(&self, applied_seq_of: &dyn Fn(ShardId) -> Seq) -> bool {
         self.log_tails.iter().all(|(shard, (seq, _))| *seq <= applied_seq_of(*shard))

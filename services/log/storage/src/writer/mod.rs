@@ -327,6 +327,17 @@ impl WriterHandle {
         self.shared.pool.recycle(file, reader.remove_file(file))
     }
 
+    /// Erases the old data in recycled files now, like [`Volume::erase_recycled_data`].
+    ///
+    /// # Errors
+    /// Fails if the disk fails.
+    pub fn erase_recycled_data(&self) -> io::Result<()> {
+        // Empty the pool first, so that the writer cannot move on to another recycled file after the current one.
+        self.shared.pool.remove_recycled_files().map_err(into_io_error)?;
+        let mut round_writer = self.shared.round_writer.lock();
+        round_writer.as_mut().map_or(Ok(()), RoundWriter::erase_recycled_data).map_err(into_io_error)
+    }
+
     /// Returns the bytes written to the volume since startup.
     pub fn written_bytes(&self) -> u64 {
         self.shared.pool.written_bytes()

@@ -33,6 +33,10 @@ impl Placement {
             PlacementChange::RemoveNode { node } => self.remove_node(node),
             PlacementChange::SetReplication { replicas } => self.set_replication(replicas),
             PlacementChange::CreateShard { shard, members } => self.create_shard(shard, members),
+            PlacementChange::RemoveShard(shard) => {
+                self.shards.remove(&shard);
+                Ok(())
+            }
             PlacementChange::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
             PlacementChange::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
             PlacementChange::SetLearner { shard, version, node } => self.set_learner(shard, version, node),

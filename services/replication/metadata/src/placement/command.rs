@@ -34,6 +34,8 @@ pub enum PlacementChange {
         /// The initial replica set.
         members: Vec<NodeId>,
     },
+    /// Removes a shard of a shard set that the region no longer stores. Does nothing if the shard does not exist.
+    RemoveShard(ShardId),
     /// Starts an election.
     BeginEpoch {
         shard: ShardId,

@@ -84,6 +84,7 @@ impl From<&PlacementChange> for v1::PlacementChange {
             PlacementChange::CancelMove { shard } => {
                 Wire::CancelMove(v1::PlacementCancelMove { shard: Some((*shard).into()) })
             }
+            PlacementChange::RemoveShard(shard) => Wire::RemoveShard((*shard).into()),
             PlacementChange::PutSkip(skip) => Wire::PutSkip(skip.into()),
             PlacementChange::RemoveSkip(skip) => Wire::ForgetSkip(skip.into()),
         };
@@ -137,6 +138,7 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
                 to: NodeId(move_request.to),
             },
             Wire::CancelMove(cancel) => Self::CancelMove { shard: shard_from_wire_ref(cancel.shard)? },
+            Wire::RemoveShard(shard) => Self::RemoveShard(shard_from_wire_ref(Some(shard))?),
             Wire::PutSkip(skip) => Self::PutSkip(skip.try_into()?),
             Wire::ForgetSkip(skip) => Self::RemoveSkip(skip.try_into()?),
         })

@@ -43,6 +43,8 @@ pub struct SimNode {
     pub writer_idle_delay: Duration,
     /// Disk space that the volume keeps free.
     pub reserve_bytes: u64,
+    /// Numbers of the shards that the node must not store any more.
+    pub erased_shards: Arc<Mutex<Vec<ShardNo>>>,
 }
 
 /// One run of the node, from start to shutdown or crash.
@@ -78,6 +80,7 @@ impl SimNode {
             applied_mark_delay: Duration::from_secs(3600),
             writer_idle_delay: Duration::from_millis(1),
             reserve_bytes: VOLUME_CONFIG.reserve_bytes,
+            erased_shards: Arc::default(),
         }
     }
 
@@ -102,6 +105,7 @@ impl SimNode {
         let (writer, writer_thread) = VolumeWriter::spawn(volume, config, on_fatal).expect("two threads");
         let fatal_errors = Arc::new(Mutex::new(Vec::new()));
         let shared_fatal_errors = fatal_errors.clone();
+        let erased_shards = self.erased_shards.clone();
         let open_result = ShardHost::open(
             HostConfig {
                 local_node: LOCAL_NODE,
@@ -120,6 +124,7 @@ impl SimNode {
             (self.placement)(SingleNodePlacement { node: LOCAL_NODE, boot: Boot(self.boot_count) }),
             Arc::new(NoPeers),
             Arc::new(|_| 0),
+            Arc::new(move |no| erased_shards.lock().contains(&no)),
             recovery.clone(),
             Arc::new(move |message| shared_fatal_errors.lock().push(message)),
             None,

@@ -1,0 +1,84 @@
+//! Erases this node's replicas of the shard sets that its region has left, or that are retired, and confirms that in
+//! the catalog.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::time::Duration;
+
+use meridian_metadata::catalog::{Catalog, Change, Membership, SetUsers, ShardSetChange, ShardSetRow};
+use meridian_metadata::placement::PlacementChange;
+use meridian_types::{ShardId, ShardNo};
+
+use crate::admin::Admin;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before a shard is closed, in which metering reads the shard's last bytes and links and readers let go of it.
+const CLOSE_DELAY: Duration = Duration::from_secs(3);
+/// Maximum number of shards or sets in one Raft command.
+const MAX_PER_COMMAND: usize = 512;
+
+/// Erases shards whenever the catalog requires it. Never returns.
+pub async fn run_set_erasure(admin: Admin) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Err(error) = erase_due_sets(&admin).await {
+            tracing::warn!(%error, "failed to erase the shards that this region no longer stores; will retry");
+        }
+    }
+}
+
+async fn erase_due_sets(admin: &Admin) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let (node, region) = (admin.local_node().node, admin.host().local_origin().region);
+    // Read the catalog before listing the shards, so that the list covers every set that is confirmed below.
+    let catalog = admin.catalog().state();
+    let mut due_sets: Vec<&ShardSetRow> = Vec::new();
+    for set in catalog.shard_sets() {
+        if set.membership(region) == Some(Membership::Erasing) && !set.erased_nodes.contains(&node) {
+            due_sets.push(set);
+        }
+    }
+    let (shards, removals) = (admin.host().shards_to_erase(), placement_removals(admin, &catalog));
+    if due_sets.is_empty() && shards.is_empty() && removals.is_empty() {
+        return Ok(());
+    }
+    tokio::time::sleep(CLOSE_DELAY).await;
+    if !shards.is_empty() {
+        tracing::info!(shards = shards.len(), "erasing shards that this region no longer stores");
+        admin.host().erase_shards(&shards).await?;
+    }
+    for changes in removals.chunks(MAX_PER_COMMAND) {
+        admin.region().request_changes(changes.to_vec()).await?;
+    }
+    let shards_to_purge = shards_to_purge(&catalog, &due_sets);
+    if !shards_to_purge.is_empty() {
+        admin.host().purge_erased(shards_to_purge).await?;
+        tracing::info!("this node's disk no longer holds the streams that were removed from its region");
+    }
+    for sets in due_sets.chunks(MAX_PER_COMMAND) {
+        let confirmation = ShardSetChange::ConfirmErased { node, sets: set_ids(sets) };
+        admin.gateway().propose_change(Change::ShardSets(confirmation)).await?;
+    }
+    Ok(())
+}
+
+fn set_ids(sets: &[&ShardSetRow]) -> Vec<ShardNo> {
+    sets.iter().map(|set| set.id()).collect()
+}
+
+/// Returns the changes that remove erased shards from placement. Empty unless this node leads the placement group.
+fn placement_removals(admin: &Admin, catalog: &Catalog) -> Vec<PlacementChange> {
+    if admin.region().placement_group_status().1 != Some(admin.local_node().node) {
+        return Vec::new();
+    }
+    let (placement, region) = (admin.region().placement(), admin.host().local_origin().region);
+    let erased_shards = placement.shards().filter(|(shard, _)| catalog.must_erase(region, shard.no));
+    erased_shards.map(|(shard, _)| PlacementChange::RemoveShard(shard)).collect()
+}
+
+/// Returns the shards whose frames must be off the disk before the erasure is confirmed. A retired set has none: it
+/// holds only deleted streams, which leave the disk within `storage.dropped_leaves_within` like any others.
+fn shards_to_purge(catalog: &Catalog, sets: &[&ShardSetRow]) -> BTreeSet<ShardId> {
+    let numbers = sets.iter().filter(|set| set.users != SetUsers::Retired).flat_map(|set| set.shards.iter());
+    let origins = || catalog.regions().flat_map(|region| region.origins());
+    numbers.flat_map(|no| origins().map(move |origin| ShardId { origin, no })).collect()
+}

@@ -18,6 +18,7 @@ mod digest_throttle;
 mod digest_worker;
 mod disk_pressure;
 mod effects;
+mod erase;
 mod handle;
 mod host;
 mod invariants;
@@ -52,7 +53,7 @@ pub use digest_worker::{DigestPriority, MAX_LANES_PER_PASS};
 pub use disk_pressure::{DiskFullPolicy, EarlyDeletion};
 pub use effects::frame_effects;
 pub use handle::{QueuePermit, ShardHandle};
-pub use host::{HostConfig, OpenError, ShardHost, VolumeUsage};
+pub use host::{ErasedShardLookup, HostConfig, OpenError, ShardHost, VolumeUsage};
 pub use io::{
     Ack, Effect, Election, FenceResponse, Input, KeyPartitioning, Publish, PublishRejection,
     ReplicationError, RequestId, StoreRows,

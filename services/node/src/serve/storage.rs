@@ -101,6 +101,8 @@ impl Storage {
         let partition_count_of = move |stream| {
             catalog.state().stream(stream).map_or(0, |row: &Arc<StreamRow>| row.settings.partitions)
         };
+        let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
+        let is_erased = move |no| catalog.state().must_erase(local_region, no);
         let shard_host = ShardHost::open(
             HostConfig {
                 local_node: node.local_node.node,
@@ -119,6 +121,7 @@ impl Storage {
             Arc::new(ClusterPlacement(node.catalog.clone())),
             node.region.peers(),
             Arc::new(partition_count_of),
+            Arc::new(is_erased),
             recovered,
             Arc::new(|message| log_and_abort(&message)),
             node.traces.clone(),

@@ -17,6 +17,7 @@ pub(crate) mod nodes;
 pub mod overview;
 mod root_cause;
 pub(crate) mod rows;
+pub mod set_erasure;
 pub(crate) mod shards;
 pub mod stalled_transactions;
 pub mod topology_service;

@@ -1,18 +1,19 @@
 //! Runs the links that mirror other regions' events, and the repair of damaged local data.
 //!
-//! There is one link per other region, including regions added later. Links and repairs stop after the client listeners
-//! and before the shards.
+//! There is one link per other live region, including regions added later. Links and repairs stop after the client
+//! listeners and before the shards.
 //!
 //! The node stops if a mirror shard cannot be opened. A link that breaks, stalls or finds a divergent history is only
 //! reported, and resumes as soon as it can.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use meridian_mirror::{LinkConfig, Links, RegionPeers as _, Repairer};
-use meridian_region::{GapRecorder, remote_nodes_lookup, repair_sources};
-use meridian_shard::ShardHost;
-use meridian_types::SteadyClock;
+use meridian_region::{CatalogLinkPolicy, GapRecorder, remote_nodes_lookup, repair_sources};
+use meridian_shard::{OpenError, ShardHost};
+use meridian_types::{RegionName, ShardId, SteadyClock};
 use tokio::task::JoinSet;
 
 use super::Node;
@@ -38,6 +39,7 @@ impl Mirror {
         };
         let (local_region, region) = (&node.local_node.region, node.region.clone());
         let gap_recorder = GapRecorder::new(region.clone(), node.catalog.clone(), node.clock.clone());
+        let policy = CatalogLinkPolicy::new(region.clone(), node.catalog.clone(), node.clock.clone());
         let links = Links::new(
             node.local_node.clone(),
             link_config,
@@ -46,6 +48,7 @@ impl Mirror {
             node.peer_validator.clone(),
             remote_nodes_lookup(local_region.clone(), node.catalog.clone()),
             Arc::new(move |shard| region.is_placed_elsewhere(shard)),
+            Arc::new(policy),
         );
         let links = Arc::new(links.with_dropped_frames_handler(Arc::new(gap_recorder)));
         assign_shards_to_links(node, host, &links)?;
@@ -56,13 +59,14 @@ impl Mirror {
             node.link_dialer.clone(),
             node.peer_validator.clone(),
             repair_sources(local_region.clone(), node.region.clone(), node.catalog.clone()),
+            links.clone(),
         );
         let mut repair_task = JoinSet::new();
         repair_task.spawn(repairer.run());
         Ok(Self { links, repair_task })
     }
 
-    /// Starts mirroring new regions and shards as they appear in the catalog. Returns only on error.
+    /// Starts and stops mirroring regions and shards as the catalog changes. Returns only on error.
     ///
     /// # Errors
     /// A mirror shard cannot be opened.
@@ -81,15 +85,28 @@ impl Mirror {
     }
 }
 
-/// Assigns each mirror link the current shards of its source region. Every link also gets the shards that any region
-/// wrote before it was restored, because the longest copy of those shards may be in any region.
+/// Assigns each link the shards that both this region and the link's source region may store. Every link also gets the
+/// shards whose logs have ended, because the longest copy of those shards may be in any region.
 fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
     let catalog_state = node.catalog.state();
-    for region in catalog_state.regions().filter(|region| region.name != node.local_node.region) {
+    let Some(local_region) = catalog_state.region_by_name(&node.local_node.region) else { return Ok(()) };
+    let mut assigned_shards: BTreeMap<RegionName, BTreeSet<ShardId>> = BTreeMap::new();
+    for region in catalog_state.live_regions().filter(|region| region.id != local_region.id) {
         links.start(&region.name);
-        for (shard, is_past_incarnation) in catalog_state.mirrored_shards(region.id) {
-            links.add_shard(&region.name, &host.get_or_open(shard)?, is_past_incarnation);
+        let link_shards = assigned_shards.entry(region.name.clone()).or_default();
+        for (shard, has_ended) in catalog_state.mirrored_shards(region.id) {
+            if !catalog_state.may_store(local_region.id, shard.no) {
+                continue;
+            }
+            let mirror = match host.get_or_open(shard) {
+                // The catalog has changed since it was read.
+                Err(OpenError::Erased) => continue,
+                result => result?,
+            };
+            links.add_shard(&region.name, &mirror, has_ended);
+            link_shards.insert(shard);
         }
     }
+    links.retain(&assigned_shards);
     Ok(())
 }

@@ -15,7 +15,14 @@ use meridian_types::{NodeId, Seq, ShardId, Timestamp};
 use crate::link::{LinkConfig, LinkCore, LinkEffect, LinkInput, MirrorState};
 use crate::protocol::RejectReason;
 use crate::stall::StallClock;
-use crate::status::{LinkState, LinkStatus};
+use crate::status::{LinkControl, LinkState, LinkStatus};
+use crate::throttle::Throttle;
+use crate::window::LatencyWindow;
+
+#[path = "connections_controls.rs"]
+mod controls;
+
+pub use controls::Controls;
 
 /// How long a connection stays open while no shards are fetched over it.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
@@ -93,6 +100,9 @@ struct Connection {
     last_used_at: Timestamp,
     /// Number of consecutive failed attempts to connect.
     consecutive_failures: u32,
+    window: LatencyWindow,
+    /// Whether the source had frames waiting at the last tick.
+    has_backlog: bool,
 }
 
 #[derive(Debug)]
@@ -116,6 +126,12 @@ pub struct LinkConnections {
     stall_clock: StallClock,
     latest_seen_time: Timestamp,
     evicted_reconnects_and_stalls: (u64, u64),
+    controls: Controls,
+    /// Whether any shard has high priority.
+    needs_short_queues: bool,
+    /// `None` if the link has no bandwidth limit.
+    throttle: Option<Throttle>,
+    wire_bytes: u64,
 }
 
 impl LinkConnections {
@@ -131,7 +147,23 @@ impl LinkConnections {
             stall_clock: StallClock::default(),
             latest_seen_time: Timestamp(0),
             evicted_reconnects_and_stalls: (0, 0),
+            controls: Controls::default(),
+            needs_short_queues: false,
+            throttle: None,
+            wire_bytes: 0,
         }
+    }
+
+    /// Stops mirroring a shard over this link.
+    pub fn remove_shard(&mut self, shard: ShardId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+        let Some(ShardAssignment { connection: id, .. }) = self.assignments.remove(&shard) else { return };
+        self.stall_clock.record_progress(shard);
+        if let Some(connection) = self.connections.get_mut(&id) {
+            let mut effects = Vec::new();
+            connection.core.remove_shard(shard, &mut effects);
+            effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(id, effect)));
+        }
+        self.split_credit(now, effects_out);
     }
 
     /// Handles one input and appends the resulting effects to `effects_out`.
@@ -142,6 +174,8 @@ impl LinkConnections {
         effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         self.handle_clock_regression(now);
+        self.measure(&input, now);
+        self.limit_credit(now);
         match input {
             ConnectionsInput::Connected(id) => self.on_connected(id, now, effects_out),
             ConnectionsInput::Lost(id) => self.on_lost(id, now, effects_out),
@@ -558,8 +592,13 @@ impl LinkConnections {
 
     /// Returns the link's status, aggregated over all connections.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
-        let mut link_status =
-            LinkStatus { stalled_time: self.stall_clock.stalled_time(), ..LinkStatus::default() };
+        let control = match &self.throttle {
+            _ if self.controls.is_paused => LinkControl::Paused,
+            Some(throttle) if throttle.is_throttled() => LinkControl::Throttled,
+            _ => LinkControl::None,
+        };
+        let (wire_bytes, stalled_time) = (self.wire_bytes, self.stall_clock.stalled_time());
+        let mut link_status = LinkStatus { control, wire_bytes, stalled_time, ..LinkStatus::default() };
         (link_status.reconnect_count, link_status.stall_count) = self.evicted_reconnects_and_stalls;
         (link_status.is_lag_known, link_status.oldest_missing_event_age) =
             (!self.assignments.is_empty(), Some(Duration::ZERO));
@@ -605,6 +644,8 @@ impl Connection {
             last_progress_at: time_zero,
             last_used_at: time_zero,
             consecutive_failures: 0,
+            window: LatencyWindow::new(time_zero),
+            has_backlog: false,
         }
     }
 }

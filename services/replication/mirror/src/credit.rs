@@ -3,6 +3,36 @@
 
 use meridian_types::Timestamp;
 
+/// Restricts a connection's credit to less than its allotment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CreditLimit {
+    pub is_paused: bool,
+    /// The most unused credit that the source may hold now. It may be negative.
+    pub allowed_bytes: i64,
+    /// The highest value that `allowed_bytes` can reach at the current bandwidth limit.
+    pub burst_bytes: u64,
+    /// Limit on the unused credit plus the buffered bytes.
+    pub window_bytes: u64,
+    /// At most this many buffered bytes count against the window, so that a shard that cannot store its frames does
+    /// not block the other shards.
+    pub recent_bytes: u64,
+}
+
+impl CreditLimit {
+    pub const NONE: Self = Self {
+        is_paused: false,
+        allowed_bytes: i64::MAX,
+        burst_bytes: u64::MAX,
+        window_bytes: u64::MAX,
+        recent_bytes: 0,
+    };
+
+    /// The most unused credit that the source may ever hold under this limit.
+    fn ceiling_bytes(&self) -> u64 {
+        if self.is_paused { 0 } else { self.burst_bytes.min(self.window_bytes) }
+    }
+}
+
 /// Flow-control credit of one connection.
 ///
 /// Invariant: `allotted_bytes` is the sum of the credit that the source has been granted but not used, the bytes of
@@ -19,6 +49,10 @@ pub(crate) struct FlowControlCredit {
     /// Negative if frames buffered from an earlier connection exceed `allotted_bytes`. Released bytes then cancel that
     /// deficit first.
     ungranted_bytes: i64,
+    /// Credit that was granted and has come back neither as frames nor in a withdrawal. Negative if the source has
+    /// overdrawn its credit.
+    unused_bytes: i64,
+    pub limit: CreditLimit,
     /// Whether the source must be asked to return its unused credit.
     needs_withdrawal: bool,
     /// When the source was asked to return unused credit, and how many bytes. `None` once it has answered.
@@ -32,6 +66,8 @@ impl FlowControlCredit {
             allotted_bytes: bytes,
             target_share_bytes: bytes,
             ungranted_bytes: to_signed(bytes),
+            unused_bytes: 0,
+            limit: CreditLimit::NONE,
             needs_withdrawal: false,
             pending_withdrawal: None,
         }
@@ -63,8 +99,18 @@ impl FlowControlCredit {
     /// are durable.
     pub fn reset(&mut self, buffered_bytes: u64) {
         self.ungranted_bytes = to_signed(self.allotted_bytes) - to_signed(buffered_bytes);
-        (self.needs_withdrawal, self.pending_withdrawal) = (false, None);
+        (self.unused_bytes, self.needs_withdrawal, self.pending_withdrawal) = (0, false, None);
         self.shrink_to_target();
+    }
+
+    /// Records that the source has spent `bytes` of its credit on frames.
+    pub fn on_received(&mut self, bytes: u64) {
+        self.unused_bytes -= to_signed(bytes);
+    }
+
+    /// Whether a pause or the bandwidth limit keeps the source from sending.
+    pub fn is_withheld(&self) -> bool {
+        self.limit.is_paused || self.limit.allowed_bytes <= 0
     }
 
     /// Records that `bytes` no longer occupy memory.
@@ -88,11 +134,19 @@ impl FlowControlCredit {
     /// Returns how many bytes of unused credit to ask the source to return, and marks that request as sent. `None` if
     /// no request is due.
     pub fn take_withdrawal_request(&mut self, now: Timestamp) -> Option<u64> {
-        if !self.needs_withdrawal || self.pending_withdrawal.is_some() {
+        if self.pending_withdrawal.is_some() {
             return None;
         }
-        self.needs_withdrawal = false;
-        let excess_bytes = self.allotted_bytes - self.target_share_bytes;
+        let mut excess_bytes = 0;
+        if std::mem::take(&mut self.needs_withdrawal) {
+            excess_bytes = self.allotted_bytes - self.target_share_bytes;
+        }
+        // The ceiling fluctuates, so tolerate twice as much.
+        let (unused_bytes, ceiling_bytes) =
+            (u64::try_from(self.unused_bytes).unwrap_or(0), self.limit.ceiling_bytes());
+        if unused_bytes > ceiling_bytes.saturating_mul(2) {
+            excess_bytes = excess_bytes.max(unused_bytes - ceiling_bytes);
+        }
         if excess_bytes == 0 {
             return None;
         }
@@ -105,17 +159,26 @@ impl FlowControlCredit {
     pub fn on_withdrawn(&mut self, bytes: u64) {
         if let Some((_, requested_bytes)) = self.pending_withdrawal.take() {
             // The peer is not trusted, so release no more bytes than were requested.
-            self.release_bytes(bytes.min(requested_bytes));
+            let bytes = bytes.min(requested_bytes);
+            self.unused_bytes -= to_signed(bytes);
+            self.release_bytes(bytes);
         }
     }
 
-    /// Returns all ungranted credit, in bytes, and records it as granted. Returns `None` if the amount is zero,
-    /// negative or below `min_bytes`.
+    /// Returns the ungranted credit that the limit allows, in bytes, and records it as granted. Returns `None` if the
+    /// amount is zero, negative or below `min_bytes`. A small limit lowers `min_bytes`.
     pub fn take_grant_bytes(&mut self, min_bytes: u64) -> Option<u64> {
-        let grant_bytes = u64::try_from(self.ungranted_bytes)
+        let limit = self.limit;
+        let buffered_bytes = to_signed(self.allotted_bytes) - self.ungranted_bytes - self.unused_bytes;
+        let free_window_bytes =
+            to_signed(limit.window_bytes) - buffered_bytes.clamp(0, to_signed(limit.recent_bytes));
+        let allowed_bytes = limit.allowed_bytes.min(free_window_bytes).saturating_sub(self.unused_bytes);
+        let min_bytes = min_bytes.min(limit.ceiling_bytes() / 16).max(1);
+        let grant_bytes = u64::try_from(self.ungranted_bytes.min(allowed_bytes))
             .ok()
-            .filter(|grant_bytes| *grant_bytes > 0 && *grant_bytes >= min_bytes)?;
-        self.ungranted_bytes = 0;
+            .filter(|grant_bytes| !limit.is_paused && *grant_bytes >= min_bytes)?;
+        self.ungranted_bytes -= to_signed(grant_bytes);
+        self.unused_bytes += to_signed(grant_bytes);
         Some(grant_bytes)
     }
 

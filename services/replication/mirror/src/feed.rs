@@ -2,15 +2,17 @@
 //!
 //! Only committed and applied frames are read. Nearly caught-up ("live") shards go first, so that a long catch-up does
 //! not delay them. Among the shards that are catching up, the one with the oldest frames goes first: frames written at
-//! the same time are adjacent on disk and are then read only once.
+//! the same time are adjacent on disk and are then read only once. That order applies within each stream
+//! priority, and the priorities share the connection by weight.
 
 use std::collections::BTreeMap;
 
 use meridian_storage::{ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame};
-use meridian_types::{Hlc, Seq, ShardId};
+use meridian_types::{Hlc, Priority, Seq, ShardId, ShardNo};
 
 use crate::frames::is_contiguous;
 use crate::protocol::{RejectReason, SourceMark};
+use crate::schedule::FairSchedule;
 
 /// The number of bytes that a feed reads and pushes at a time. It equals the storage layer's largest disk read, so that
 /// shards whose frames are adjacent on disk advance together.
@@ -27,6 +29,8 @@ const ROUND_ROBIN_INTERVAL_READS: u64 = 4;
 /// Maximum number of consecutive reads of live (nearly caught-up) shards. A lagging shard is read next, so that lagging
 /// shards are not starved under load.
 const MAX_CONSECUTIVE_LIVE_READS: u32 = 8;
+/// High-priority shards may overdraw the credit by up to this many bytes, so that they need not wait for a grant.
+const MAX_RESERVE_BYTES: u64 = 256 * 1024;
 
 /// An input to [`Feed::step`]. `fetch_id` numbers a link's fetches, so that results for an abandoned fetch can be
 /// ignored.
@@ -132,12 +136,29 @@ impl ActiveFetch {
     fn last_pushable_seq(&self) -> Seq {
         self.last_requested_seq.map_or(self.source_mark.seq, |through| through.min(self.source_mark.seq))
     }
+
+    /// Whether the fetch is verified and has frames to push.
+    fn has_frames(&self) -> bool {
+        self.prev_chain_hash.is_none() && self.next_seq <= self.last_pushable_seq()
+    }
+}
+
+/// Whose turn it is among the shards of one priority.
+#[derive(Clone, Copy, Debug)]
+struct Turns {
+    /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
+    round_robin_positions: [Option<ShardId>; 2],
+    consecutive_live_reads: u32,
+    /// The number of reads so far for shards that are catching up.
+    catch_up_read_count: u64,
 }
 
 /// The source's end of one link.
 #[derive(Debug)]
 pub struct Feed {
     chunk_bytes: u64,
+    /// The mirror's limit on the size of a push, or `u64::MAX`.
+    max_message_bytes: u64,
     max_frame_bytes: u64,
     fetches: BTreeMap<ShardId, ActiveFetch>,
     /// Remaining flow-control credit, which goes negative after a frame larger than the credit is sent. The mirror
@@ -150,11 +171,16 @@ pub struct Feed {
     /// Bytes of flow-control credit that the mirror has asked to have back. The feed replies once the reads in flight
     /// have finished, because they rely on that credit, and starts no new read until then.
     pending_withdrawal: Option<u64>,
-    /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
-    round_robin_positions: [Option<ShardId>; 2],
-    consecutive_live_reads: u32,
-    /// The number of reads so far for shards that are catching up.
-    catch_up_read_count: u64,
+    /// The priority of each shard, unless it is normal.
+    priorities: BTreeMap<ShardNo, Priority>,
+    schedule: FairSchedule,
+    /// Indexed by priority.
+    turns: [Turns; 3],
+    /// Bytes that high-priority shards may send without credit. Half of each grant refills the reserve, so the other
+    /// half repays the overdraft, and the other shards do not starve.
+    reserve_bytes: i64,
+    /// The fetch ID of the read in flight that draws on the reserve, if any.
+    reserve_read: Option<u64>,
 }
 
 impl Default for Feed {
@@ -168,16 +194,37 @@ impl Feed {
     pub fn with_limits(chunk_bytes: u64, max_frame_bytes: u64) -> Self {
         Self {
             chunk_bytes,
+            max_message_bytes: u64::MAX,
             max_frame_bytes,
             fetches: BTreeMap::new(),
             credit_bytes: 0,
             last_fetch_id: 0,
             reads_in_flight: BTreeMap::new(),
             pending_withdrawal: None,
-            round_robin_positions: [None; 2],
-            consecutive_live_reads: 0,
-            catch_up_read_count: 1,
+            priorities: BTreeMap::new(),
+            schedule: FairSchedule::default(),
+            turns: [Turns {
+                round_robin_positions: [None; 2],
+                consecutive_live_reads: 0,
+                catch_up_read_count: 1,
+            }; 3],
+            reserve_bytes: 0,
+            reserve_read: None,
         }
+    }
+
+    /// Replaces the shards' priorities. Shards that are not listed have normal priority.
+    pub fn set_priorities(&mut self, priorities: BTreeMap<ShardNo, Priority>) {
+        self.priorities = priorities;
+    }
+
+    /// Limits the size of each push, except that a larger frame is pushed on its own.
+    pub fn set_max_message_bytes(&mut self, bytes: Option<u64>) {
+        self.max_message_bytes = bytes.unwrap_or(u64::MAX);
+    }
+
+    fn priority_of(&self, shard: ShardId) -> Priority {
+        self.priorities.get(&shard.no).copied().unwrap_or_default()
     }
 
     /// Returns the chain hash that the mirror sent with its fetch of `shard`. Returns `None` once that hash has been
@@ -232,8 +279,10 @@ impl Feed {
                 }
             }
             FeedInput::Credit(bytes) => {
-                self.credit_bytes =
-                    self.credit_bytes.saturating_add(i64::try_from(bytes).unwrap_or(i64::MAX));
+                let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+                self.credit_bytes = self.credit_bytes.saturating_add(bytes);
+                self.reserve_bytes =
+                    self.reserve_bytes.saturating_add(bytes / 2).min(MAX_RESERVE_BYTES as i64);
             }
             FeedInput::Withdraw(bytes) => {
                 self.pending_withdrawal = Some(self.pending_withdrawal.unwrap_or(0).saturating_add(bytes));
@@ -251,7 +300,13 @@ impl Feed {
             }
             FeedInput::Read { shard, fetch_id, frames } => {
                 self.reads_in_flight.remove(&fetch_id);
+                let previous_credit_bytes = self.credit_bytes;
                 self.on_read(shard, fetch_id, frames, effects);
+                let pushed_bytes = previous_credit_bytes - self.credit_bytes;
+                self.schedule.record_sent(self.priority_of(shard), pushed_bytes.unsigned_abs());
+                if self.reserve_read.take_if(|reserve_read| *reserve_read == fetch_id).is_some() {
+                    self.reserve_bytes -= pushed_bytes;
+                }
                 self.return_withdrawn_credit(effects);
             }
             FeedInput::SendMarks { include_unchanged } => {
@@ -290,6 +345,7 @@ impl Feed {
             let returned_bytes = bytes.min(u64::try_from(self.credit_bytes).unwrap_or(0));
             self.credit_bytes =
                 self.credit_bytes.saturating_sub(i64::try_from(returned_bytes).unwrap_or(i64::MAX));
+            self.reserve_bytes = self.reserve_bytes.min(self.credit_bytes.max(0));
             effects.push(FeedEffect::Withdrawn(returned_bytes));
         }
     }
@@ -444,26 +500,25 @@ impl Feed {
         }
     }
 
-    /// Picks the next shard to read: a live (nearly caught-up) shard if `want_live_shard` is set, otherwise a lagging
-    /// shard. Also returns whether the shard was picked round-robin.
+    /// Picks the next shard of a priority: a live (nearly caught-up) shard if `want_live_shard` is set, otherwise a
+    /// lagging shard. Also returns whether the shard was picked round-robin.
     ///
     /// Live shards are always picked round-robin. Lagging shards are picked oldest first, with a periodic round-robin
     /// turn, because one shard may be far older than the rest or have a wrong clock.
-    fn next_shard(&self, want_live_shard: bool) -> Option<(ShardId, bool)> {
-        let last_served_shard = self.round_robin_positions[usize::from(want_live_shard)];
-        let has_pushable_frames = |fetch: &ActiveFetch| {
-            fetch.prev_chain_hash.is_none()
-                && fetch.next_seq <= fetch.last_pushable_seq()
-                && !self.reads_in_flight.contains_key(&fetch.fetch_id)
-        };
+    fn next_shard(&self, priority: Priority, want_live_shard: bool) -> Option<(ShardId, bool)> {
+        let turns = &self.turns[priority as usize];
+        let last_served_shard = turns.round_robin_positions[usize::from(want_live_shard)];
+        let has_pushable_frames =
+            |fetch: &ActiveFetch| fetch.has_frames() && !self.reads_in_flight.contains_key(&fetch.fetch_id);
         let is_live = |fetch: &ActiveFetch| fetch.source_mark.seq.0 - fetch.next_seq.0 < CAUGHT_UP_LAG_FRAMES;
         let later_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last_served_shard);
         let earlier_fetches = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last_served_shard);
         let mut candidates = later_fetches
             .chain(earlier_fetches)
-            .filter(|(_, fetch)| has_pushable_frames(fetch) && is_live(fetch) == want_live_shard);
+            .filter(|(_, fetch)| has_pushable_frames(fetch) && is_live(fetch) == want_live_shard)
+            .filter(|(shard, _)| self.priority_of(**shard) == priority);
         let is_round_robin =
-            want_live_shard || self.catch_up_read_count.is_multiple_of(ROUND_ROBIN_INTERVAL_READS);
+            want_live_shard || turns.catch_up_read_count.is_multiple_of(ROUND_ROBIN_INTERVAL_READS);
         let chosen_fetch = if is_round_robin {
             candidates.next()
         } else {
@@ -483,28 +538,63 @@ impl Feed {
             .values()
             .fold(0u64, |sum, requested| sum.saturating_add(*requested.max(&self.max_frame_bytes)));
         let remaining_bytes = u64::try_from(self.credit_bytes).ok()?.checked_sub(reserved_bytes)?;
-        (remaining_bytes > 0).then_some(remaining_bytes.min(self.chunk_bytes))
+        (remaining_bytes > 0).then_some(remaining_bytes.min(self.chunk_bytes).min(self.max_message_bytes))
     }
 
-    /// Starts the next reads. Nearly caught-up shards have priority but cannot starve the lagging ones.
+    /// Starts the next reads. A high-priority shard that would have to wait for credit or for another read draws on the
+    /// reserve instead.
     fn start_reads(&mut self, effects: &mut Vec<FeedEffect>) {
         while let Some(max_bytes) = self.next_read_limit_bytes() {
-            let prefers_live_reads = self.consecutive_live_reads < MAX_CONSECUTIVE_LIVE_READS;
-            let chosen_shard = [prefers_live_reads, !prefers_live_reads]
-                .into_iter()
-                .find_map(|live| self.next_shard(live).map(|next| (live, next)));
-            let Some((live, (shard, round_robin))) = chosen_shard else { return };
-            let Some(fetch) = self.fetches.get(&shard) else { return };
-            let (fetch_id, from) = (fetch.fetch_id, fetch.next_seq);
-            self.reads_in_flight.insert(fetch_id, max_bytes);
-            if round_robin {
-                self.round_robin_positions[usize::from(live)] = Some(shard);
+            let priority = self.next_priority();
+            if self.start_read(priority, max_bytes, effects).is_none() {
+                break;
             }
-            self.catch_up_read_count += u64::from(!live);
-            self.consecutive_live_reads =
-                if live { self.consecutive_live_reads.saturating_add(1) } else { 0 };
-            effects.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });
+            self.schedule.start_turn(priority);
         }
+        let is_reserve_free = self.reserve_read.is_none() && self.pending_withdrawal.is_none();
+        if !self.priorities.is_empty() && is_reserve_free && self.reserve_bytes > 0 {
+            let max_bytes = self.reserve_bytes.unsigned_abs().min(self.chunk_bytes);
+            self.reserve_read = self.start_read(Priority::High, max_bytes, effects);
+        }
+    }
+
+    /// Returns the priority whose turn it is. A priority keeps its turn while its shards wait for reads in flight.
+    fn next_priority(&self) -> Priority {
+        if self.priorities.is_empty() {
+            return Priority::Normal;
+        }
+        let has_frames = |priority: &Priority| {
+            self.fetches
+                .iter()
+                .any(|(shard, fetch)| fetch.has_frames() && self.priority_of(*shard) == *priority)
+        };
+        self.schedule.order().into_iter().find(has_frames).unwrap_or_default()
+    }
+
+    /// Starts reading a shard of this priority, if one has frames to push, and returns the ID of its fetch. Nearly
+    /// caught-up shards go first but cannot starve the lagging ones.
+    fn start_read(
+        &mut self,
+        priority: Priority,
+        max_bytes: u64,
+        effects: &mut Vec<FeedEffect>,
+    ) -> Option<u64> {
+        let prefers_live_reads =
+            self.turns[priority as usize].consecutive_live_reads < MAX_CONSECUTIVE_LIVE_READS;
+        let (live, (shard, round_robin)) = [prefers_live_reads, !prefers_live_reads]
+            .into_iter()
+            .find_map(|live| self.next_shard(priority, live).map(|next| (live, next)))?;
+        let fetch = self.fetches.get(&shard)?;
+        let (fetch_id, from) = (fetch.fetch_id, fetch.next_seq);
+        self.reads_in_flight.insert(fetch_id, max_bytes);
+        let turns = &mut self.turns[priority as usize];
+        if round_robin {
+            turns.round_robin_positions[usize::from(live)] = Some(shard);
+        }
+        turns.catch_up_read_count += u64::from(!live);
+        turns.consecutive_live_reads = if live { turns.consecutive_live_reads.saturating_add(1) } else { 0 };
+        effects.push(FeedEffect::Read { shard, fetch_id, from, max_bytes });
+        Some(fetch_id)
     }
 }
 

@@ -21,6 +21,7 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::hello::{NodeIdentity, PeerValidator};
+use crate::policy::{Meter, wire_bytes};
 use crate::search::{FrameSearch, MissingFrames, QueryOutcome, SearchStep};
 use crate::session::{Dialer, Session, open};
 use crate::session_pool::{DialFuture, SessionPool};
@@ -59,6 +60,7 @@ pub(crate) struct GapFiller {
     pub peer_validator: PeerValidator,
     pub nodes: KnownNodes,
     pub dropped_frames_handler: Arc<dyn DroppedFramesHandler>,
+    pub meter: Meter,
     /// The lock ensures that one node is queried at a time, across all shards.
     pub session_pool: Mutex<SessionPool>,
 }
@@ -97,6 +99,11 @@ impl GapFillWorkers {
     /// Creates a set with no workers. If `filler` is `None`, frames go straight to the mirror without gap filling.
     pub fn new(filler: Option<Arc<GapFiller>>) -> Self {
         Self { filler, workers: HashMap::new() }
+    }
+
+    /// Stops filling a shard's gaps.
+    pub fn remove(&mut self, shard: ShardId) {
+        self.workers.remove(&shard);
     }
 
     /// Passes frames to the mirror for appending under leader epoch `epoch`. Returns false once the node is stopping.
@@ -256,10 +263,13 @@ impl GapFiller {
         progress: &ReplicaProgress,
     ) -> QueryOutcome {
         let mut pool = self.session_pool.lock().await;
+        // Start no query while the link is paused or over its limit.
+        self.meter.charge(0, true).await;
         let session =
             pool.take_or_dial(source, search.unqueried_sources(), |source| self.open_session(source)).await;
         let Some(mut session) = session else { return QueryOutcome::Unreachable };
-        let outcome = fetch_missing(&mut session, mirror, epoch, progress, search.last_seq()).await;
+        let outcome =
+            fetch_missing(&mut session, &self.meter, mirror, epoch, progress, search.last_seq()).await;
         match outcome {
             QueryOutcome::Unreachable => pool.mark_unreachable(source.node),
             _ => pool.put_back(source.node, session),
@@ -270,9 +280,10 @@ impl GapFiller {
     fn open_session(&self, source: &Source) -> DialFuture {
         let dial =
             open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
+        let bytes = self.meter.initial_credit_bytes(CREDIT_BYTES);
         let dial_and_grant_credit = async move {
             let session = dial.await?;
-            session.send(Out::Credit(v1::LinkCredit { bytes: CREDIT_BYTES }));
+            session.send(Out::Credit(v1::LinkCredit { bytes }));
             Ok(session)
         };
         dial_and_grant_credit.boxed()
@@ -282,6 +293,7 @@ impl GapFiller {
 /// Fetches the frames after the mirror's end, up to `last_seq`, from one node and appends them.
 async fn fetch_missing(
     session: &mut Session,
+    meter: &Meter,
     mirror: &ShardHandle,
     epoch: LeaderEpoch,
     progress: &ReplicaProgress,
@@ -308,6 +320,7 @@ async fn fetch_missing(
         match response {
             In::Frames(message) => {
                 let received_bytes = message.frames.len() as u64;
+                meter.charge(wire_bytes(&message), true).await;
                 let Ok(mut frames) = split_frames(message.frames, message.count) else {
                     return delivered_or(QueryOutcome::Unreachable);
                 };

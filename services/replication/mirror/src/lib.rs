@@ -5,12 +5,15 @@
 //! - [`Feed`] is the source's end of a link. It validates fetches and picks the frames to push.
 //! - [`LinkCore`] is the mirror's end of one connection. It fetches and validates frames, hands them to the shards,
 //!   grants credit and detects stalls.
-//! - [`LinkConnections`] assigns a link's shards to its connections.
+//! - [`LinkConnections`] assigns a link's shards to its connections, and applies the link's pause and bandwidth limit.
 //!
 //! [`PeerServer`] and [`Links`] drive the cores over gRPC. Neither touches the volume: frames are appended through the
 //! shard and read through its reader.
 
+mod compression;
 mod connections;
+#[cfg(test)]
+mod controls_tests;
 mod credit;
 mod durable;
 mod feed;
@@ -21,8 +24,10 @@ mod hello;
 mod link;
 mod links;
 mod origin_probe;
+mod policy;
 mod protocol;
 mod repair;
+mod schedule;
 mod search;
 mod server;
 mod session;
@@ -33,8 +38,10 @@ mod status;
 mod task;
 #[cfg(test)]
 mod tests_support;
+mod throttle;
+mod window;
 
-pub use connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections};
+pub use connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, Controls, LinkConnections};
 pub use durable::{DurabilityWaiter, DurableMark, DurableMarks};
 pub use feed::{Feed, FeedEffect, FeedInput};
 pub use frame_ages::FrameAges;
@@ -43,9 +50,11 @@ pub use gap_fill::DroppedFramesHandler;
 pub use hello::{NodeIdentity, PeerHello, PeerValidator};
 pub use link::{LinkConfig, LinkCore, LinkEffect, LinkInput, MirrorState};
 pub use links::{IsPlacedElsewhere, Links, mirror_state};
+pub use policy::{LinkPolicy, LinkSettings};
 pub use protocol::{RejectReason, SourceMark};
 pub use repair::{RepairSources, Repairer};
 pub use server::{PeerServer, RegionPeers};
 pub use session::Dialer;
 pub use sources::{KnownNodes, Source};
 pub use status::{FaultReason, LinkControl, LinkState, LinkStatus, ShardFault};
+pub use throttle::Demand;

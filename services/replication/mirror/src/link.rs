@@ -11,7 +11,7 @@ use meridian_storage::{ChainHash, Frame};
 use meridian_types::{Hlc, LeaderEpoch, Seq, ShardId, Timestamp};
 
 use crate::DurableMark;
-use crate::credit::FlowControlCredit;
+use crate::credit::{CreditLimit, FlowControlCredit};
 use crate::frame_ages::FrameAges;
 use crate::protocol::{RejectReason, SourceMark};
 use crate::status::{FaultReason, LinkState, LinkStatus, ShardFault};
@@ -145,7 +145,8 @@ pub(crate) struct DetachedShard {
 /// The state of a mirrored shard's wait for frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShardWaitState {
-    /// No frames are known to be missing, or this node does not mirror the shard.
+    /// No frames are known to be missing, this node does not mirror the shard, or a pause or the bandwidth limit holds
+    /// the frames back.
     Idle,
     /// Waiting for frames from a source that has accepted the fetch.
     AwaitingFrames,
@@ -185,6 +186,12 @@ impl MirroredShard {
     /// Whether the source has reported frames that are not durable here.
     fn is_behind(&self) -> bool {
         self.source_mark.is_some_and(|mark| mark.seq > self.state.durable_seq)
+    }
+
+    /// Whether the source has reported frames that have not arrived yet.
+    fn has_unsent_frames(&self) -> bool {
+        matches!(self.fetch_state, FetchState::Requested { next_seq, .. }
+            if self.source_mark.is_some_and(|mark| mark.seq >= next_seq))
     }
 
     /// Whether the mirror's lag behind the origin can be computed from the source's reported position. This normally
@@ -524,6 +531,25 @@ impl LinkCore {
         self.credit.target_share_bytes()
     }
 
+    /// Restricts the credit, from the next input on.
+    pub(crate) fn limit_credit(&mut self, limit: CreditLimit) {
+        self.credit.limit = limit;
+    }
+
+    /// Returns the shards for which the source has frames waiting.
+    pub(crate) fn backlogged_shards(&self) -> impl Iterator<Item = ShardId> {
+        self.shards.iter().filter(|(_, shard)| shard.has_unsent_frames()).map(|(shard, _)| *shard)
+    }
+
+    /// Stops mirroring a shard, and releases the credit of its buffered frames.
+    pub(crate) fn remove_shard(&mut self, shard: ShardId, effects: &mut Vec<LinkEffect>) {
+        self.begin_move(shard, effects);
+        self.faults.remove(&shard);
+        if let Some(removed) = self.shards.remove(&shard) {
+            self.credit.release_bytes(removed.buffered_batches.iter().map(|&(_, bytes)| bytes).sum());
+        }
+    }
+
     /// Stops fetching a shard that is moving to another connection.
     pub(crate) fn begin_move(&mut self, shard: ShardId, effects: &mut Vec<LinkEffect>) {
         let Some(mirrored_shard) = self.shards.get_mut(&shard) else { return };
@@ -604,7 +630,8 @@ impl LinkCore {
             let is_streaming = self.connected
                 && matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. });
             let is_faulted = matches!(mirrored_shard.fetch_state, FetchState::Faulted);
-            let wait_state = if mirrored_shard.state.leader_epoch.is_none() || is_faulted {
+            let is_held_back = self.credit.limit.is_paused || (is_streaming && self.credit.is_withheld());
+            let wait_state = if mirrored_shard.state.leader_epoch.is_none() || is_faulted || is_held_back {
                 ShardWaitState::Idle
             } else if mirrored_shard.is_behind() {
                 if is_streaming { ShardWaitState::AwaitingFrames } else { ShardWaitState::AwaitingSource }
@@ -638,7 +665,7 @@ impl LinkCore {
         status.faults = self.faults.values().cloned().collect();
         status.state = if !self.faults.is_empty() {
             LinkState::Faulted
-        } else if self.stalled {
+        } else if self.stalled && !self.credit.limit.is_paused {
             LinkState::Stalled
         } else if self.connected && self.shards.values().all(MirroredShard::has_source_position) {
             LinkState::Live

@@ -4,6 +4,7 @@ use meridian_storage::Frame;
 use meridian_types::{Seq, ShardId, Timestamp};
 
 use super::{FetchState, LinkCore, LinkEffect, MirroredShard, PING_INTERVAL_MS};
+use crate::credit::CreditLimit;
 use crate::frames::is_contiguous;
 use crate::protocol::{RejectReason, SourceMark};
 use crate::status::{FaultReason, ShardFault};
@@ -20,10 +21,16 @@ impl LinkCore {
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
+        self.credit.on_received(total_bytes(&frames));
         let Some(mirrored_shard) = self.shards.get_mut(&shard) else {
             self.credit.release_bytes(total_bytes(&frames));
             return;
         };
+        if self.credit.limit.is_paused && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
+            // The source sent these frames before it lost its credit. Discard them, so that a pause takes effect at
+            // once, and move the source's read position back.
+            mirrored_shard.fetch_state = FetchState::Paused(now);
+        }
         if let FetchState::Requested { next_seq, .. } = mirrored_shard.fetch_state {
             // Drop frames that were already received. They come from an earlier fetch that was still in flight when
             // the current fetch was sent.
@@ -152,6 +159,10 @@ impl LinkCore {
         // Send any pending credit to the source, however small. Otherwise the source could lack the credit to send the
         // last bytes of a backlog.
         self.flush_credit(1, now, effects);
+        if self.credit.is_withheld() {
+            // The source is not expected to send frames without credit.
+            self.last_progress_at = now;
+        }
         // Find the longest wait for frames, counting only shards whose fetch the source has accepted.
         let longest_wait_start = self
             .shards
@@ -164,7 +175,9 @@ impl LinkCore {
             .min();
         let timeout_ms = self.config.stall_timeout_ms << self.consecutive_stalls.min(MAX_TIMEOUT_DOUBLINGS);
         let has_timed_out = |since: Timestamp| now.0 >= since.0 + timeout_ms;
-        let has_request_timed_out = self.credit.withdrawal_pending_since().is_some_and(has_timed_out)
+        // The reply to a withdrawal follows all the frames that were sent before a limit was set.
+        let is_draining = self.credit.limit != CreditLimit::NONE && !has_timed_out(self.last_progress_at);
+        let has_request_timed_out = (!is_draining && self.credit.withdrawal_pending_since().is_some_and(has_timed_out))
             || self.shards.values().any(|mirrored_shard| {
                 matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: Some(since), .. } if has_timed_out(since))
             });
@@ -177,7 +190,7 @@ impl LinkCore {
                 && mirrored_shard.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)
         });
         if progress_timed_out || peer_timed_out || has_request_timed_out || rejection_timed_out {
-            self.status.stall_count += 1;
+            self.status.stall_count += u64::from(!self.credit.limit.is_paused);
             self.stalled = true;
             self.consecutive_stalls += 1;
             self.last_progress_at = now;

@@ -14,10 +14,12 @@ use crate::connections::LinkConnections;
 use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkConfig, MirrorState};
+use crate::policy::{LinkPolicy, Meter};
 use crate::session::Dialer;
 use crate::sources::{KnownNodes, SourceSelector};
 use crate::status::{FaultReason, LinkStatus, ShardFault};
-use crate::task::{LinkContext, LinkTask};
+use crate::task::{LinkContext, LinkTask, MirrorUpdate};
+use crate::throttle::Demand;
 
 /// How often to check whether a shard's replica has moved to or from this node.
 const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +36,7 @@ pub struct Links {
     peer_validator: PeerValidator,
     nodes: KnownNodes,
     is_placed_elsewhere: IsPlacedElsewhere,
+    policy: Arc<dyn LinkPolicy>,
     dropped_frames_handler: Option<Arc<dyn DroppedFramesHandler>>,
     links: Mutex<BTreeMap<RegionName, LinkHandle>>,
 }
@@ -41,7 +44,9 @@ pub struct Links {
 /// A handle to a link's task. Dropping it stops the link.
 struct LinkHandle {
     status: watch::Receiver<LinkStatus>,
-    mirror_updates: mpsc::Sender<(ShardHandle, MirrorState)>,
+    demand: watch::Receiver<Demand>,
+    meter: Meter,
+    mirror_updates: mpsc::Sender<MirrorUpdate>,
     task: JoinHandle<()>,
     /// For each shard, whether it belongs to a past incarnation, and the task that reports its state to the link.
     watchers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
@@ -59,6 +64,7 @@ impl Drop for LinkHandle {
 impl Links {
     /// Creates an empty set of links. A link tries the nodes of its source region one at a time, and uses other regions
     /// as relays while that region is unreachable.
+    #[allow(clippy::too_many_arguments)]
     pub fn new(
         identity: NodeIdentity,
         config: LinkConfig,
@@ -67,6 +73,7 @@ impl Links {
         peer_validator: PeerValidator,
         nodes: KnownNodes,
         is_placed_elsewhere: IsPlacedElsewhere,
+        policy: Arc<dyn LinkPolicy>,
     ) -> Self {
         Self {
             identity,
@@ -76,6 +83,7 @@ impl Links {
             peer_validator,
             nodes,
             is_placed_elsewhere,
+            policy,
             dropped_frames_handler: None,
             links: Mutex::default(),
         }
@@ -95,7 +103,10 @@ impl Links {
             return;
         }
         let (status, status_rx) = watch::channel(LinkStatus::default());
+        let (demand, demand_rx) = watch::channel(Demand::default());
         let (mirror_updates, inbox) = mpsc::channel(1024);
+        let (charges, charges_rx) = mpsc::unbounded_channel();
+        let meter = Meter { origin: region.clone(), policy: self.policy.clone(), charges };
         // Spread this region's nodes over the source region's nodes.
         let start_index = self.identity.node.0 as usize;
         let gap_filler = self.dropped_frames_handler.as_ref().map(|handler| {
@@ -105,6 +116,7 @@ impl Links {
                 peer_validator: self.peer_validator.clone(),
                 nodes: self.nodes.clone(),
                 dropped_frames_handler: handler.clone(),
+                meter: meter.clone(),
                 session_pool: Default::default(),
             })
         });
@@ -116,14 +128,23 @@ impl Links {
             peer_validator: self.peer_validator.clone(),
             sources: SourceSelector::new(region.clone(), self.nodes.clone(), start_index),
             connections: LinkConnections::new(self.config, self.identity.node),
+            policy: self.policy.clone(),
             status,
+            demand,
             gap_filler,
         };
         let link = LinkTask::new(context);
-        let task = tokio::spawn(link.run(inbox));
+        let task = tokio::spawn(link.run(inbox, charges_rx));
         links.insert(
             region.clone(),
-            LinkHandle { status: status_rx, mirror_updates, task, watchers: BTreeMap::new() },
+            LinkHandle {
+                status: status_rx,
+                demand: demand_rx,
+                meter,
+                mirror_updates,
+                task,
+                watchers: BTreeMap::new(),
+            },
         );
     }
 
@@ -146,6 +167,39 @@ impl Links {
         {
             previous_watcher.abort();
         }
+    }
+
+    /// Stops the links to regions that are not in `wanted`, and stops mirroring the shards that it does not list for
+    /// their link.
+    pub fn retain(&self, wanted: &BTreeMap<RegionName, BTreeSet<ShardId>>) {
+        self.links.lock().retain(|region, link| {
+            let Some(shards) = wanted.get(region) else { return false };
+            let (kept, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
+                std::mem::take(&mut link.watchers).into_iter().partition(|(shard, _)| shards.contains(shard));
+            link.watchers = kept;
+            for (shard, (_, watcher)) in removed {
+                watcher.abort();
+                let mirror_updates = link.mirror_updates.clone();
+                tokio::spawn(async move {
+                    // Wait for the watcher to stop, because a later update from it would add the shard again.
+                    let _ = watcher.await;
+                    let _ = mirror_updates.send(MirrorUpdate::Removed(shard)).await;
+                });
+            }
+            true
+        });
+    }
+
+    /// Returns this node's demand for the bandwidth of each link that has a limit and is in use.
+    pub fn demands(&self) -> BTreeMap<RegionName, Demand> {
+        let links = self.links.lock();
+        let demands = links.iter().map(|(region, link)| (region.clone(), *link.demand.borrow()));
+        demands.filter(|(_, demand)| *demand != Demand::default()).collect()
+    }
+
+    /// Returns the meter of the link from `region`, or `None` if there is no such link.
+    pub(crate) fn meter(&self, region: &RegionName) -> Option<Meter> {
+        self.links.lock().get(region).map(|link| link.meter.clone())
     }
 
     /// Returns the status of each link.
@@ -187,7 +241,7 @@ fn spawn_watcher(
     mirror_shard: ShardHandle,
     is_past_incarnation: bool,
     is_placed_elsewhere: IsPlacedElsewhere,
-    mirror_updates: mpsc::Sender<(ShardHandle, MirrorState)>,
+    mirror_updates: mpsc::Sender<MirrorUpdate>,
 ) -> JoinHandle<()> {
     let mut progress_rx = mirror_shard.watch_progress();
     tokio::spawn(async move {
@@ -198,7 +252,7 @@ fn spawn_watcher(
             // If the shard is placed on other nodes, one of those nodes mirrors it, so report this node as a follower
             // unless it still leads the shard.
             state.is_follower |= was_placed_elsewhere && state.leader_epoch.is_none();
-            if mirror_updates.send((mirror_shard.clone(), state)).await.is_err() {
+            if mirror_updates.send(MirrorUpdate::Changed(mirror_shard.clone(), state)).await.is_err() {
                 return;
             }
             let placement_changed = async {

@@ -4,6 +4,9 @@
 //! holds the shard can serve its applied frames, even after leaving the replica set. Received frames are verified
 //! against the chain hashes on both sides ([`meridian_shard::RepairVerifier`]); on a mismatch nothing is stored and the next
 //! node is tried.
+//!
+//! Frames from another region count against that link's bandwidth limit. A pause does not stop a repair, which only
+//! restores frames that this region already had.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,6 +20,8 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::hello::{NodeIdentity, PeerValidator};
+use crate::links::Links;
+use crate::policy::{Meter, wire_bytes};
 use crate::session::{Dialer, Session, open};
 use crate::sources::Source;
 use crate::split_frames;
@@ -41,6 +46,7 @@ pub struct Repairer {
     dialer: Arc<dyn Dialer>,
     peer_validator: PeerValidator,
     sources: RepairSources,
+    links: Arc<Links>,
     /// Open sessions, reused during one repair pass.
     sessions: HashMap<NodeId, Session>,
     /// Nodes that could not be reached in this pass.
@@ -55,6 +61,7 @@ impl Repairer {
         dialer: Arc<dyn Dialer>,
         peer_validator: PeerValidator,
         sources: RepairSources,
+        links: Arc<Links>,
     ) -> Self {
         Self {
             shard_host,
@@ -62,6 +69,7 @@ impl Repairer {
             dialer,
             peer_validator,
             sources,
+            links,
             sessions: HashMap::new(),
             unreachable_nodes: HashSet::new(),
         }
@@ -153,6 +161,7 @@ impl Repairer {
     }
 
     async fn fetch_range(&mut self, source: &Source, range: &DamagedRange) -> Result<VerifiedFrames, String> {
+        let meter = self.links.meter(&source.region);
         if !self.sessions.contains_key(&source.node) {
             let dial =
                 open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
@@ -161,7 +170,10 @@ impl Repairer {
             let session = dial_result.inspect_err(|_| {
                 self.unreachable_nodes.insert(source.node);
             })?;
-            session.send(Out::Credit(v1::LinkCredit { bytes: REPAIR_CREDIT_BYTES }));
+            let bytes = meter
+                .as_ref()
+                .map_or(REPAIR_CREDIT_BYTES, |meter| meter.initial_credit_bytes(REPAIR_CREDIT_BYTES));
+            session.send(Out::Credit(v1::LinkCredit { bytes }));
             self.sessions.insert(source.node, session);
         }
         let session = self.sessions.get_mut(&source.node).ok_or("its connection was lost")?;
@@ -171,13 +183,17 @@ impl Repairer {
             chain_before: range.previous_chain_hash.0.to_vec().into(),
             through_seq: range.last_seq.0,
         }));
-        let verified_frames = receive_and_verify(session, range).await;
+        let verified_frames = receive_and_verify(session, meter.as_ref(), range).await;
         session.send(Out::Stop(v1::StopShard { shard: Some(range.shard.into()) }));
         verified_frames
     }
 }
 
-async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Result<VerifiedFrames, String> {
+async fn receive_and_verify(
+    session: &mut Session,
+    meter: Option<&Meter>,
+    range: &DamagedRange,
+) -> Result<VerifiedFrames, String> {
     let mut verifier = RepairVerifier::new(range.clone());
     let mut expected_seq = range.first_seq;
     loop {
@@ -188,6 +204,9 @@ async fn receive_and_verify(session: &mut Session, range: &DamagedRange) -> Resu
         match message.response {
             Some(In::Frames(message)) => {
                 let received_bytes = message.frames.len() as u64;
+                if let Some(meter) = meter {
+                    meter.charge(wire_bytes(&message), false).await;
+                }
                 let frames =
                     split_frames(message.frames, message.count).map_err(|error| error.to_string())?;
                 session.send(Out::Credit(v1::LinkCredit { bytes: received_bytes }));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::Stream;
 use meridian_shard::{Reader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
 use meridian_storage::ChainHash;
-use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId};
+use meridian_types::{LeaderEpoch, NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -18,6 +18,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use v1::link_request::Request as In;
 use v1::link_response::Response as Out;
 
+use crate::compression::Compressor;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::protocol::{RejectReason, SourceMark};
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput, join_frames};
@@ -33,6 +34,8 @@ const MAX_CONCURRENT_READS: usize = 64;
 const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the channel for shard updates and read results.
 const INBOX_CAPACITY: usize = 64;
+/// Larger messages are compressed on the blocking pool.
+const MAX_INLINE_COMPRESSION_BYTES: usize = 64 * 1024;
 
 /// Serves links, pushing this node's frames to the regions that mirror them.
 #[derive(Clone)]
@@ -123,6 +126,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
             pending_responses: VecDeque::from([Out::Hello(self.identity.to_hello())]),
             cached_reads: VecDeque::new(),
             in_flight_read_counter: Arc::new(()),
+            compression: false,
         };
         tokio::spawn(session.run(requests, inbox, responses));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -151,6 +155,8 @@ struct FeedSession {
     cached_reads: VecDeque<FeedInput>,
     /// Each read in flight holds a clone of this `Arc`, so the reference count shows how many reads are in flight.
     in_flight_read_counter: Arc<()>,
+    /// Whether the mirror has asked for compressed frames.
+    compression: bool,
 }
 
 impl FeedSession {
@@ -163,6 +169,7 @@ impl FeedSession {
         let mut mark_timer = tokio::time::interval(POSITION_REPORT_INTERVAL);
         mark_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut tick_count = 0u64;
+        let mut compressor = Compressor::default();
         loop {
             // Handle the inbox first, so that a long run of cached frames cannot delay its inputs indefinitely.
             for _ in 0..INBOX_CAPACITY {
@@ -183,9 +190,17 @@ impl FeedSession {
             tokio::select! {
                 permit = responses.reserve(), if !is_idle => {
                     let Ok(permit) = permit else { break };
-                    if let Some(response) = self.pending_responses.pop_front() {
-                        permit.send(Ok(v1::LinkResponse { response: Some(response) }));
-                    }
+                    let response = match self.pending_responses.pop_front() {
+                        Some(Out::Frames(message)) if self.compression => match compress(&mut compressor, message).await {
+                            Ok(message) => Some(Out::Frames(message)),
+                            Err(error) => {
+                                tracing::error!(region = %self.peer_region, %error, "failed to compress frames for a mirror; closing its connection");
+                                break;
+                            }
+                        },
+                        response => response,
+                    };
+                    permit.send(Ok(v1::LinkResponse { response }));
                 }
                 message = requests.message(), if accepts_requests => match message {
                     Ok(Some(v1::LinkRequest { request: Some(request) })) => {
@@ -274,6 +289,16 @@ impl FeedSession {
                 if self.durable_marks.report(shard, &self.peer_region, mark) {
                     self.region_peers.share_durable_mark(shard, &self.peer_region, mark);
                 }
+            }
+            In::Options(options) => {
+                self.compression = options.compression;
+                self.feed.set_max_message_bytes(options.max_message_bytes);
+                let high = options.high_priority_shards.into_iter().map(|number| (number, Priority::High));
+                let low = options.low_priority_shards.into_iter().map(|number| (number, Priority::Low));
+                let parse = |(number, priority): (u32, Priority)| {
+                    Some((ShardNo(u16::try_from(number).ok()?), priority))
+                };
+                self.feed.set_priorities(high.chain(low).filter_map(parse).collect());
             }
             In::Ping(ping) => self.pending_responses.push_back(Out::Pong(ping)),
         }
@@ -403,6 +428,7 @@ impl FeedSession {
                     first_seq,
                     count: frames.len() as u32,
                     frames: join_frames(&frames),
+                    uncompressed_bytes: 0,
                 }));
             }
             FeedEffect::Withdrawn(bytes) => {
@@ -457,6 +483,20 @@ impl FeedSession {
     fn reads_in_flight(&self) -> usize {
         Arc::strong_count(&self.in_flight_read_counter) - 1
     }
+}
+
+async fn compress(compressor: &mut Compressor, mut message: v1::Frames) -> std::io::Result<v1::Frames> {
+    if message.frames.len() <= MAX_INLINE_COMPRESSION_BYTES {
+        compressor.compress(&mut message)?;
+        return Ok(message);
+    }
+    let mut owned_compressor = std::mem::take(compressor);
+    let job = tokio::task::spawn_blocking(move || {
+        owned_compressor.compress(&mut message).map(|()| (owned_compressor, message))
+    });
+    let (returned_compressor, message) = job.await.map_err(std::io::Error::other)??;
+    *compressor = returned_compressor;
+    Ok(message)
 }
 
 fn parse_shard(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {

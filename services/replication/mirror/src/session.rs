@@ -17,7 +17,7 @@ use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::sources::Source;
 
 /// Maximum size of a link message. It must fit at least one frame, which may be as large as a batch.
-const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Opens connections to a node's peer listener, tuned for bulk transfer.
 pub trait Dialer: Send + Sync + 'static {

@@ -1,7 +1,7 @@
 //! The task that drives a link. It executes the effects of [`LinkConnections`] and chooses the node for the main
 //! connection.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_shard::{ShardHandle, ShardTotals};
-use meridian_types::{Clock, Hlc, NodeId, RegionName, Seq, ShardId, Timestamp};
+use meridian_types::{Clock, Hlc, NodeId, Priority, RegionName, Seq, ShardId, ShardNo, Timestamp};
 use meridian_wire::v1;
 use rand::RngExt as _;
 use tokio::sync::{mpsc, watch};
@@ -19,16 +19,19 @@ use tonic::Status;
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
-use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections};
+use crate::compression::Decompressor;
+use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, Controls, LinkConnections};
 use crate::gap_fill::{GapFillWorkers, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkEffect, LinkInput, MirrorState};
 use crate::origin_probe::OriginProbe;
+use crate::policy::{Charge, LinkPolicy, wire_bytes};
 use crate::protocol::{RejectReason, SourceMark};
 use crate::session::{Dialer, Session, describe_status, open};
 use crate::sources::{Source, SourceSelector};
 use crate::split_frames;
-use crate::status::LinkStatus;
+use crate::status::{LinkState, LinkStatus};
+use crate::throttle::Demand;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
@@ -48,10 +51,19 @@ type MainDialFuture = BoxFuture<'static, Result<Session, String>>;
 /// A pending dial of an extra connection, tagged with its node and attempt number.
 type ExtraConnectionDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
 
+/// A change to one of the shards that a link mirrors.
+pub(crate) enum MirrorUpdate {
+    Changed(ShardHandle, MirrorState),
+    Removed(ShardId),
+}
+
 /// The request channel of a connection, and the node that it leads to.
 struct ConnectionSender {
     source: Source,
     requests: mpsc::UnboundedSender<v1::LinkRequest>,
+    /// The options that the source has been sent.
+    options: v1::LinkOptions,
+    decompressor: Decompressor,
 }
 
 /// Drives the connections of one link.
@@ -65,6 +77,9 @@ pub(crate) struct LinkTask {
     pending_dials: HashMap<NodeId, (u64, Source)>,
     dial_attempts: u64,
     origin_probe: OriginProbe,
+    is_paused: bool,
+    /// The searches and repairs that wait for the link's permission to fetch more.
+    waiting_charges: Vec<Charge>,
     /// The reference point for the timestamps in pings. It is monotonic, so steps of the wall clock do not affect them.
     started_at: Instant,
 }
@@ -79,7 +94,9 @@ pub(crate) struct LinkContext {
     pub peer_validator: PeerValidator,
     pub sources: SourceSelector,
     pub connections: LinkConnections,
+    pub policy: Arc<dyn LinkPolicy>,
     pub status: watch::Sender<LinkStatus>,
+    pub demand: watch::Sender<Demand>,
     /// Fetches frames from other nodes when the link's source has already dropped those frames.
     pub gap_filler: Option<Arc<GapFiller>>,
 }
@@ -96,12 +113,19 @@ impl LinkTask {
             pending_dials: HashMap::new(),
             dial_attempts: 0,
             origin_probe: OriginProbe::new(),
+            is_paused: false,
+            waiting_charges: Vec::new(),
             started_at: Instant::now(),
         }
     }
 
-    /// Runs the link until aborted. `mirror_updates` delivers the state of the mirrored shards.
-    pub async fn run(mut self, mut mirror_updates: mpsc::Receiver<(ShardHandle, MirrorState)>) {
+    /// Runs the link until aborted. `mirror_updates` delivers the state of the mirrored shards, and `charges` the
+    /// traffic of searches and repairs.
+    pub async fn run(
+        mut self,
+        mut mirror_updates: mpsc::Receiver<MirrorUpdate>,
+        mut charges: mpsc::UnboundedReceiver<Charge>,
+    ) {
         let mut tick_timer = tokio::time::interval(TICK_INTERVAL);
         tick_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let first_source = self.context.sources.next_source();
@@ -117,14 +141,18 @@ impl LinkTask {
             let mut disconnect_reason = None;
             let clock = self.context.clock.clone();
             tokio::select! {
-                Some((mirror, state)) = mirror_updates.recv() => {
-                    let shard = mirror.id;
-                    self.mirrors.entry(shard).or_insert(mirror);
-                    self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), clock.now(), &mut effects);
+                Some(update) = mirror_updates.recv() => self.on_mirror_update(update, clock.now(), &mut effects),
+                Some(charge) = charges.recv() => {
+                    self.context.connections.record_transfer(charge.wire_bytes, charge.wire_bytes, clock.now());
+                    self.waiting_charges.push(charge);
+                    self.refresh_pause();
+                    self.resume_charges();
                 }
                 _ = tick_timer.tick() => {
                     let now = clock.now();
+                    self.refresh_controls();
                     self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
+                    self.resume_charges();
                     self.publish_status(now);
                 }
                 dial_result = async { pending_main_dial.as_mut().expect("checked by the guard").await }, if pending_main_dial.is_some() => {
@@ -136,6 +164,7 @@ impl LinkTask {
                                 origin_dial = Some(self.connect_directly());
                             }
                             renewal_dial = self.schedule_renewal(&session.source);
+                            self.retire_connections_outside(&session.source.region, &mut effects);
                             self.on_connected(ConnectionId::Main, session, &mut effects);
                         }
                         Err(reason) => {
@@ -231,14 +260,98 @@ impl LinkTask {
         }
     }
 
+    fn on_mirror_update(
+        &mut self,
+        update: MirrorUpdate,
+        now: Timestamp,
+        effects: &mut Vec<ConnectionsEffect>,
+    ) {
+        match update {
+            MirrorUpdate::Changed(mirror, state) => {
+                let shard = mirror.id;
+                self.mirrors.entry(shard).or_insert(mirror);
+                self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), now, effects);
+            }
+            MirrorUpdate::Removed(shard) => {
+                self.mirrors.remove(&shard);
+                self.gap_fill_workers.remove(shard);
+                self.context.connections.remove_shard(shard, now, effects);
+            }
+        }
+    }
+
+    /// Passes the current settings to the link's core, and to the sources that do not have them yet.
+    fn refresh_controls(&mut self) {
+        let LinkContext { policy, region, connections, .. } = &mut self.context;
+        let settings = policy.settings(region);
+        let priorities: BTreeMap<ShardNo, Priority> = self
+            .mirrors
+            .keys()
+            .map(|shard| (shard.no, policy.priority(shard.no)))
+            .filter(|(_, priority)| *priority != Priority::Normal)
+            .collect();
+        let shards_with = |wanted: Priority| -> Vec<u32> {
+            priorities
+                .iter()
+                .filter(|(_, priority)| **priority == wanted)
+                .map(|(no, _)| u32::from(no.0))
+                .collect()
+        };
+        let mut options = v1::LinkOptions {
+            compression: settings.compression,
+            high_priority_shards: shards_with(Priority::High),
+            low_priority_shards: shards_with(Priority::Low),
+            max_message_bytes: None,
+        };
+        self.is_paused = settings.is_paused;
+        connections.set_controls(Controls {
+            is_paused: settings.is_paused,
+            max_bytes_per_second: settings.max_bytes_per_second,
+            priorities,
+            peer_demands: policy.peer_demands(region),
+        });
+        for (id, outbound) in &mut self.senders {
+            options.max_message_bytes = connections.max_message_bytes(*id);
+            if outbound.options != options {
+                outbound.options = options.clone();
+                let _ =
+                    outbound.requests.send(v1::LinkRequest { request: Some(Out::Options(options.clone())) });
+            }
+        }
+    }
+
+    /// Applies a new pause before the next tick, so that no frame is accepted once the operator's command has returned.
+    fn refresh_pause(&mut self) {
+        if self.context.policy.settings(&self.context.region).is_paused != self.is_paused {
+            self.refresh_controls();
+        }
+    }
+
+    /// Lets searches and repairs continue, as far as the pause and the limit allow.
+    fn resume_charges(&mut self) {
+        if !self.context.connections.is_over_limit() {
+            let is_paused = self.is_paused;
+            self.waiting_charges
+                .retain(|charge| charge.obeys_pause && is_paused && !charge.resume.is_closed());
+        }
+    }
+
     fn on_connected(&mut self, id: ConnectionId, session: Session, effects: &mut Vec<ConnectionsEffect>) {
         let Session { source, requests, responses } = session;
         // `StreamMap` silently removes finished streams, so append an explicit end marker.
         let end_marker = stream::once(async { Ok(None) });
         let responses = responses.map(|response| response.map(Some)).chain(end_marker);
         self.responses.insert(id, responses.boxed());
-        self.senders.insert(id, ConnectionSender { source, requests });
+        // Measure the round trip before the source has credit, while no frames can delay the reply.
+        let _ = requests.send(v1::LinkRequest { request: Some(self.ping()) });
+        let (options, decompressor) = (v1::LinkOptions::default(), Decompressor::default());
+        self.senders.insert(id, ConnectionSender { source, requests, options, decompressor });
+        self.refresh_controls();
         self.context.connections.step(ConnectionsInput::Connected(id), self.context.clock.now(), effects);
+    }
+
+    fn ping(&self) -> Out {
+        Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 })
     }
 
     fn close(&mut self, id: ConnectionId) {
@@ -252,17 +365,23 @@ impl LinkTask {
         self.origin_probe.start_direct_connection_trial();
         self.close(ConnectionId::Main);
         self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
+        self.retire_connections_outside(&self.context.region.clone(), effects);
+    }
+
+    /// Closes the extra connections that do not lead to `region`, to which the main connection is moving.
+    fn retire_connections_outside(&mut self, region: &RegionName, effects: &mut Vec<ConnectionsEffect>) {
+        let now = self.context.clock.now();
         let open_extra_connections = self.senders.iter().filter_map(|(id, outbound)| match id {
             ConnectionId::Extra(node) => Some((*node, &outbound.source)),
             ConnectionId::Main => None,
         });
         let all_extra_connections = open_extra_connections
             .chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
-        let relay_nodes: Vec<NodeId> = all_extra_connections
-            .filter(|(_, source)| !self.context.sources.is_direct(source))
+        let nodes: Vec<NodeId> = all_extra_connections
+            .filter(|(_, source)| source.region != *region)
             .map(|(node, _)| node)
             .collect();
-        for node in relay_nodes {
+        for node in nodes {
             self.context.connections.step(ConnectionsInput::Retire(node), now, effects);
         }
     }
@@ -311,7 +430,13 @@ impl LinkTask {
         let source_region =
             self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
         let relay_region = source_region.filter(|region| *region != self.context.region);
-        self.context.status.send_replace(LinkStatus { relay_region, ..self.context.connections.status(now) });
+        let status = LinkStatus { relay_region, ..self.context.connections.status(now) };
+        if self.is_paused && status.state == LinkState::Live {
+            // No frames arrive during a pause, so unrelated reconnects would otherwise add up to a relay.
+            self.context.sources.record_progress();
+        }
+        self.context.status.send_replace(status);
+        self.context.demand.send_replace(self.context.connections.demand());
     }
 
     fn connect(&self, source: Option<Source>, delay: Duration, timeout: Duration) -> MainDialFuture {
@@ -342,16 +467,23 @@ impl LinkTask {
             In::Hello(_) => return Err("received a second Hello".to_owned()),
             In::Frames(message) => {
                 let shard = parse_shard(message.shard.as_ref())?;
+                let Some(outbound) = self.senders.get_mut(&id) else { return Ok(()) };
+                let (count, received_bytes) = (message.count, wire_bytes(&message));
+                let frame_bytes = outbound
+                    .decompressor
+                    .decompress(message)
+                    .map_err(|error| format!("cannot decompress the remote region's frames: {error}"))?;
+                self.refresh_pause();
+                self.context.connections.record_transfer(received_bytes, frame_bytes.len() as u64, now);
                 // Copy small payloads, because a slice would keep the whole shared receive buffer alive while the
                 // frames are cached in the log's tail.
-                let frame_bytes = message.frames;
                 let frame_bytes = if frame_bytes.len() < PAYLOAD_COPY_THRESHOLD_BYTES {
                     Bytes::copy_from_slice(&frame_bytes)
                 } else {
                     frame_bytes
                 };
                 // A message corrupted in transit is discarded, and fetched again on a new connection.
-                let frames = split_frames(frame_bytes, message.count).map_err(|error| error.to_string())?;
+                let frames = split_frames(frame_bytes, count).map_err(|error| error.to_string())?;
                 if id == ConnectionId::Main {
                     // Reset the backoff only after a valid message, so that a peer sending only bad ones is not
                     // redialled ten times per second.
@@ -500,9 +632,7 @@ impl LinkTask {
                     leader_epoch: mark.incarnation_and_epoch.1.0,
                 }),
                 LinkEffect::Stop(shard) => Out::Stop(v1::StopShard { shard: Some(shard.into()) }),
-                LinkEffect::Ping => {
-                    Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 })
-                }
+                LinkEffect::Ping => self.ping(),
             };
             if let Some(outbound) = self.senders.get(&id) {
                 // Ignore send errors, because a closed connection is detected on the response stream.

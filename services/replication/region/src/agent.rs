@@ -182,6 +182,7 @@ impl RegionAgent {
             &heartbeat,
             catalog_revision,
             self.region.up_to_date_regions(),
+            self.region.link_demands(),
             self.region.0.config.kafka_address.as_deref(),
         )));
         self.on_event(AgentEvent::Heartbeat(heartbeat));

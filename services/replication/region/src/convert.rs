@@ -1,12 +1,12 @@
 //! Converts between peer messages on the wire and the types of the sans-IO cores.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::driver::{
     ElectionResult as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
 };
 use meridian_metadata::placement::ElectedLeader;
-use meridian_mirror::{join_frames, split_frames};
+use meridian_mirror::{Demand, join_frames, split_frames};
 use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, PublishRejection, ReplicaSet};
 use meridian_storage::ChainHash;
 use meridian_types::{
@@ -133,9 +133,14 @@ pub(crate) fn heartbeat_to_wire(
     heartbeat: &Heartbeat,
     catalog_revision: u64,
     up_to_date_regions: BTreeSet<RegionName>,
+    link_demands: BTreeMap<RegionName, Demand>,
     kafka_address: Option<&str>,
 ) -> v1::NodeHeartbeat {
+    let demand_to_wire = |(region, Demand { bytes_per_second, weight }): (RegionName, Demand)| {
+        v1::LinkDemand { region: region.into(), bytes_per_second, weight }
+    };
     v1::NodeHeartbeat {
+        link_demands: link_demands.into_iter().map(demand_to_wire).collect(),
         kafka: kafka_address.unwrap_or_default().to_owned(),
         abreast: up_to_date_regions.into_iter().map(String::from).collect(),
         catalog: Some(catalog_revision),
@@ -154,6 +159,14 @@ pub(crate) fn heartbeat_to_wire(
             })
             .collect(),
     }
+}
+
+pub(crate) fn link_demands_from_wire(heartbeat: &v1::NodeHeartbeat) -> BTreeMap<RegionName, Demand> {
+    let decode = |wire: &v1::LinkDemand| {
+        let demand = Demand { bytes_per_second: wire.bytes_per_second, weight: wire.weight };
+        Some((RegionName::new(wire.region.as_str()).ok()?, demand))
+    };
+    heartbeat.link_demands.iter().filter_map(decode).collect()
 }
 
 pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heartbeat, DecodeError> {

@@ -8,7 +8,7 @@ use meridian_metadata::catalog::has_recovered;
 use meridian_metadata::placement::{Placement, ShardRow, majority_size};
 use meridian_metadata::{GroupHandle, QuorumStatus, Status};
 use meridian_mirror::{
-    Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator, RegionPeers,
+    Demand, Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator, RegionPeers,
 };
 use meridian_shard::{Ack, Message, Peers, Publish, PublishError, PublishRejection, ShardHandle, ShardHost};
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
@@ -114,6 +114,8 @@ pub(crate) struct PeerStatus {
     pub catalog_revision: Option<u64>,
     /// The regions that the peer's links mirror without a backlog.
     pub up_to_date_regions: BTreeSet<RegionName>,
+    /// The peer's demand for the bandwidth of each link. A link that is not listed is idle.
+    pub link_demands: BTreeMap<RegionName, Demand>,
     /// See [`RegionConfig::kafka_address`].
     pub kafka_address: Option<String>,
 }
@@ -403,6 +405,19 @@ impl Region {
             .unwrap_or_default()
     }
 
+    /// Returns this node's demand for the bandwidth of each link.
+    pub(crate) fn link_demands(&self) -> BTreeMap<RegionName, Demand> {
+        self.0.links.get().and_then(Weak::upgrade).map(|links| links.demands()).unwrap_or_default()
+    }
+
+    /// Returns each live peer's demand for the bandwidth of the link from `origin`.
+    pub(crate) fn peer_link_demands(&self, origin: &RegionName) -> Vec<Demand> {
+        let status = self.0.peer_status_by_node.read();
+        let live_peers =
+            status.values().filter(|status| status.received_at.elapsed() < self.0.config.dead_node_timeout);
+        live_peers.map(|status| status.link_demands.get(origin).copied().unwrap_or_default()).collect()
+    }
+
     /// Whether all live peers have applied catalog revision `revision`. Peers that report no revision are ignored.
     pub fn peers_have_applied(&self, revision: u64) -> bool {
         let peer_dead_timeout = self.0.config.dead_node_timeout;
@@ -627,6 +642,7 @@ mod tests {
                 is_disk_full: false,
                 catalog_revision,
                 up_to_date_regions,
+                link_demands: BTreeMap::new(),
                 kafka_address: None,
             }
         };

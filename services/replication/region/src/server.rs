@@ -128,6 +128,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let up_to_date_regions =
                 heartbeat.abreast.iter().filter_map(|region| RegionName::new(region.as_str()).ok()).collect();
             let kafka_address = Some(heartbeat.kafka.clone()).filter(|address| !address.is_empty());
+            let link_demands = convert::link_demands_from_wire(&heartbeat);
             let heartbeat = convert::heartbeat_from_wire(&heartbeat)?;
             if heartbeat.node == node {
                 let (received_at, is_disk_full) = (Instant::now(), heartbeat.is_disk_full);
@@ -138,6 +139,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
                         is_disk_full,
                         catalog_revision,
                         up_to_date_regions,
+                        link_demands,
                         kafka_address,
                     },
                 );

@@ -1,0 +1,123 @@
+//! Applies a link's pause, bandwidth limit and priorities by restricting the credit of its connections.
+
+use std::collections::BTreeMap;
+
+use meridian_storage::Frame;
+use meridian_types::{Priority, Seq, ShardId, ShardNo, Timestamp};
+
+use super::{Connection, ConnectionId, ConnectionsInput, LinkConnections};
+use crate::credit::CreditLimit;
+use crate::link::LinkInput;
+use crate::throttle::{Demand, Throttle};
+use crate::window::LatencyWindow;
+
+/// The settings that hold a link back or reorder its frames. The default does neither.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Controls {
+    pub is_paused: bool,
+    /// The bandwidth limit for all nodes of this region together.
+    pub max_bytes_per_second: Option<u64>,
+    /// The priority of each of the link's shards, unless it is normal.
+    pub priorities: BTreeMap<ShardNo, Priority>,
+    /// The [`LinkConnections::demand`] of each other live node of this region.
+    pub peer_demands: Vec<Demand>,
+}
+
+impl LinkConnections {
+    /// Replaces the link's controls. They apply from the next input on.
+    pub fn set_controls(&mut self, controls: Controls) {
+        self.needs_short_queues = controls.priorities.values().any(|priority| *priority == Priority::High);
+        self.controls = controls;
+    }
+
+    /// Counts a message of `wire_bytes`, with `frame_bytes` of frames in it, against the bandwidth limit. Call this
+    /// before passing the frames to [`Self::step`].
+    pub fn record_transfer(&mut self, wire_bytes: u64, frame_bytes: u64, now: Timestamp) {
+        self.wire_bytes += wire_bytes;
+        if let Some(throttle) = &mut self.throttle {
+            throttle.refill(now);
+            throttle.charge(wire_bytes, frame_bytes);
+        }
+    }
+
+    /// Whether the link has received more than its bandwidth limit allows so far.
+    pub(crate) fn is_over_limit(&self) -> bool {
+        self.throttle.as_ref().is_some_and(Throttle::is_empty)
+    }
+
+    /// Returns this node's demand for the link's bandwidth.
+    pub fn demand(&self) -> Demand {
+        self.throttle.as_ref().map(Throttle::demand).unwrap_or_default()
+    }
+
+    /// Returns the value for [`Feed::set_max_message_bytes`](crate::Feed::set_max_message_bytes) at a connection's
+    /// source.
+    pub fn max_message_bytes(&self, id: ConnectionId) -> Option<u64> {
+        let connection = self.connections.get(&id).filter(|_| self.needs_short_queues)?;
+        Some(connection.window.max_message_bytes())
+    }
+
+    /// Updates the measurements on which the connections' windows and this node's demand are based.
+    pub(super) fn measure(&mut self, input: &ConnectionsInput, now: Timestamp) {
+        match input {
+            ConnectionsInput::Connected(id) => {
+                if let Some(connection) = self.connections.get_mut(id) {
+                    connection.window = LatencyWindow::new(now);
+                }
+            }
+            ConnectionsInput::Received(id, input) => match (self.connections.get_mut(id), input) {
+                (Some(connection), LinkInput::Pong(round_trip)) => {
+                    connection.window.on_pong(round_trip.as_millis() as u64);
+                }
+                (Some(connection), LinkInput::Frames { shard, frames }) => {
+                    let last_seq = frames.last().map_or(Seq::ZERO, |frame| frame.header.last_seq());
+                    let bytes: usize = frames.iter().map(Frame::encoded_len).sum();
+                    connection.window.on_received(*shard, last_seq, bytes as u64, now);
+                }
+                _ => {}
+            },
+            ConnectionsInput::MirrorChanged(shard, mirror) => {
+                for connection in self.connections.values_mut() {
+                    connection.window.on_durable(*shard, mirror.durable_seq, now);
+                }
+            }
+            ConnectionsInput::Tick => {
+                for connection in self.connections.values_mut() {
+                    let priority_of =
+                        |shard: ShardId| self.controls.priorities.get(&shard.no).copied().unwrap_or_default();
+                    let backlog = connection.core.backlogged_shards().map(priority_of).max();
+                    let backlog = backlog.filter(|_| !self.controls.is_paused);
+                    connection.has_backlog = backlog.is_some();
+                    connection.window.tick(connection.has_backlog, now);
+                    if let (Some(throttle), Some(priority)) = (&mut self.throttle, backlog) {
+                        throttle.record_backlog(priority, now);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Restricts each connection's credit according to the controls.
+    pub(super) fn limit_credit(&mut self, now: Timestamp) {
+        let mut limit = CreditLimit { is_paused: self.controls.is_paused, ..CreditLimit::NONE };
+        if let Some(max_bytes_per_second) = self.controls.max_bytes_per_second {
+            let connections = self.connections.values();
+            let round_trip_ms = connections.clone().map(|connection| connection.window.round_trip_ms()).max();
+            let busy_connections = connections.filter(|connection| connection.has_backlog).count();
+            let throttle = self.throttle.get_or_insert_with(|| Throttle::new(now));
+            throttle.refill(now);
+            throttle.set_share(max_bytes_per_second, &self.controls.peer_demands, round_trip_ms.unwrap_or(0));
+            limit.allowed_bytes = throttle.allowed_credit_bytes(busy_connections);
+            limit.burst_bytes = throttle.burst_bytes();
+        } else {
+            self.throttle = None;
+        }
+        for Connection { core, window, .. } in self.connections.values_mut() {
+            if self.needs_short_queues {
+                (limit.window_bytes, limit.recent_bytes) = (window.window_bytes(), window.recent_bytes());
+            }
+            core.limit_credit(limit);
+        }
+    }
+}

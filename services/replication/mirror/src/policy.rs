@@ -1,0 +1,72 @@
+//! Connects a link's task to the operator's settings, and to the searches and repairs that share the link's bandwidth.
+
+use std::sync::Arc;
+
+use meridian_types::{Priority, RegionName, ShardNo};
+use meridian_wire::v1;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::throttle::Demand;
+
+/// Approximate size of the protobuf, gRPC and HTTP/2 framing of a message with frames.
+const MESSAGE_OVERHEAD_BYTES: u64 = 32;
+/// The credit of a search or repair on a link that is paused or has a limit. It bounds how far they overshoot.
+const METERED_CREDIT_BYTES: u64 = 16 * 1024;
+
+/// The current settings of the link from one region to this one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkSettings {
+    pub is_paused: bool,
+    /// The limit for all nodes of this region together.
+    pub max_bytes_per_second: Option<u64>,
+    pub compression: bool,
+}
+
+/// Supplies the settings of this node's links. The links poll it, so the methods must be cheap.
+pub trait LinkPolicy: Send + Sync + 'static {
+    fn settings(&self, origin: &RegionName) -> LinkSettings;
+
+    fn priority(&self, shard: ShardNo) -> Priority;
+
+    /// Returns the demand of each other live node of this region for the link from `origin`.
+    fn peer_demands(&self, origin: &RegionName) -> Vec<Demand>;
+}
+
+/// Returns the number of bytes that a message counts against the bandwidth limit.
+pub(crate) fn wire_bytes(message: &v1::Frames) -> u64 {
+    message.frames.len() as u64 + MESSAGE_OVERHEAD_BYTES
+}
+
+/// Bytes that a search or a repair has received outside the link's connections.
+pub(crate) struct Charge {
+    pub wire_bytes: u64,
+    /// Whether the sender also waits for the end of a pause.
+    pub obeys_pause: bool,
+    /// Dropped when the sender may fetch more.
+    pub resume: oneshot::Sender<()>,
+}
+
+/// Counts the traffic of searches and repairs against a link's limit.
+#[derive(Clone)]
+pub(crate) struct Meter {
+    pub origin: RegionName,
+    pub policy: Arc<dyn LinkPolicy>,
+    pub charges: mpsc::UnboundedSender<Charge>,
+}
+
+impl Meter {
+    /// Returns the credit with which to open a session, which is `unlimited_bytes` unless the link is restricted.
+    pub fn initial_credit_bytes(&self, unlimited_bytes: u64) -> u64 {
+        let settings = self.policy.settings(&self.origin);
+        let is_restricted = settings.is_paused || settings.max_bytes_per_second.is_some();
+        if is_restricted { METERED_CREDIT_BYTES } else { unlimited_bytes }
+    }
+
+    /// Charges the link, and waits until it allows more traffic or has stopped.
+    pub async fn charge(&self, wire_bytes: u64, obeys_pause: bool) {
+        let (resume, resumed) = oneshot::channel();
+        if self.charges.send(Charge { wire_bytes, obeys_pause, resume }).is_ok() {
+            let _ = resumed.await;
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Divides a connection among the stream priorities by weight, with start-time fair queueing (sans-IO).
+
+use meridian_types::Priority;
+
+/// The bytes that each priority has sent, scaled by the inverse of its weight.
+#[derive(Debug, Default)]
+pub(crate) struct FairSchedule {
+    /// The virtual time at which each priority's next turn starts, indexed by priority.
+    next_turns: [u64; 3],
+    /// The start of the current turn. A priority that was idle resumes from here, so it saves up no turns.
+    virtual_time: u64,
+}
+
+impl FairSchedule {
+    /// Returns the priorities in the order in which they may send.
+    pub fn order(&self) -> [Priority; 3] {
+        let mut priorities = [Priority::High, Priority::Normal, Priority::Low];
+        priorities.sort_by_key(|priority| self.next_turn(*priority));
+        priorities
+    }
+
+    pub fn start_turn(&mut self, priority: Priority) {
+        self.virtual_time = self.next_turn(priority);
+    }
+
+    pub fn record_sent(&mut self, priority: Priority, bytes: u64) {
+        let cost = bytes * u64::from(Priority::High.weight() / priority.weight());
+        self.next_turns[priority as usize] = self.next_turn(priority).saturating_add(cost);
+    }
+
+    fn next_turn(&self, priority: Priority) -> u64 {
+        self.next_turns[priority as usize].max(self.virtual_time)
+    }
+}

@@ -1,0 +1,44 @@
+//! Supplies the links with their settings from the catalog, and with the other nodes' bandwidth demands.
+
+use std::sync::Arc;
+
+use meridian_metadata::CatalogHandle;
+use meridian_mirror::{Demand, LinkPolicy, LinkSettings};
+use meridian_types::{Clock, Priority, RegionName, ShardNo};
+
+use crate::region::Region;
+
+/// The [`LinkPolicy`] of a running node.
+pub struct CatalogLinkPolicy {
+    region: Region,
+    catalog: CatalogHandle,
+    /// The wall clock, which decides when a pause ends.
+    clock: Arc<dyn Clock>,
+}
+
+impl CatalogLinkPolicy {
+    pub fn new(region: Region, catalog: CatalogHandle, clock: Arc<dyn Clock>) -> Self {
+        Self { region, catalog, clock }
+    }
+}
+
+impl LinkPolicy for CatalogLinkPolicy {
+    fn settings(&self, origin: &RegionName) -> LinkSettings {
+        let state = self.catalog.state();
+        let regions = state.region_by_name(origin).zip(state.region_by_name(&self.region.0.identity.region));
+        let link = regions.map(|(from, to)| state.link(from.id, to.id)).unwrap_or_default();
+        LinkSettings {
+            is_paused: link.is_paused(self.clock.now()),
+            max_bytes_per_second: link.max_bytes_per_second,
+            compression: link.compression,
+        }
+    }
+
+    fn priority(&self, shard: ShardNo) -> Priority {
+        self.catalog.state().priority_of(shard)
+    }
+
+    fn peer_demands(&self, origin: &RegionName) -> Vec<Demand> {
+        self.region.peer_link_demands(origin)
+    }
+}

@@ -32,6 +32,8 @@ pub enum Command {
     /// progress. Safe to repeat.
     #[command(visible_alias = "reassign")]
     Move(Move),
+    /// Spread new streams over more shards, in every region. Existing streams keep their shards. Safe to repeat.
+    Grow(meridian_topology::shard_count::Args),
 }
 
 /// Arguments for `shard list`.
@@ -100,6 +102,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::List(args) => list(args).await,
         Command::Move(args) => move_replica(args).await,
+        Command::Grow(args) => meridian_topology::shard_count::run(args).await,
     }
 }
 

@@ -14,8 +14,12 @@ impl Admin {
     /// Lists the region's shards with the progress of this node's replicas. `include_unplaced` adds shards that are on
     /// this node's disk but not assigned to it.
     pub(crate) fn list_region_shards(&self, include_unplaced: bool) -> v1::ListShardsResponse {
-        let local_shards: BTreeMap<ShardId, ShardHandle> =
+        let mut local_shards: BTreeMap<ShardId, ShardHandle> =
             self.host().all_shards().into_iter().map(|shard| (shard.id, shard)).collect();
+        // Omit the replicas that are about to be erased, because a restore would wait for their frames in vain.
+        for shard in self.host().shards_to_erase() {
+            local_shards.remove(&shard);
+        }
         let placement = self.region().placement();
         let self_id = self.local_node().node;
         let placed_shards = placement.shards().map(|(shard, row)| {

@@ -22,6 +22,8 @@ use meridian_transport::pages::PageBudget;
 /// Maximum time that a call waits for other nodes to confirm a change.
 const MAX_PROPAGATION_WAIT: Duration = Duration::from_secs(5);
 const MAX_PAGE_SIZE: u32 = 1000;
+/// How often an unconditional update is attempted if other updates come between its read and its write.
+const MAX_UPDATE_ATTEMPTS: u32 = 10;
 
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
 fn propagation_deadline(timeout_ms: u64) -> Instant {
@@ -80,7 +82,23 @@ impl StreamApi {
     }
 
     async fn update(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ApiError> {
+        for _ in 1..MAX_UPDATE_ATTEMPTS {
+            match self.try_update(request.clone()).await {
+                Err(error) if error.reason == Reason::VersionConflict && request.expected_version == 0 => {}
+                result => return result,
+            }
+        }
+        self.try_update(request).await
+    }
+
+    async fn try_update(
+        &self,
+        request: v1::UpdateStreamRequest,
+    ) -> Result<v1::UpdateStreamResponse, ApiError> {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        // If the request leaves the regions as they are, it must not undo a concurrent change of them.
+        let keeps_regions = request.settings.as_ref().is_some_and(|settings| settings.regions.is_none());
+        let read_version = (keeps_regions && row.shards.is_some()).then_some(row.version);
         let mut requested_settings = request.settings;
         if let Some(requested_settings) =
             requested_settings.as_mut().filter(|_| !request.has_region_retention)
@@ -100,7 +118,8 @@ impl StreamApi {
             }
         }
         let settings = self.prepare_settings(requested_settings).await?;
-        let expected_version = (request.expected_version > 0).then_some(request.expected_version);
+        let expected_version =
+            (request.expected_version > 0).then_some(request.expected_version).or(read_version);
         let change = Change::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
         match self.0.gateway().commit_change(change).await? {
             Outcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {

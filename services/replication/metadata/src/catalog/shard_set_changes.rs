@@ -77,6 +77,25 @@ fn check_min_regions(stream: &str, settings: &StreamSettings, regions: &Regions)
     }
 }
 
+/// Checks that a stream with the regions `regions` keeps a region that has copied as much of its history as any has now.
+fn check_history(catalog: &Catalog, stream: &StreamRow, regions: &Regions) -> Result<(), CatalogError> {
+    let (Some(regions), Some(set)) = (regions, catalog.set_of(stream)) else { return Ok(()) };
+    let history_start = |row: &Arc<RegionRow>| row.history_start().filter(|start| *start > stream.created_at);
+    let remaining_start =
+        regions.iter().filter_map(|id| catalog.region(*id)).map(history_start).min().flatten();
+    let mut current = catalog.live_regions().filter(|row| catalog.may_store(row.id, set.id()));
+    match current.find(|row| history_start(row) < remaining_start) {
+        Some(region) => Err(placement_error(format!(
+            "cannot remove region {} from stream {}: the remaining regions ({}) were added with --from and lack the \
+             stream's older events. Keep a region that has them, or copy the events to a new stream",
+            region.name,
+            stream.name,
+            region_names(catalog, regions)
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn store(catalog: &mut Catalog, set: ShardSetRow) {
     catalog.shard_sets.rows.insert_mut(set.id(), Arc::new(set));
 }
@@ -209,6 +228,7 @@ pub(super) fn update_stream_set(
         false => stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?,
     };
     check_min_regions(name, settings, &regions)?;
+    check_history(catalog, stream, &regions)?;
     let dead_letter_streams = || streams.iter().skip(1);
     dead_letter_streams()
         .try_for_each(|row| check_min_regions(row.name.as_str(), &row.settings, &regions))?;
@@ -263,6 +283,7 @@ pub(super) fn restrict_tenant(
         let requested = requested.and_then(|own_set| active_regions(catalog, own_set));
         let regions = stream_regions(catalog, name, requested, &allowed)?;
         check_min_regions(name, &stream.settings, &regions)?;
+        check_history(catalog, stream, &regions)?;
         if let Some(own_set) = own_set {
             sets.push(with_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
         }
@@ -289,7 +310,8 @@ pub(super) fn set_default_shard_count(catalog: &mut Catalog, count: u16) -> Resu
     Ok(true)
 }
 
-/// Lets a draining region erase the set, unless the set's regions have changed since `version`.
+/// Lets a draining region erase the set, unless the set's regions have changed since `version`, or no active region
+/// remains to store the events.
 pub(super) fn finish_draining(catalog: &mut Catalog, set: ShardNo, region: RegionId, version: u64) -> bool {
     let is_current = |row: &&Arc<ShardSetRow>| {
         row.version == version && row.membership(region) == Some(Membership::Draining)
@@ -297,6 +319,9 @@ pub(super) fn finish_draining(catalog: &mut Catalog, set: ShardNo, region: Regio
     let Some(mut row) = catalog.shard_set(set).filter(is_current).map(|row| ShardSetRow::clone(row)) else {
         return false;
     };
+    if !catalog.active_regions().any(|other| row.membership(other.id) == Some(Membership::Active)) {
+        return false;
+    }
     row.regions.get_or_insert_default().insert(region, Membership::Erasing);
     store(catalog, row);
     true

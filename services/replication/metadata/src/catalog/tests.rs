@@ -12,6 +12,8 @@ mod deletions;
 mod region_restore;
 #[path = "retention_tests.rs"]
 mod retention;
+#[path = "shard_set_tests.rs"]
+mod shard_sets;
 
 use std::collections::{BTreeMap, BTreeSet};
 

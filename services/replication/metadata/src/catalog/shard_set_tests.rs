@@ -1,0 +1,264 @@
+//! Tests of shard sets: which shards a stream gets, how a region leaves a set, retirement, and restores.
+
+use meridian_types::{Priority, ShardRange};
+
+use super::*;
+
+const US: RegionId = RegionId(1);
+const EU: RegionId = RegionId(2);
+const UK: RegionId = RegionId(3);
+const FIRST_SET: ShardNo = ShardNo(1024);
+
+/// Returns a catalog with node 1 in us, nodes 2 and 4 in eu, and node 3 in uk.
+fn three_regions() -> Catalog {
+    let regions = vec![region_row(1, "us"), region_row(2, "eu"), region_row(3, "uk")];
+    let nodes = vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2), node_row(3, 3, 0xD3), node_row(4, 2, 0xD4)];
+    let mut catalog = Catalog::default();
+    apply(&mut catalog, Change::Genesis(Genesis { regions, nodes, ..genesis() })).unwrap();
+    catalog
+}
+
+/// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
+fn apply(catalog: &mut Catalog, change: Change) -> Reply {
+    let before = catalog.clone();
+    let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
+    let reply = reply_from_bytes(&reply).unwrap();
+    assert!(reply.is_ok() || *catalog == before);
+    let restored = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
+    assert_eq!((&restored.shard_sets, &restored.streams), (&catalog.shard_sets, &catalog.streams));
+    assert_eq!((&restored.tenants, &restored.regions), (&catalog.tenants, &catalog.regions));
+    reply
+}
+
+fn names(regions: &[&str]) -> BTreeSet<RegionName> {
+    regions.iter().map(|name| RegionName::new(*name).unwrap()).collect()
+}
+
+fn in_regions(regions: &[&str]) -> StreamSettings {
+    StreamSettings { regions: names(regions), ..settings(8) }
+}
+
+fn stream_of(reply: Reply) -> Result<Arc<StreamRow>, String> {
+    match reply.map_err(|error| error.message)? {
+        Outcome::StreamCreated { stream, .. } | Outcome::StreamUpdated(stream) => Ok(stream),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn create(catalog: &mut Catalog, name: &str, settings: StreamSettings) -> Result<Arc<StreamRow>, String> {
+    let name = StreamName::new(name).unwrap();
+    stream_of(apply(
+        catalog,
+        Change::CreateStream(CreateStream { tenant: TenantId::DEFAULT, name, settings }),
+    ))
+}
+
+fn update(catalog: &mut Catalog, id: StreamId, settings: StreamSettings) -> Result<Arc<StreamRow>, String> {
+    stream_of(apply(catalog, Change::UpdateStream(UpdateStream { id, settings, expected_version: None })))
+}
+
+fn change(catalog: &mut Catalog, change: ShardSetChange) -> Result<bool, String> {
+    let outcome = apply(catalog, Change::ShardSets(change)).map_err(|error| error.message)?;
+    Ok(outcome == Outcome::ShardSetsChanged(true))
+}
+
+fn restrict(catalog: &mut Catalog, regions: &[&str]) -> Result<bool, String> {
+    change(catalog, ShardSetChange::RestrictTenant { tenant: TenantId::DEFAULT, regions: names(regions) })
+}
+
+fn finish_draining(catalog: &mut Catalog, region: RegionId) -> bool {
+    let version = catalog.shard_set(FIRST_SET).unwrap().version;
+    change(catalog, ShardSetChange::FinishDraining { set: FIRST_SET, region, version }).unwrap()
+}
+
+fn confirm_erased(catalog: &mut Catalog, node: u32) {
+    change(catalog, ShardSetChange::ConfirmErased { node: NodeId(node), sets: vec![FIRST_SET] }).unwrap();
+}
+
+#[track_caller]
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, String>, text: &str) {
+    let message = result.unwrap_err();
+    assert!(message.contains(text), "{message}");
+}
+
+#[test]
+fn only_the_regions_of_a_stream_have_its_shards() {
+    let mut catalog = three_regions();
+    assert_eq!(create(&mut catalog, "plain", settings(8)).unwrap().shards, None);
+    let stream = create(&mut catalog, "orders", in_regions(&["eu", "uk"])).unwrap();
+    assert_eq!(stream.shards, Some(ShardRange { first: 1024, count: 4 }));
+    let urgent = create(&mut catalog, "urgent", StreamSettings { priority: Priority::High, ..settings(1) });
+    assert_eq!(urgent.unwrap().shards, Some(ShardRange { first: 1028, count: 1 }));
+    assert_eq!(catalog.priority_of(ShardNo(1028)), Priority::High);
+
+    assert_eq!([US, EU, UK].map(|region| catalog.may_store(region, FIRST_SET)), [false, true, true]);
+    let shard_in = |region| {
+        catalog.shard_of(Lane { stream: stream.id, partition: Partition(0), origin: Origin::first(region) })
+    };
+    assert!(shard_in(US).is_none() && shard_in(EU).unwrap().no.is_in_set());
+    let shard_counts = [US, EU].map(|region| catalog.servable_shards(Origin::first(region)).len());
+    assert_eq!(shard_counts, [3 * 17, 3 * 17 + 2 * 4]);
+    assert!(
+        !catalog.may_store(EU, ShardNo(1029)) && !catalog.must_erase(EU, ShardNo(1029)),
+        "an unknown set"
+    );
+}
+
+#[test]
+fn rejects_impossible_placements() {
+    let mut catalog = three_regions();
+    assert_rejected(create(&mut catalog, "a", in_regions(&["mars"])), "the regions are: us, eu, uk");
+    let two_copies = |regions: &[&str]| StreamSettings { min_regions: 2, ..in_regions(regions) };
+    assert_rejected(create(&mut catalog, "a", two_copies(&["eu"])), "lower min_regions");
+    let stream = create(&mut catalog, "a", two_copies(&["eu", "uk"])).unwrap();
+    assert_rejected(update(&mut catalog, stream.id, two_copies(&["eu"])), "lower min_regions");
+    assert_rejected(create(&mut catalog, "a", two_copies(&["us", "uk"])), "regions [eu, uk], not [uk, us]");
+    let plain = create(&mut catalog, "plain", settings(8)).unwrap();
+    assert_rejected(update(&mut catalog, plain.id, in_regions(&["eu"])), "shares its shards");
+    assert_rejected(restrict(&mut catalog, &["eu"]), "already has streams");
+}
+
+#[test]
+fn region_drains_then_erases_and_cannot_return() {
+    let mut catalog = three_regions();
+    let id = create(&mut catalog, "orders", in_regions(&["eu", "uk"])).unwrap().id;
+    update(&mut catalog, id, in_regions(&["uk"])).unwrap();
+    let version = catalog.shard_set(FIRST_SET).unwrap().version;
+    update(&mut catalog, id, in_regions(&["eu", "uk"])).unwrap();
+    update(&mut catalog, id, in_regions(&["uk"])).unwrap();
+    let outdated = ShardSetChange::FinishDraining { set: FIRST_SET, region: EU, version };
+    assert_eq!(change(&mut catalog, outdated), Ok(false), "eu accepted events again in between");
+    assert!(catalog.may_store(EU, FIRST_SET) && !catalog.must_erase(EU, FIRST_SET));
+
+    assert!(finish_draining(&mut catalog, EU));
+    assert!(!catalog.may_store(EU, FIRST_SET) && catalog.must_erase(EU, FIRST_SET));
+    let eu_shard = ShardId { origin: Origin::first(EU), no: FIRST_SET };
+    assert!(catalog.mirrored_shards(UK).contains(&(eu_shard, true)), "uk serves what eu wrote");
+    assert!(catalog.mirrored_shards(EU).iter().all(|(shard, _)| !shard.no.is_in_set()));
+    confirm_erased(&mut catalog, 2);
+    assert_eq!(catalog.membership(EU, FIRST_SET), Some(Membership::Erasing), "node 4 has not confirmed");
+    confirm_erased(&mut catalog, 4);
+    assert_eq!(catalog.membership(EU, FIRST_SET), Some(Membership::Erased));
+    assert_rejected(update(&mut catalog, id, in_regions(&["eu", "uk"])), "cannot be added again");
+    assert_rejected(update(&mut catalog, id, in_regions(&[])), "cannot be added again");
+}
+
+#[test]
+fn last_complete_copy_is_never_erased() {
+    let mut catalog = three_regions();
+    let id = create(&mut catalog, "orders", in_regions(&["eu"])).unwrap().id;
+    let set_uk = |catalog: &mut Catalog, state, history_from: Option<Timestamp>| {
+        let row = RegionRow { state, history_from, added_at: Some(Timestamp(9)), ..region_row(3, "uk") };
+        catalog.regions.insert_mut(UK, Arc::new(row));
+    };
+    set_uk(&mut catalog, RegionState::Active, Some(Timestamp(9)));
+    assert_rejected(update(&mut catalog, id, in_regions(&["uk"])), "lack the stream's older events");
+    update(&mut catalog, id, in_regions(&["eu", "uk"])).unwrap();
+    set_uk(&mut catalog, RegionState::Joining, None);
+    update(&mut catalog, id, in_regions(&["uk"])).unwrap();
+    assert!(!finish_draining(&mut catalog, EU), "uk has not joined yet");
+    set_uk(&mut catalog, RegionState::Active, None);
+    assert!(finish_draining(&mut catalog, EU));
+}
+
+#[test]
+fn set_is_retired_after_its_stream_and_dead_letters_are_deleted() {
+    let mut catalog = three_regions();
+    let source = create(&mut catalog, "jobs", in_regions(&["uk"])).unwrap();
+    let name = StreamName::new("jobs.dead").unwrap();
+    let creation = ShardSetChange::CreateDeadLetterStream { source: source.id, name, settings: settings(1) };
+    let dead_letters = stream_of(apply(&mut catalog, Change::ShardSets(creation))).unwrap();
+    assert_eq!((dead_letters.shards, &dead_letters.settings.regions), (source.shards, &names(&["uk"])));
+    for stream in [source.id, dead_letters.id] {
+        apply(&mut catalog, Change::DeleteStream(stream)).unwrap();
+        assert!(catalog.may_store(UK, FIRST_SET), "the stream may have stray events");
+        let settlement =
+            SettleDeletion { stream, acked_nodes: (1..=4).map(NodeId).collect(), resolved_before: None };
+        apply(&mut catalog, Change::SettleDeletion(settlement)).unwrap();
+    }
+    assert_eq!(catalog.membership(UK, FIRST_SET), Some(Membership::Erasing));
+    confirm_erased(&mut catalog, 3);
+    assert!(catalog.shard_sets().next().is_none() && catalog.must_erase(UK, FIRST_SET));
+    assert_eq!(create(&mut catalog, "jobs", in_regions(&["uk"])).unwrap().shards.unwrap().first, 1028);
+}
+
+#[test]
+fn restricted_tenant_bounds_its_streams_and_groups() {
+    let mut catalog = three_regions();
+    assert_eq!(
+        [restrict(&mut catalog, &["eu", "uk"]), restrict(&mut catalog, &["eu", "uk"])],
+        [Ok(true), Ok(false)]
+    );
+    let group_shard = |region| catalog.shard_of_group(Origin::first(region), TenantId::DEFAULT, "billing");
+    assert!(group_shard(US).is_none() && group_shard(EU).unwrap().no.is_in_set());
+    assert_eq!(create(&mut catalog, "plain", settings(1)).unwrap().shards.unwrap().first, FIRST_SET.0);
+    assert_rejected(create(&mut catalog, "a", in_regions(&["us"])), "its tenant is restricted to eu, uk");
+    create(&mut catalog, "uk-only", in_regions(&["uk"])).unwrap();
+    assert_rejected(restrict(&mut catalog, &["eu"]), "stream uk-only cannot be stored in uk");
+    let urgent = create(&mut catalog, "urgent", StreamSettings { priority: Priority::High, ..settings(1) });
+    restrict(&mut catalog, &["uk"]).unwrap();
+    for no in [FIRST_SET, ShardNo(urgent.unwrap().shards.unwrap().first)] {
+        assert_eq!([US, EU].map(|region| catalog.membership(region, no)), [None, Some(Membership::Draining)]);
+    }
+}
+
+#[test]
+fn more_shards_apply_only_to_new_streams() {
+    let mut catalog = three_regions();
+    let old = create(&mut catalog, "old", settings(1)).unwrap();
+    let set_count =
+        |catalog: &mut Catalog, count| change(catalog, ShardSetChange::SetDefaultShardCount(count));
+    assert_rejected(set_count(&mut catalog, 8), "they use 16 now");
+    assert_eq!([16, 32, 32].map(|count| set_count(&mut catalog, count)), [Ok(false), Ok(true), Ok(false)]);
+    assert_eq!(
+        create(&mut catalog, "new", settings(1)).unwrap().shards,
+        Some(ShardRange { first: 1024, count: 32 })
+    );
+    assert_eq!(catalog.stream(old.id), Some(&old));
+    assert_rejected(set_count(&mut catalog, 1000), "already use 32 of 1024 shards");
+    set_count(&mut catalog, 64).unwrap();
+    assert!(catalog.may_store(US, FIRST_SET), "a stream still uses the previous shards");
+}
+
+#[test]
+fn restore_records_the_shards_of_sets_until_they_are_erased() {
+    let mut catalog = three_regions();
+    let id = create(&mut catalog, "orders", in_regions(&["eu", "uk"])).unwrap().id;
+    let origin = Origin::first(EU);
+    let report = |node, is_local, no: u32, seq| {
+        PastIncarnation::from_reports(
+            origin,
+            16,
+            &[(NodeId(node), is_local, [((origin, no), Seq(seq))].into())],
+        )
+    };
+    let mut past = report(4, true, 1026, 5);
+    for other in [report(3, false, 1026, 7), report(3, false, 1024, 2), report(4, true, 3, 1)] {
+        past.merge(&other);
+    }
+    let (voters, lost_nodes) = (vec![NodeId(2), NodeId(4)], vec![NodeId(2)]);
+    let restore = RestoreRegion {
+        region: EU,
+        incarnation: Incarnation(1),
+        voters,
+        lost_nodes,
+        past_incarnations: vec![past],
+    };
+    apply(&mut catalog, Change::RestoreRegion(restore)).unwrap();
+    let (row, shard) = (catalog.region(EU).unwrap().clone(), |no| ShardId { origin, no: ShardNo(no) });
+    let targets = |no| row.recovery_targets(ShardId { origin: row.origin(), no: ShardNo(no) });
+    assert_eq!(
+        [1024, 1025, 1026].map(targets),
+        [vec![(shard(1024), Seq(2))], vec![], vec![(shard(1026), Seq(7))]]
+    );
+    let holder = |seq| BTreeMap::from([(NodeId(4), Seq(seq))]);
+    assert_eq!(row.past_shard_holders(), BTreeMap::from([(shard(3), holder(1)), (shard(1026), holder(5))]));
+
+    update(&mut catalog, id, in_regions(&["uk"])).unwrap();
+    assert!(finish_draining(&mut catalog, EU));
+    assert_eq!(catalog.region(EU).unwrap().past_shard_holders(), BTreeMap::from([(shard(3), holder(1))]));
+    assert!(
+        catalog.past_origins_after_restore(UK).contains(&(row.origin(), 16)),
+        "only uk has eu's events now"
+    );
+}

@@ -1,0 +1,38 @@
+//! Implements `meridian shard grow`, which gives new streams more shards.
+
+use std::time::Duration;
+
+use meridian_connect::target::Target;
+use meridian_sdk::{SdkError, topology};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::human;
+
+/// Arguments for `shard grow`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Number of shards for new streams in each region, up to 1024.
+    #[arg(value_name = "SHARDS")]
+    shards: u32,
+    /// How long to wait for a node to respond.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub async fn run(args: Args) -> Outcome {
+    let admin = args.target.any_region_client(args.timeout)?.admin();
+    let shards = human::pluralise(args.shards.into(), "shard");
+    match topology::set_shard_count(&admin, args.shards).await {
+        Ok(true) => {
+            eprintln!("new streams now use {shards} in each region; existing streams keep their shards")
+        }
+        Ok(false) => eprintln!("new streams already use {shards}"),
+        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
+            let message = "the contacted node runs a release that cannot add shards; upgrade every node to 0.3.0 or later";
+            return Err(Failure { exit_code: Exit::Rejected, message: message.to_owned() });
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(Exit::Ok)
+}

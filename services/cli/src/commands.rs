@@ -86,7 +86,7 @@ pub enum Command {
     /// Inspect a node's data directory and check it for corruption, for example if the node does not start. Read-only.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Disk(meridian_disk::Command),
-    /// List shards with their leaders, replicas and progress, or move a replica.
+    /// List shards with their leaders, replicas and progress, move a replica, or add shards.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Shard(shard::Command),
     /// List, add, remove and restore regions, or set a region's replication factor.

@@ -24,6 +24,18 @@ pub async fn add_region(
     Ok(call.await?.value)
 }
 
+/// Spreads new streams over `shards` shards in every region. Returns `false` if they already use that many.
+///
+/// # Errors
+/// [`SdkError`] if the number would decrease or exceeds the limit, or if the request fails.
+pub async fn set_shard_count(admin: &Admin, shards: u32) -> Result<bool, SdkError> {
+    let client = admin.client();
+    let call = client.call(client.options().attempt_timeout, |channel| async move {
+        TopologyServiceClient::new(channel).set_shard_count(v1::SetShardCountRequest { shards }).await
+    });
+    Ok(call.await?.value.changed)
+}
+
 /// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
 ///
 /// # Errors

@@ -3,3 +3,4 @@
 pub mod link;
 pub mod region_add;
 pub mod region_list;
+pub mod shard_count;

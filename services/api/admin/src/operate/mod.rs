@@ -18,6 +18,7 @@ pub mod overview;
 mod root_cause;
 pub(crate) mod rows;
 pub mod set_erasure;
+mod shard_count;
 pub(crate) mod shards;
 pub mod stalled_transactions;
 pub mod topology_service;

@@ -5,6 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
 use super::joining::list_regions;
+use super::shard_count::set_shard_count;
 use crate::admin::Admin;
 
 /// Implements TopologyService.
@@ -12,6 +13,13 @@ pub struct TopologyApi(pub Admin);
 
 #[tonic::async_trait]
 impl v1::topology_service_server::TopologyService for TopologyApi {
+    async fn set_shard_count(
+        &self,
+        request: Request<v1::SetShardCountRequest>,
+    ) -> Result<Response<v1::SetShardCountResponse>, Status> {
+        self.0.gateway().to_grpc_response(set_shard_count(&self.0, request.get_ref().shards).await)
+    }
+
     async fn add_region(
         &self,
         request: Request<v1::AddRegionRequest>,

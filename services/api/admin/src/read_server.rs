@@ -282,6 +282,17 @@ impl v1::read_service_server::ReadService for ReadServer {
         Ok(Response::new(node_report(admin.reads())))
     }
 
+    async fn read_log_ends(
+        &self,
+        request: Request<v1::ReadLogEndsRequest>,
+    ) -> Result<Response<v1::ReadLogEndsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let region = request.lanes_of_region.and_then(|id| u16::try_from(id).ok());
+        let lanes_of = region.map(meridian_types::RegionId);
+        Ok(Response::new(crate::operate::drain::local_log_ends(&admin, lanes_of).await?))
+    }
+
     async fn find_frame(
         &self,
         request: Request<v1::FindFrameRequest>,

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use meridian_connect::target::Target;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::human;
-use meridian_topology::{region_add, region_list};
+use meridian_topology::{region_add, region_list, region_remove};
 
 /// Region commands.
 #[derive(Debug, Subcommand)]
@@ -18,6 +18,9 @@ pub enum Command {
     /// Add a region or a witness to the running cluster. Safe to repeat.
     #[command(long_about = region_add::HELP)]
     Add(region_add::Args),
+    /// Remove a region or a witness. The region rejects publishes, and is removed once the other regions have its
+    /// events, which remain readable there. Safe to repeat.
+    Remove(region_remove::Remove),
     /// Set a region's replication factor, for both its own shards and mirrored shards. Returns when the change is
     /// committed. Replica sets then change one node at a time; `shard list` shows the progress. Safe to repeat.
     #[command(visible_alias = "set-replication-factor")]
@@ -45,6 +48,7 @@ pub async fn run(command: Command) -> Outcome {
     let args = match command {
         Command::List(args) => return region_list::run(args).await,
         Command::Add(args) => return region_add::run(args, crate::node::request_from_config).await,
+        Command::Remove(args) => return region_remove::run(args).await,
         Command::SetReplication(args) => args,
         Command::Restore(args) => return restore::run(args).await,
     };

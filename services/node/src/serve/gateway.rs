@@ -133,6 +133,7 @@ impl ClientServers {
         tasks.spawn(meridian_admin::operate::set_erasure::run_set_erasure(admin.clone()));
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());
+        tasks.spawn(meridian_admin::operate::remove_region::run_region_removals(admin.clone()));
         tasks.spawn(run_overview_sampler(admin.clone()));
         tasks.spawn(activate_when_caught_up(admin.clone()));
         let (routes, health) =

@@ -7,6 +7,9 @@ use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 use crate::SdkError;
 use crate::admin::Admin;
 
+/// Extra time for calls in which the server waits for nodes that may be down.
+const SURVEY_TIME: std::time::Duration = std::time::Duration::from_secs(15);
+
 /// Adds a region. Admit its founders afterwards with [`Admin::add_node`]. The call is idempotent.
 ///
 /// # Errors
@@ -34,6 +37,40 @@ pub async fn set_shard_count(admin: &Admin, shards: u32) -> Result<bool, SdkErro
         TopologyServiceClient::new(channel).set_shard_count(v1::SetShardCountRequest { shards }).await
     });
     Ok(call.await?.value.changed)
+}
+
+/// Starts, cancels or forces the removal of a region. A planned removal continues after the call has returned; follow
+/// it with [`region_removal`]. The call is idempotent.
+///
+/// # Errors
+/// [`SdkError`] if the cluster, a stream or a tenant needs the region, or if the request fails.
+pub async fn remove_region(
+    admin: &Admin,
+    request: v1::RemoveRegionRequest,
+) -> Result<v1::RegionRemoval, SdkError> {
+    let client = admin.client();
+    let call = client.call(client.options().attempt_timeout + SURVEY_TIME, |channel| {
+        let request = request.clone();
+        async move { TopologyServiceClient::new(channel).remove_region(request).await }
+    });
+    Ok(call.await?.value)
+}
+
+/// Reports what a region's removal is waiting for or, with `preview_force`, what a forced removal would lose.
+///
+/// # Errors
+/// See [`remove_region`].
+pub async fn region_removal(
+    admin: &Admin,
+    name: &str,
+    preview_force: bool,
+) -> Result<v1::RegionRemoval, SdkError> {
+    let client = admin.client();
+    let call = client.call(client.options().attempt_timeout + SURVEY_TIME, |channel| {
+        let request = v1::GetRegionRemovalRequest { name: name.to_owned(), preview_force };
+        async move { TopologyServiceClient::new(channel).get_region_removal(request).await }
+    });
+    Ok(call.await?.value)
 }
 
 /// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.

@@ -3,4 +3,5 @@
 pub mod link;
 pub mod region_add;
 pub mod region_list;
+pub mod region_remove;
 pub mod shard_count;

@@ -6,6 +6,7 @@ use tonic::{Request, Response, Status};
 use super::add_region::add_region;
 use super::joining::list_regions;
 use super::shard_count::set_shard_count;
+use super::remove_region::{get_region_removal, remove_region};
 use crate::admin::Admin;
 
 /// Implements TopologyService.
@@ -25,6 +26,20 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         request: Request<v1::AddRegionRequest>,
     ) -> Result<Response<v1::AddRegionResponse>, Status> {
         self.0.gateway().to_grpc_response(add_region(&self.0, request.into_inner()).await)
+    }
+
+    async fn remove_region(
+        &self,
+        request: Request<v1::RemoveRegionRequest>,
+    ) -> Result<Response<v1::RegionRemoval>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(remove_region(&self.0, request.into_inner())).await)
+    }
+
+    async fn get_region_removal(
+        &self,
+        request: Request<v1::GetRegionRemovalRequest>,
+    ) -> Result<Response<v1::RegionRemoval>, Status> {
+        self.0.gateway().to_grpc_response(get_region_removal(&self.0, request.into_inner()).await)
     }
 
     async fn list_regions(

@@ -102,8 +102,8 @@ impl PastIncarnation {
     }
 
     /// Records that no other region has the shard's frames after `seq` any more.
-    pub(super) fn limit_remote_seq(&mut self, no: meridian_types::ShardNo, seq: Seq) {
-        if let Some(remote_seq) = self.highest_remote_seqs.get_mut(usize::from(no.0)) {
+    pub(super) fn limit_remote_seq(&mut self, no: ShardNo, seq: Seq) {
+        if let Some(remote_seq) = self.index_of(no).and_then(|at| self.highest_remote_seqs.get_mut(at)) {
             *remote_seq = seq.min(*remote_seq);
         }
     }

@@ -387,6 +387,18 @@ impl Peers<'_> {
         self.await_while_alive(node, response).await
     }
 
+    /// Returns the ends of a node's logs, and of the lanes that would be lost with the region `lanes_of`.
+    pub async fn log_ends(
+        self,
+        node: NodeId,
+        lanes_of: Option<RegionId>,
+    ) -> Result<v1::ReadLogEndsResponse, PeerError> {
+        let lanes_of_region = lanes_of.map(|region| region.0.into());
+        let request = v1::ReadLogEndsRequest { call: self.call_header(node), lanes_of_region };
+        let mut client = self.client(node)?;
+        self.await_while_alive(node, async { Ok(client.read_log_ends(request).await?.into_inner()) }).await
+    }
+
     /// Starts watching `node` for new events of a stream. `notify` is signalled on each update.
     pub fn watch(self, node: NodeId, stream: StreamId, notify: Arc<Notify>) -> PeerWatch {
         let (requests, request_rx) = mpsc::unbounded_channel();

@@ -246,12 +246,17 @@ impl Gateway {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let state = self.catalog().state();
-            if state.pending_audit_events().next().is_none() {
+            // A region that is being removed leaves the records to the other regions.
+            let local_region = self.host().local_origin().region;
+            let region_index = state
+                .live_regions()
+                .filter(|region| region.removal.is_none())
+                .position(|region| region.id == local_region);
+            let Some(region_index) = region_index.filter(|_| state.pending_audit_events().next().is_some())
+            else {
                 pending_since = None;
                 continue;
-            }
-            let local_region = self.host().local_origin().region;
-            let region_index = state.regions().take_while(|region| region.id != local_region).count();
+            };
             let stagger_delay = REGION_STAGGER_DELAY * u32::try_from(region_index).unwrap_or(u32::MAX);
             if pending_since.get_or_insert_with(Instant::now).elapsed() >= stagger_delay
                 && let Err(error) = self.publish_audit_backlog().await

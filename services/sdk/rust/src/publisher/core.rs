@@ -505,6 +505,15 @@ impl<W: Waiters> PublisherCore<W> {
             }
         };
         batch.state = BatchState::Unsent;
+        if failover::is_closed(&error) {
+            // The shard's leader has confirmed that no attempt stored the batch. Pause all partitions together, so that
+            // no request is in flight when the publisher fails over.
+            batch.attempts = 0;
+            let resend_at = now + Duration::from_millis(error.retry_after_ms);
+            self.partitions.iter_mut().for_each(|partition| partition.schedule_resend(resend_at));
+            self.needs_wake = true;
+            return self.node_errors.record_rejection(node, error.message);
+        }
         let error = match fault::classify_stream_error(&error) {
             Fault::Retry { retry_after, reason, description } => {
                 if matches!(reason, Some(Reason::NotLeader | Reason::NotReady)) {

@@ -47,6 +47,27 @@ fn failover_fails_in_doubt_events_and_resends_rest() {
 }
 
 #[test]
+fn leaves_closed_region_without_errors_once_every_batch_is_answered() {
+    let mut fixture = Harness::new_connected();
+    (0..3).for_each(|_| _ = fixture.push_event());
+    let sent_requests = fixture.send();
+    fixture.ack(&sent_requests[0], 0);
+    for request in &sent_requests[1..] {
+        assert!(!fixture.core.can_leave_closed_region());
+        let error =
+            BatchOutcome::Error(ApiError::new(Reason::NotReady, "closed").with("closed", true).into());
+        let response =
+            PublishBatchesResponse { request_id: request.request_id, result: Some(error), partitions: 0 };
+        fixture.core.on_response(fixture.now, response);
+    }
+    assert!(fixture.core.can_leave_closed_region());
+    assert_eq!(fixture.take_acked_events(), [0]);
+    fixture.fail_over(false);
+    assert!(fixture.take_outcomes().is_empty());
+    assert_eq!(decode_requests(&fixture.send()), [(1, 0, vec![1]), (1, 1, vec![2])]);
+}
+
+#[test]
 fn failover_resends_in_doubt_events_if_duplicates_allowed() {
     let mut fixture = Harness::new_connected();
     (0..6).for_each(|_| _ = fixture.push_event());

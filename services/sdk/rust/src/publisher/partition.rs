@@ -439,6 +439,13 @@ impl<W: Waiters> Partition<W> {
         })
     }
 
+    /// Whether every batch is either acknowledged or certainly not stored.
+    pub(super) fn has_no_batch_in_doubt(&self) -> bool {
+        let is_resolved =
+            |batch: &SequencedBatch<W>| matches!(batch.state, BatchState::Acked | BatchState::NotStored);
+        self.sequenced_batches.iter().all(|batch| batch.attempts == 0 || is_resolved(batch))
+    }
+
     /// Prepares for failover to another region. No request may be outstanding.
     ///
     /// Batches that are certainly not stored are marked `NotStored`, so that they are resent. A batch that may have

@@ -368,13 +368,13 @@ impl SharedPublisherState {
         None
     }
 
-    /// Returns whether the current region has failed to serve this publisher for longer than the failover timeout.
-    /// Always `false` if there is no other region.
+    /// Returns whether the current region has failed to serve this publisher for longer than the failover timeout,
+    /// or is being removed. Always `false` if there is no other region.
     fn is_region_lost(&self, regions: &FailoverRegions, now: Instant) -> bool {
-        let unserved_since = self.core.lock().unserved_since();
-        unserved_since
+        let core = self.core.lock();
+        core.unserved_since()
             .and_then(|unserved_since| regions.failover_deadline(unserved_since))
-            .is_some_and(|until| until <= now)
+            .is_some_and(|until| until <= now || core.can_leave_closed_region())
     }
 
     /// Switches the publisher to the `target` region. The caller must first close all connections to the previous

@@ -7,8 +7,8 @@
 use std::time::Instant;
 
 use meridian_wire::Reason;
-use meridian_wire::v1::PublishBatchesResponse;
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
+use meridian_wire::v1::{self, PublishBatchesResponse};
 
 use super::super::error::{PublishError, Stored};
 use super::super::partition::{DroppedBatch, Partition};
@@ -19,6 +19,11 @@ use super::PublisherCore;
 const REGION_UNAVAILABLE_REASONS: [Reason; 4] =
     [Reason::NotLeader, Reason::NotReady, Reason::ShardUnreachable, Reason::DeadlineExceeded];
 
+/// Whether the error comes from a region that is being removed from the cluster or from the stream.
+pub(super) fn is_closed(error: &v1::Error) -> bool {
+    error.metadata.contains_key("closed")
+}
+
 /// Tracks whether the current region is processing batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionHealth {
@@ -27,17 +32,20 @@ pub(super) struct RegionHealth {
     last_served_at: Instant,
     /// Whether the region has reported, after `last_served_at`, that it cannot process batches.
     is_out_of_service: bool,
+    /// Whether the region has reported, after `last_served_at`, that it is being removed.
+    is_closed: bool,
 }
 
 impl RegionHealth {
     pub(super) fn healthy_at(last_served_at: Instant) -> Self {
-        Self { last_served_at, is_out_of_service: false }
+        Self { last_served_at, is_out_of_service: false, is_closed: false }
     }
 
     /// Updates the health from a response.
     pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out_of_service = match &response.result {
             Some(BatchOutcome::Error(error)) => {
+                self.is_closed |= is_closed(error);
                 REGION_UNAVAILABLE_REASONS.iter().any(|reason| error.reason == reason.as_str())
             }
             _ => false,
@@ -61,6 +69,12 @@ impl<W: Waiters> PublisherCore<W> {
     /// region may be waiting for other regions to store an event.
     pub(crate) fn is_region_unavailable(&self) -> bool {
         self.region_health.is_out_of_service
+    }
+
+    /// Whether the region is being removed and the outcome of every batch is known, so that an immediate failover
+    /// neither fails nor duplicates an event.
+    pub(crate) fn can_leave_closed_region(&self) -> bool {
+        self.region_health.is_closed && self.partitions.iter().all(Partition::has_no_batch_in_doubt)
     }
 
     /// Restarts the failover timer, because the region has proved to be up.

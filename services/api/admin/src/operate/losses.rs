@@ -1,0 +1,92 @@
+//! Computes from a survey of all nodes what the forced removal of a region loses.
+
+use std::collections::BTreeMap;
+
+use meridian_metadata::catalog::Catalog;
+use meridian_types::{Hlc, Lane, NodeId, RegionId, Seq, ShardId, writer_name};
+use meridian_wire::v1;
+
+use super::drain::{Survey, to_logs};
+
+/// Maximum number of lanes in a report, so that it fits in one message.
+const MAX_REPORTED_LANES: usize = 5000;
+
+/// The ends of a lane in the leaving region and in the others.
+#[derive(Default)]
+struct LaneEnds {
+    leaving: u64,
+    surviving: u64,
+    surviving_hlc: u64,
+}
+
+pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1::RemovalLosses {
+    let mut ends: BTreeMap<Lane, LaneEnds> = BTreeMap::new();
+    for (node, response) in survey {
+        for row in &response.lanes {
+            let Some(Ok(lane)) = row.lane.as_ref().map(Lane::try_from) else { continue };
+            let ends = ends.entry(lane).or_default();
+            if is_in(catalog, *node, region) {
+                ends.leaving = ends.leaving.max(row.end);
+            } else if row.end > ends.surviving {
+                (ends.surviving, ends.surviving_hlc) = (row.end, row.hlc);
+            }
+        }
+    }
+    let (silent_nodes, silent_other_nodes): (Vec<NodeId>, Vec<NodeId>) = catalog
+        .nodes()
+        .map(|node| node.id)
+        .filter(|node| !survey.contains_key(node))
+        .partition(|node| is_in(catalog, *node, region));
+    let is_exact = silent_nodes.is_empty();
+    let mut lanes = Vec::new();
+    for (lane, ends) in ends {
+        let events = ends.leaving.saturating_sub(ends.surviving);
+        let (Some(stream), Some(origin)) = (catalog.stream(lane.stream), catalog.region(lane.origin.region))
+        else {
+            continue;
+        };
+        if events > 0 || (!is_exact && origin.id == region) {
+            lanes.push(v1::LaneLoss {
+                tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
+                stream: stream.name.to_string(),
+                partition: lane.partition.0,
+                origin: writer_name(origin.name.as_str(), lane.origin.incarnation, origin.incarnation),
+                first_offset: ends.surviving,
+                events,
+                last_surviving_ms: Hlc(ends.surviving_hlc).time().0,
+            });
+        }
+    }
+    lanes.sort_by_key(|lane| std::cmp::Reverse((lane.events, lane.last_surviving_ms)));
+    let events = lanes.iter().map(|lane| lane.events).sum();
+    let omitted_lanes = lanes.len().saturating_sub(MAX_REPORTED_LANES) as u64;
+    lanes.truncate(MAX_REPORTED_LANES);
+    v1::RemovalLosses {
+        events,
+        lanes,
+        omitted_lanes,
+        unreachable_nodes: silent_nodes.into_iter().map(|node| node.0).collect(),
+        unreachable_other_nodes: silent_other_nodes.into_iter().map(|node| node.0).collect(),
+    }
+}
+
+/// Returns the last seq outside `region` of each shard of which a restored region is waiting for more.
+pub(super) fn surviving_seqs(catalog: &Catalog, region: RegionId, survey: &Survey) -> BTreeMap<ShardId, Seq> {
+    let mut reports = to_logs(survey);
+    reports.retain(|node, _| !is_in(catalog, *node, region));
+    let mut seqs = BTreeMap::new();
+    for row in catalog.live_regions().filter(|row| row.id != region) {
+        for (shard, target) in catalog.shards_of(row.origin()).flat_map(|shard| row.recovery_targets(shard)) {
+            let logs = reports.values().filter_map(|report| report.shards.get(&shard));
+            let surviving = logs.map(|log| log.end).max().unwrap_or_default();
+            if surviving < target {
+                seqs.insert(shard, surviving);
+            }
+        }
+    }
+    seqs
+}
+
+pub(super) fn is_in(catalog: &Catalog, node: NodeId, region: RegionId) -> bool {
+    catalog.node(node).is_some_and(|row| row.region == region)
+}

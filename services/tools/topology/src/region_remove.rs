@@ -1,0 +1,290 @@
+//! Implements `meridian region remove`.
+
+use std::time::Duration;
+
+use clap::Args;
+use meridian_connect::target::ClusterTarget;
+use meridian_sdk::Client;
+use meridian_sdk::topology::{region_removal, remove_region};
+use meridian_sdk::v1::{self, RegionState};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::table::table_page;
+use meridian_terminal::{human, output, prompt, timestamp};
+use meridian_types::listed;
+use serde_json::json;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of lanes in the table of losses. The JSON output lists more.
+const MAX_TABLE_LANES: usize = 20;
+
+/// Arguments for `region remove`.
+#[derive(Debug, Args)]
+pub struct Remove {
+    /// Name of the region or witness to remove.
+    name: String,
+    /// Return once the region has started draining. The removal continues by itself.
+    #[arg(long, conflicts_with_all = ["cancel", "force"])]
+    no_wait: bool,
+    /// Remove the region even if it retains older events than any other region. Those events are lost.
+    #[arg(long, conflicts_with = "cancel")]
+    discard_history: bool,
+    /// Cancel a removal that is still draining, so that the region accepts publishes again.
+    #[arg(long, conflicts_with = "force")]
+    cancel: bool,
+    /// Remove the region without waiting for it, for example because it is permanently down. First reports the events
+    /// that will be lost.
+    #[arg(long)]
+    force: bool,
+    /// With --force, only report the events that would be lost.
+    #[arg(long, requires = "force")]
+    dry_run: bool,
+    /// Skip the confirmation prompt. Without a terminal, --force requires this flag unless nothing is lost.
+    #[arg(long, short)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// How long to wait for a node to respond.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    target: ClusterTarget,
+}
+
+pub async fn run(args: Remove) -> Outcome {
+    let (client, name) = (connect_outside_region(&args).await?, &args.name);
+    let request = v1::RemoveRegionRequest {
+        name: name.clone(),
+        discard_history: args.discard_history,
+        cancel: args.cancel,
+        force: args.force,
+    };
+    if args.force {
+        return force(&args, &client, request).await;
+    }
+    if !args.cancel {
+        confirm(&args, &format!("Permanently remove region {name} and its nodes?"))?;
+    }
+    let mut removal = remove_region(&client.admin(), request).await?;
+    if !args.cancel && !args.no_wait && !removal.removed {
+        eprintln!(
+            "region {name} is draining and rejects publishes. The removal continues if you interrupt this \
+             command; `meridian region remove {name} --cancel` stops it"
+        );
+        removal = wait_until_removed(&client, name).await?;
+    }
+    if args.json {
+        print_json(name, &removal, None)?;
+    } else if removal.removed {
+        print_removed(name, &removal);
+    } else if args.cancel {
+        eprintln!("region {name} is not being removed, and accepts publishes");
+    } else {
+        eprintln!("region {name} is draining; `meridian region remove {name}` shows the progress");
+    }
+    Ok(Exit::Ok)
+}
+
+/// Connects to another region if the selected node is in the region that is removed, because that node will exit.
+async fn connect_outside_region(args: &Remove) -> Result<Client, Failure> {
+    let client = args.target.client(Vec::new(), args.timeout)?;
+    let topology = client.admin().topology().await?;
+    let other_region = topology.regions.iter().find(|row| {
+        row.name != args.name
+            && row.state() == RegionState::Active
+            && topology.nodes.iter().any(|node| node.region == row.name)
+    });
+    match other_region.filter(|_| topology.region == args.name && !args.cancel) {
+        Some(other) => {
+            let nodes = topology.nodes.iter().filter(|node| node.region == other.name);
+            let endpoints = nodes.map(|node| node.endpoint.clone()).collect();
+            args.target.other_region_client(&other.name, endpoints, args.timeout)
+        }
+        None => Ok(client),
+    }
+}
+
+fn confirm(args: &Remove, question: &str) -> Result<(), Failure> {
+    match args.yes {
+        true => Ok(()),
+        false if prompt::is_interactive() => prompt::confirm(&human::escape_control_chars(question)),
+        false => prompt::abort_on_piped_no(),
+    }
+}
+
+async fn wait_until_removed(client: &Client, name: &str) -> Result<v1::RegionRemoval, Failure> {
+    let (mut last_reason, mut was_not_draining) = (String::new(), false);
+    loop {
+        let removal = region_removal(&client.admin(), name, false).await?;
+        if removal.removed {
+            return Ok(removal);
+        }
+        let is_draining = removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Draining);
+        // Ask twice, because the first answer may come from a node that has not seen the removal yet.
+        if !is_draining && std::mem::replace(&mut was_not_draining, true) {
+            let message = format!("the removal of region {name} was cancelled by another command");
+            return Err(Failure { exit_code: Exit::Rejected, message });
+        }
+        if removal.waiting_for != last_reason && !removal.waiting_for.is_empty() {
+            eprintln!("waiting for {}", human::escape_control_chars(&removal.waiting_for));
+        }
+        last_reason = removal.waiting_for;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn force(args: &Remove, client: &Client, request: v1::RemoveRegionRequest) -> Outcome {
+    let name = &args.name;
+    let mut removal = region_removal(&client.admin(), name, true).await?;
+    let mut last_report = None;
+    if let Some(preview) = removal.losses.clone() {
+        if !preview.unreachable_nodes.is_empty() {
+            last_report = last_at_risk(client, name).await;
+        }
+        if !args.json {
+            print_losses(name, &preview, last_report.as_ref())?;
+        }
+        if !args.dry_run {
+            let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
+            if may_lose_events && !args.yes && !prompt::is_interactive() {
+                return Err(Failure::bad_input(format!(
+                    "region {name} was not removed, because events may be lost; to accept that, add --yes"
+                )));
+            }
+            confirm(args, &format!("Permanently remove region {name}, and lose what only it stores?"))?;
+            removal = remove_region(&client.admin(), request).await?;
+            let losses = removal.losses.as_ref().filter(|losses| losses.events != preview.events);
+            if let Some(losses) = losses.filter(|_| !args.json) {
+                output::print_line("The figures changed before the region stopped accepting publishes.")?;
+                print_losses(name, losses, last_report.as_ref())?;
+            }
+        }
+    }
+    if args.json {
+        print_json(name, &removal, last_report.as_ref())?;
+    } else if removal.removed {
+        print_removed(name, &removal);
+    }
+    Ok(Exit::Ok)
+}
+
+/// Returns the data at risk that the region last reported, and the age of that report.
+async fn last_at_risk(client: &Client, name: &str) -> Option<(v1::AtRisk, Duration)> {
+    let overview = client.admin().world(Duration::ZERO).await.ok()?;
+    let region = overview.regions.into_iter().find(|region| region.name == name)?;
+    Some((region.at_risk?, Duration::from_millis(region.age_ms?)))
+}
+
+fn print_losses(
+    name: &str,
+    losses: &v1::RemovalLosses,
+    last_report: Option<&(v1::AtRisk, Duration)>,
+) -> Result<(), Failure> {
+    let is_exact = losses.unreachable_nodes.is_empty();
+    if is_exact {
+        output::print_line(format_args!(
+            "Forcing the removal of region {name} loses {}.",
+            human::events(losses.events)
+        ))?;
+    } else {
+        output::print_line(format_args!(
+            "Region {name} has unreachable nodes ({}), so the loss cannot be counted exactly. In each lane below, \
+             any event from the listed offset on is lost, as is any event in a lane that was never mirrored.",
+            listed(&losses.unreachable_nodes)
+        ))?;
+    }
+    if let Some((at_risk, age)) = last_report {
+        output::print_line(format_args!(
+            "In its last report, {} ago, the region had {} that no other region had.",
+            human::format_approx_duration(*age),
+            human::events(at_risk.events)
+        ))?;
+    }
+    if !losses.unreachable_other_nodes.is_empty() {
+        output::print_line(format_args!(
+            "Unreachable nodes of other regions ({}) may have some of these events.",
+            listed(&losses.unreachable_other_nodes)
+        ))?;
+    }
+    if losses.lanes.is_empty() {
+        return Ok(());
+    }
+    let columns = [
+        Text("STREAM"),
+        Text("ORIGIN"),
+        Number("PARTITION"),
+        Number("LOST FROM OFFSET"),
+        Number("EVENTS"),
+        Text("LAST SURVIVING EVENT"),
+    ];
+    let rows = losses.lanes.iter().take(MAX_TABLE_LANES).map(|lane| {
+        let events = human::format_count(lane.events);
+        vec![
+            format!("{}/{}", lane.tenant, lane.stream),
+            lane.origin.clone(),
+            lane.partition.to_string(),
+            lane.first_offset.to_string(),
+            if is_exact { events } else { format!("{events} or more") },
+            if lane.first_offset == 0 {
+                String::new()
+            } else {
+                timestamp::format_utc(lane.last_surviving_ms)
+            },
+        ]
+    });
+    output::print_text(table_page(&columns, rows).print_text())?;
+    let hidden_lanes = losses.lanes.len().saturating_sub(MAX_TABLE_LANES) as u64 + losses.omitted_lanes;
+    if hidden_lanes > 0 {
+        output::print_line(format_args!("and {}; see --json", human::pluralise(hidden_lanes, "more lane")))?;
+    }
+    Ok(())
+}
+
+fn print_removed(name: &str, removal: &v1::RegionRemoval) {
+    if removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Witness) {
+        eprintln!("removed witness {name}; its node can be deleted");
+    } else {
+        let events = if removal.forced { "The events that it had mirrored" } else { "Its events" };
+        eprintln!(
+            "removed region {name}. {events} remain readable in the other regions, and its nodes can be deleted"
+        );
+    }
+}
+
+fn print_json(
+    name: &str,
+    removal: &v1::RegionRemoval,
+    last_report: Option<&(v1::AtRisk, Duration)>,
+) -> Result<(), Failure> {
+    let lane_to_json = |lane: &v1::LaneLoss| {
+        json!({
+            "tenant": lane.tenant,
+            "stream": lane.stream,
+            "origin": lane.origin,
+            "partition": lane.partition,
+            "first_offset": lane.first_offset,
+            "events": lane.events,
+            "last_surviving_ms": lane.last_surviving_ms,
+        })
+    };
+    let losses = removal.losses.as_ref().map(|losses| {
+        json!({
+            "events": losses.events,
+            "exact": losses.unreachable_nodes.is_empty() && losses.unreachable_other_nodes.is_empty(),
+            "lanes": losses.lanes.iter().map(lane_to_json).collect::<Vec<_>>(),
+            "omitted_lanes": losses.omitted_lanes,
+            "unreachable_nodes": losses.unreachable_nodes,
+            "unreachable_other_nodes": losses.unreachable_other_nodes,
+            "last_reported_at_risk_events": last_report.map(|(at_risk, _)| at_risk.events),
+        })
+    });
+    let is_draining = removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Draining);
+    output::print_json(&json!({
+        "region": name,
+        "draining": is_draining,
+        "removed": removal.removed,
+        "forced": removal.forced,
+        "losses": losses,
+    }))
+}

@@ -172,7 +172,7 @@ fn values_by_partition(acked: &[AckedEvent]) -> ValuesByPartition {
 
 fn list_lanes(runtime: &Runtime, channel: &Channel) -> Result<v1::ListLanesResponse, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
-    let request = v1::ListLanesRequest { stream: stream_ref() };
+    let request = v1::ListLanesRequest { stream: stream_ref(), this_node_only: false };
     runtime.block_on(async { Ok(client.list_lanes(request).await?.into_inner()) })
 }
 

@@ -40,7 +40,8 @@ fn publish(cluster: &TestCluster) {
 /// Returns the sum of the lane end offsets that a node reports in `ListLanes`, which is the stream's event count.
 fn listed_event_count(runtime: &Runtime, channel: &Channel) -> Result<u64, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
-    let response = runtime.block_on(client.list_lanes(v1::ListLanesRequest { stream: stream_ref() }))?;
+    let response = runtime
+        .block_on(client.list_lanes(v1::ListLanesRequest { stream: stream_ref(), this_node_only: false }))?;
     Ok(response.into_inner().lanes.iter().map(|lane| lane.end).sum())
 }
 

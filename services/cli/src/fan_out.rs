@@ -32,7 +32,8 @@ pub async fn selected_regions(target: &Target, retry_for: Duration) -> Result<Ve
     Ok(regions)
 }
 
-/// Queries the regions concurrently. After the first response, the others have `straggler_timeout` to respond.
+/// Queries the regions concurrently. After the first response, the others have `straggler_timeout` to respond. Regions
+/// that do not store the requested stream or tenant are left out.
 ///
 /// # Errors
 /// Fails if any region rejects the query, or none responds.
@@ -48,6 +49,9 @@ pub async fn query_regions<'a, T, F: Future<Output = Result<T, SdkError>>>(
     {
         match response {
             Some(Ok(response)) => result.responses.push((region, response)),
+            Some(Err(error)) if error.allowed_regions().is_some() => {
+                last_error = last_error.or(Some((region, error)));
+            }
             Some(Err(error @ SdkError::Refused(_))) => return Err((region, error)),
             failure => {
                 result.unreachable_regions.push(&region.name);

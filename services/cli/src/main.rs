@@ -33,6 +33,7 @@ mod serve;
 mod shard;
 mod shard_wait;
 mod stream;
+mod stream_regions;
 mod support_bundle;
 mod top;
 mod topic_settings;

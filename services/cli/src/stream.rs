@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use futures::TryFutureExt as _;
 use meridian_connect::names::NodeNames;
 use meridian_connect::target::Target;
-use meridian_sdk::v1::{DeleteStreamResponse, Stream, StreamSettings, UnheardNode};
+use meridian_sdk::v1::{DeleteStreamResponse, Stream, StreamRegions, StreamSettings, UnheardNode};
 use meridian_sdk::{Admin, Reason, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::regions::{self, RegionStates};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, prompt};
 use meridian_types::settings::CleanupPolicy;
@@ -17,6 +19,7 @@ use serde::Serialize;
 
 use crate::deletions;
 use crate::retention::{self, RetentionArgs};
+use crate::stream_regions::{PlacementArgs, priority_name};
 use crate::topic_settings::TopicSettings;
 use crate::transaction::SkipStalledArgs;
 
@@ -68,6 +71,8 @@ pub struct Create {
     /// Number of partitions, 1 to 1,024. Events with the same key go to the same partition.
     #[arg(long, short, value_name = "N", default_value_t = 4)]
     partitions: u32,
+    #[command(flatten)]
+    placement: PlacementArgs,
     #[command(flatten)]
     retention: RetentionArgs,
     /// Acknowledge events only after at least N regions have them on disk, even if the publisher requests fewer
@@ -132,6 +137,14 @@ pub struct Update {
     #[arg(long, short, value_name = "N")]
     partitions: Option<u32>,
     #[command(flatten)]
+    placement: PlacementArgs,
+    /// Lift the restriction of `--regions`: store the stream in all regions that its tenant may use.
+    #[arg(long, conflicts_with = "regions")]
+    all_regions: bool,
+    /// Wait until the regions that were removed from the stream have erased their copies.
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
     retention: RetentionArgs,
     /// Remove all retention limits, so that events are retained forever.
     #[arg(long, conflicts_with_all = ["retention", "retention_bytes"])]
@@ -156,8 +169,8 @@ pub struct Update {
     /// Remove a label.
     #[arg(long, value_name = "KEY")]
     remove_label: Vec<String>,
-    /// Skip the confirmation prompt that appears if the new retention deletes events. Without a terminal, the command
-    /// proceeds unless standard input is "no".
+    /// Skip the confirmation prompt that appears if the new retention deletes events, or if a region is removed.
+    /// Without a terminal, the command proceeds unless standard input is "no".
     #[arg(long, short)]
     yes: bool,
     /// Print JSON.
@@ -200,6 +213,11 @@ struct StreamRow {
     /// Number of regions that must store an event before it is acknowledged. With 0, the publisher decides.
     min_regions: u32,
     deletion_protection: bool,
+    /// The state of each region that stores a restricted stream, or once did.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    regions: RegionStates,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    priority: Option<&'static str>,
     /// The configured size limit, if any. Below 1 MiB, it applies only to Kafka producers.
     max_message_bytes: Option<usize>,
     /// The Kafka cleanup policy that applies.
@@ -290,6 +308,7 @@ async fn create(args: Create) -> Outcome {
     args.retention.apply_to(&mut settings);
     args.skip_stalled.apply_to(&mut settings);
     args.topic_settings.apply(&mut settings);
+    args.placement.apply_to(&mut settings);
     let admin = client.admin();
     let response = admin.create(&args.stream, settings).await?;
     warn_about_unconfirmed_nodes(
@@ -392,8 +411,16 @@ async fn parse_update_args(args: Update) -> Outcome {
         retention::confirm_settings(&args.target, &args.stream, &settings, is_retention_shorter, args.yes)
             .await?;
     }
+    let subject = format!("stream {}", args.stream);
+    regions::confirm_removal(&subject, &current_stream.regions, &args.placement.region_names(), args.yes)?;
     // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
-    let row = StreamRow::from(admin.update_stream(&args.stream, settings, current_stream.version).await?);
+    let mut stream = admin.update_stream(&args.stream, settings, current_stream.version).await?;
+    if args.wait {
+        let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
+        regions::wait_until_erased(current_regions).await?;
+        stream = admin.get_stream(&args.stream).await?;
+    }
+    let row = StreamRow::from(stream);
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
     }
@@ -435,6 +462,10 @@ fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     args.retention.apply_to(&mut settings);
     args.skip_stalled.apply_to(&mut settings);
     args.topic_settings.apply(&mut settings);
+    args.placement.apply_to(&mut settings);
+    if args.all_regions {
+        settings.regions = Some(StreamRegions::default());
+    }
     for key in &args.remove_label {
         settings.labels.remove(key);
     }
@@ -451,6 +482,8 @@ impl From<Stream> for StreamRow {
             name: name.stream,
             tenant: name.tenant,
             id: stream.id,
+            regions: regions::states(&stream.regions),
+            priority: priority_name(&settings),
             partitions: settings.partitions,
             retention_ms: settings.retention_ms,
             retention_bytes: settings.retention_bytes,
@@ -509,6 +542,12 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     let (time_limit, size_limit_text) = row.retention_text();
     output::print_line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
     output::print_line(format_args!("partitions:  {}", row.partitions))?;
+    if !row.regions.is_empty() {
+        output::print_line(format_args!("regions:     {}", regions::describe(&row.regions)))?;
+    }
+    if let Some(priority) = row.priority {
+        output::print_line(format_args!("priority:    {priority}"))?;
+    }
     output::print_line(format_args!("retention:   {time_limit}, size limit per lane: {size_limit_text}"))?;
     for (region, overrides) in &row.region_retention {
         // Print only the limits that this region overrides.
@@ -595,6 +634,16 @@ mod tests {
             unlimited_settings,
             StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings }
         );
+    }
+
+    #[test]
+    fn update_sets_and_lifts_regions() {
+        let restricted =
+            apply_update(StreamSettings::default(), &parse_update_args("--regions eu,uk --priority high"));
+        assert_eq!(restricted.regions.clone().unwrap().names, ["eu", "uk"]);
+        assert_eq!(apply_update(restricted.clone(), &parse_update_args("")), restricted);
+        let lifted = apply_update(restricted, &parse_update_args("--all-regions"));
+        assert_eq!((priority_name(&lifted), lifted.regions), (Some("high"), Some(StreamRegions::default())));
     }
 
     #[test]

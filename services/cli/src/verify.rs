@@ -1,11 +1,16 @@
-//! Implements `meridian verify`, which checks that every region stores the same bytes of a stream.
+//! Implements `meridian verify`, which checks that the regions of a stream store the same bytes, and that other regions
+//! store none.
+
+mod excluded;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_connect::target::Target;
+use meridian_connect::target::{RegionClient, Target};
 use meridian_sdk::LaneExtent;
+use meridian_sdk::residency::is_stored_in;
+use meridian_sdk::v1::StreamRegion;
 use meridian_sdk::verify::{
     Copies, CopyReport, CopyStatus, LaneReport, RegionStatus, RemoteCopy, Report, verify_telling,
 };
@@ -14,7 +19,10 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::read_progress::ReadProgress;
 use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, writer_name};
+use serde::Serialize;
 use tokio::time::Instant;
+
+use self::excluded::{ExcludedRegion, ExcludedStatus, check_excluded_regions, find_restriction};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -37,21 +45,47 @@ pub struct Args {
     target: Target,
 }
 
+/// The output of `--json`.
+#[derive(Serialize)]
+struct JsonReport {
+    #[serde(flatten)]
+    report: Report,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    excluded_regions: Vec<ExcludedRegion>,
+}
+
+/// Returns the copies in those regions that `restriction` allows.
+fn allowed_copies(regions: &[RegionClient], stream: &str, restriction: &[StreamRegion]) -> Vec<RemoteCopy> {
+    let allowed = regions.iter().filter(|region| is_stored_in(restriction, &region.name));
+    allowed.map(|region| RemoteCopy::at(&region.name, stream, region.admin.clone())).collect()
+}
+
 pub async fn run(args: Args) -> Outcome {
     let regions = args.target.all_region_clients(args.timeout).await?;
-    let region_copies: Vec<RemoteCopy> = regions
-        .iter()
-        .map(|region| RemoteCopy::at(&region.name, &args.stream, region.admin.clone()))
-        .collect();
     let deadline = Instant::now() + args.wait;
     let read_progress = ReadProgress::new();
-    let report = loop {
-        let report =
-            verify_telling(&args.stream, &region_copies, &|progress| read_progress.update(progress)).await;
-        if report.agree || Instant::now() >= deadline || !may_converge(&report) {
-            break report;
+    let (report, excluded_regions) = loop {
+        let mut copies = allowed_copies(&regions, &args.stream, &[]);
+        // Start with all regions during the lookup, so that an outage does not cost the timeout twice.
+        let lookup = async { find_restriction(&regions, &args.stream).await.map_or(Ok(()), Err) };
+        let comparison = async {
+            Ok(verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await)
+        };
+        let result = futures::future::try_join(lookup, comparison).await;
+        let (report, excluded) = match result {
+            Ok(((), report)) => (report, Vec::new()),
+            Err(restriction) => {
+                copies = allowed_copies(&regions, &args.stream, &restriction);
+                let nodes = args.target.node_clients(args.timeout).await?;
+                let report =
+                    verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await;
+                (report, check_excluded_regions(&nodes, &args.stream, &restriction).await)
+            }
+        };
+        if has_passed(&report, &excluded) || Instant::now() >= deadline || !may_converge(&report) {
+            break (report, excluded);
         }
-        wait_for_equal_offsets(&region_copies, deadline).await;
+        wait_for_equal_offsets(&copies, deadline).await;
     };
     read_progress.finish();
     if let Some(failure) = no_response_failure(&report) {
@@ -65,12 +99,18 @@ pub async fn run(args: Args) -> Outcome {
         }
         return Err(failure);
     }
+    let agree = has_passed(&report, &excluded_regions);
     if args.json {
-        output::print_json(&report)?;
+        output::print_json(&JsonReport { report: Report { agree, ..report }, excluded_regions })?;
     } else {
         print_report(&report)?;
+        excluded_regions.iter().try_for_each(output::print_line)?;
     }
-    Ok(if report.agree { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if agree { Exit::Ok } else { Exit::CheckFailed })
+}
+
+fn has_passed(report: &Report, excluded_regions: &[ExcludedRegion]) -> bool {
+    report.agree && excluded_regions.iter().all(|region| region.status == ExcludedStatus::Empty)
 }
 
 /// Waits until all regions report the same end offsets, or until the deadline, so that the stream is not reread while

@@ -2,7 +2,7 @@
 //!
 //! Reads are never forwarded, because two nodes with different views of placement could forward to each other forever.
 //! The exception is `ReadOriginEnds`, which is forwarded at most once. Nodes of other regions may read events and
-//! extents.
+//! extents, but only of streams that their region may store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use meridian_region::Region;
 use meridian_shard::LaneRange;
-use meridian_types::{Lane, NodeId, Offset, ShardId, StreamId, Timestamp};
+use meridian_types::{Lane, NodeId, Offset, ShardId, StreamId, TenantId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -29,6 +29,7 @@ use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, status_to_wire};
 use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::node_report::node_report;
+use meridian_reads::residency::{may_send_stream, stores_tenant};
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
@@ -118,6 +119,27 @@ fn peer_refused_error(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::PeerRefused, message)
 }
 
+/// Whether `node` may be sent data of `stream`. Nodes of this region always may.
+fn may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> bool {
+    let state = admin.catalog().state();
+    match state.node(node).map(|row| row.region) {
+        Some(region) if region == admin.host().local_origin().region => true,
+        Some(region) => may_send_stream(&state, region, stream),
+        // The region of a node that has just registered is not known yet.
+        None => state.shard_sets().next().is_none(),
+    }
+}
+
+/// The error is retryable, because this node's catalog may merely be behind.
+fn residency_error(node: NodeId) -> ApiError {
+    let message = format!("this node's catalog does not allow the region of node {node} to store the data");
+    ApiError::new(Reason::NotReady, message)
+}
+
+fn check_may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> Result<(), ApiError> {
+    if may_read_stream(admin, node, stream) { Ok(()) } else { Err(residency_error(node)) }
+}
+
 fn shard_not_served_error(shard: ShardId) -> ApiError {
     ApiError::new(Reason::ShardUnreachable, format!("this node does not serve shard {shard}"))
 }
@@ -193,6 +215,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let start_offset = Offset(request.from);
         let read_batches = || admin.reads().read_local(lane, start_offset, limit_bytes);
         let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read_batches).await?;
+        // Check after the read, which may have waited for memory while the node's region left the stream.
+        check_may_read_stream(&admin, node, lane.stream)?;
         Ok(Response::new(futures::stream::iter(read_responses(batches, end, permit)).boxed()))
     }
 
@@ -201,7 +225,14 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadExtentsRequest>,
     ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        if !may_read_stream(&admin, node, StreamId(request.stream_id)) {
+            // An error would make the caller avoid this node for all streams.
+            return Ok(Response::new(v1::ReadExtentsResponse {
+                lanes: Vec::new(),
+                not_here: request.shards,
+            }));
+        }
         let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
         let seek_time = request.time_ms.map(Timestamp);
         let extents =
@@ -230,7 +261,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadOriginEndsRequest>,
     ) -> Result<Response<v1::ReadOriginEndsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (admin, _) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        check_may_read_stream(&admin, node, StreamId(request.stream_id))?;
         let response = admin.reads().handle_origin_ends(request).await?;
         response.map(Response::new).ok_or_else(|| Status::unimplemented("the stream's origin region runs Meridian 0.2.0, which cannot report the stream's end offsets to \
          other regions"))
@@ -322,7 +354,11 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, mut request) = request.into_parts();
         let call = request.call.take();
         let (admin, node) = self.authenticate_any_region(call.as_ref(), &extensions)?;
-        let is_same_region = !admin.reads().is_remote_node(node);
+        let (state, is_same_region) = (admin.catalog().state(), !admin.reads().is_remote_node(node));
+        // A relay is checked too, because it is the caller of the region that answers.
+        if state.node(node).is_some_and(|row| !stores_tenant(&state, row.region, TenantId(request.tenant))) {
+            return Err(residency_error(node).into());
+        }
         Ok(Response::new(admin.groups().handle_peer_group_request(request, is_same_region).await))
     }
 

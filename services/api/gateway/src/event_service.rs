@@ -142,7 +142,7 @@ impl v1::event_service_server::EventService for EventApi {
         let gateway = &self.gateway;
         let result = async {
             gateway.check_ready()?;
-            let (_, row) = gateway.stream(request.get_ref().stream.as_ref()).await?;
+            let row = gateway.stored_stream(request.get_ref().stream.as_ref(), 0).await?;
             let (cursor, open_positions) = latest_cursor_and_transactions(gateway, &row).await?;
             let open_positions = open_positions.into_iter().map(|(lane, first_offset)| v1::Position {
                 lane: Some(lane.into()),

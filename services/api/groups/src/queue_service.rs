@@ -22,6 +22,7 @@ use super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
 use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
 use crate::manager::GroupManager;
 use crate::queue::exposure::exposes_dead_letters;
+use crate::queue::residency::check_dead_letter_regions;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
 use meridian_gateway::quotas::accounting::charge_for_read;
 
@@ -81,6 +82,11 @@ impl QueueApi {
         if settings.dead_letters != default_name || exposes_dead_letters(&self.0, &stream_row, &default_name)
         {
             self.authorize_dead_letter_stream(&stream_row, &settings.dead_letters)?;
+        }
+        let state = self.0.catalog().state();
+        let dead_letter_name = StreamName::new(settings.dead_letters.as_str()).ok();
+        if let Some(dead_letters) = dead_letter_name.and_then(|name| state.stream_by_name(id.tenant, &name)) {
+            check_dead_letter_regions(&self.0, &stream_row, dead_letters)?;
         }
         let from = match request.start_cursor.take() {
             Some(_) if request.start_latest => {

@@ -18,6 +18,7 @@ use super::errors::not_leader_error;
 use crate::manager::GroupManager;
 use meridian_reads::gather::GATHER_TIMEOUT;
 use meridian_reads::peers::PeerError;
+use meridian_reads::residency::stores_stream;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// When a global group is created, the maximum time to wait until the other regions see the group.
@@ -75,6 +76,7 @@ impl GroupManager {
             _ => false,
         };
         loop {
+            self.check_stores_tenant(id.tenant)?;
             let response = match self.region().route(self.shard_of_group(id)) {
                 Route::Local(_) => self.coordinate(id.clone(), request.clone()).await,
                 Route::Remote(node) => match self.reads().peers().query_group(node, request.clone()).await {
@@ -140,7 +142,7 @@ impl GroupManager {
     /// does not yet know of the group would create a regional group instead.
     pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        let region_waits = self.other_regions().into_iter().map(|region| async move {
+        let region_waits = self.other_regions(id).into_iter().map(|region| async move {
             while self.group_status_in(region, id).await.is_none() && Instant::now() < deadline {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -148,10 +150,12 @@ impl GroupManager {
         join_all(region_waits).await;
     }
 
-    /// Returns the other regions that have nodes. An empty region would never respond.
-    fn other_regions(&self) -> BTreeSet<RegionId> {
+    /// Returns the other regions in which the group can be active: those that have nodes and store its stream.
+    fn other_regions(&self, id: &GroupId) -> BTreeSet<RegionId> {
         let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
-        state.nodes().map(|node| node.region).filter(|region| *region != local_region).collect()
+        let stream = state.stream(id.stream);
+        let regions = state.nodes().map(|node| node.region).filter(|region| *region != local_region);
+        regions.filter(|region| stream.is_none_or(|stream| stores_stream(&state, *region, stream))).collect()
     }
 
     /// Queries all other regions about a group. `is_active_here` tells standby regions that this region has active
@@ -159,7 +163,7 @@ impl GroupManager {
     pub(crate) async fn query_group_statuses(&self, id: &GroupId, is_active_here: bool) -> RegionStatuses {
         let active_region_id: u32 =
             if is_active_here { self.host().local_origin().region.0.into() } else { 0 };
-        let regions = self.other_regions().into_iter();
+        let regions = self.other_regions(id).into_iter();
         join_all(regions.map(|region| async move {
             (region, self.query_group_status(region, id, active_region_id).await)
         }))

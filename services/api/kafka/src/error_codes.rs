@@ -26,6 +26,8 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
         Reason::BadBatch => ResponseError::InvalidRecord,
         Reason::Unauthenticated => ResponseError::SaslAuthenticationFailed,
         Reason::PermissionDenied => ResponseError::TopicAuthorizationFailed,
+        // Consumers retry or crash on POLICY_VIOLATION, but report this code to the application.
+        _ if error.allowed_regions().is_some() => ResponseError::TopicAuthorizationFailed,
         Reason::GroupNotFound => ResponseError::GroupIdNotFound,
         Reason::GroupExists => ResponseError::InconsistentGroupProtocol,
         Reason::GroupInUse => ResponseError::NonEmptyGroup,
@@ -75,6 +77,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
 pub(crate) fn to_kafka_group_error(error: &ApiError) -> ResponseError {
     match error.reason {
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
+        _ if error.allowed_regions().is_some() => ResponseError::GroupAuthorizationFailed,
         reason if reason.is_passing() => ResponseError::NotCoordinator,
         _ => self::error(error),
     }

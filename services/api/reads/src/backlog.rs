@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_mirror::{DurableMark, FrameAges};
 use meridian_shard::Reader;
 use meridian_storage::FrameKind;
-use meridian_types::{RegionName, Seq, ShardId, Timestamp};
+use meridian_types::{Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::local_replicas::run_blocking;
@@ -29,13 +29,20 @@ pub async fn local_data_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<R
 /// Blocking form of [`local_data_at_risk`]: computes the other regions' backlog from this node's replicas.
 pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let catalog = reads.catalog().state();
-    let other_regions =
-        catalog.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
-    let other_regions: Vec<&RegionName> = other_regions.collect();
+    let other_regions: Vec<_> =
+        catalog.live_regions().filter(|row| row.name != reads.local_node().region).collect();
     let mut region_backlogs = vec![v1::Backlog::default(); other_regions.len()];
     let mut is_backlog_known = vec![true; other_regions.len()];
     let mut at_risk = v1::AtRisk::default();
     for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
+        let mirrors =
+            other_regions.iter().enumerate().filter(|(_, row)| catalog.may_store(row.id, shard.id.no));
+        let mirrors: Vec<_> = mirrors.collect();
+        // Events that are restricted to this region would count as at risk forever, and hide the real lag.
+        let is_restricted_to_one = mirrors.is_empty() && !other_regions.is_empty();
+        if is_restricted_to_one || !catalog.may_store(reads.host().local_origin().region, shard.id.no) {
+            continue;
+        }
         reads.shard_ages().sample_applied_seq(&shard);
         let frame_ages = reads.shard_ages().get(shard.id);
         let event_ages = EventAgeLookup {
@@ -46,11 +53,10 @@ pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
         };
         let local_totals = shard.progress().totals;
         let reported_marks = reads.durable_marks().for_shard(shard.id);
-        let mark_of = |name: &&RegionName| {
-            reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark)
-        };
-        let region_marks: Vec<Option<DurableMark>> = other_regions.iter().map(mark_of).collect();
-        for (index, mark) in region_marks.iter().enumerate() {
+        let mut region_marks: Vec<Option<DurableMark>> = Vec::new();
+        for (index, row) in mirrors {
+            let mark = reported_marks.iter().find(|(region, _)| *region == row.name).map(|(_, mark)| *mark);
+            region_marks.push(mark);
             let missing_frames = MissingFrames::after_mark(mark.unwrap_or_default(), local_totals);
             // A non-zero backlog is only an upper bound, because the other region may have received more through a
             // third region.
@@ -69,7 +75,7 @@ pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let links = other_regions.into_iter().zip(region_backlogs).zip(is_backlog_known).map(
         |((region, backlog), known)| v1::Link {
             origin: reads.local_node().region.to_string(),
-            region: region.to_string(),
+            region: region.name.to_string(),
             backlog: Some(backlog),
             known: Some(known),
             ..v1::Link::default()

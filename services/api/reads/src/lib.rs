@@ -28,6 +28,7 @@ pub mod peers;
 pub mod read_source;
 pub mod reads;
 pub mod remote_ranges;
+pub mod residency;
 pub mod routed_read;
 pub mod shard_ages;
 pub mod state_rows;

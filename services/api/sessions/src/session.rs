@@ -25,6 +25,7 @@ use meridian_gateway::admission::credentials::AuthError;
 use meridian_gateway::gateway::caller::{AuthMethod, Caller, SessionCredential};
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_reads::lane_reader::RemoteRangesCache;
+use meridian_reads::residency::stores_stream;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_transport::connections::Connection;
 use meridian_transport::metering::MeteringService;
@@ -197,7 +198,7 @@ impl AuthorizedCall {
     /// Returns the stream with this id if the client is authorized to call `self.path` on it.
     ///
     /// # Errors
-    /// STREAM_NOT_FOUND, PERMISSION_DENIED.
+    /// STREAM_NOT_FOUND, PERMISSION_DENIED, and PLACEMENT_REFUSED if this region does not store the stream.
     pub fn authorized_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let not_found_error = || ApiError::new(Reason::StreamNotFound, format!("stream {id} was deleted"));
         let state = self.gateway.catalog().state();
@@ -206,7 +207,7 @@ impl AuthorizedCall {
             let tenant = state.tenant(stream_row.tenant).ok_or_else(not_found_error)?;
             self.gateway.authorize(&Resource::Stream(tenant.name.clone(), stream_row.name.clone()))?;
         }
-        Ok(stream_row.clone())
+        self.gateway.check_stores_stream(stream_row).map(|()| stream_row.clone())
     }
 }
 
@@ -253,12 +254,14 @@ impl ProtocolSession {
         self.0.describe_call.gateway.principal()
     }
 
-    /// Returns the streams that are visible to the client, sorted by name.
+    /// Returns the streams that are visible to the client, sorted by name. Streams that this region does not store are
+    /// left out, so that a pattern subscription does not fail on them.
     pub fn streams(&self) -> Vec<Arc<StreamRow>> {
         let Some((gateway, state, tenant)) = self.tenant_context() else { return Vec::new() };
         let can_see_all_streams = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
         let stream_rows = state.streams_of(tenant.id, None);
         stream_rows
+            .filter(|stream_row| stores_stream(&state, gateway.host().local_origin().region, stream_row))
             .filter(|stream_row| {
                 can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)
             })
@@ -332,6 +335,10 @@ impl ProtocolSession {
             .state()
             .tenant_by_name(&tenant)
             .map_or(TenantId::DEFAULT, |stream_row| stream_row.id);
+        if gateway.check_stores_tenant(tenant).is_err() {
+            // This node then rejects the group's requests. Without a coordinator, the client would retry forever.
+            return Some(gateway.local_node().node);
+        }
         // Any stream id will do, because the stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.group_manager.shard_of_group(&id)) {

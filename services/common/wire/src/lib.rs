@@ -17,7 +17,7 @@ pub use codec::{
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};
 pub use endpoint::endpoint_host;
-pub use error::{ApiError, ERROR_DOMAIN, Reason, is_transient};
+pub use error::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, ERROR_DOMAIN, Reason, is_transient};
 /// The trait that all generated messages implement.
 pub use prost::Message;
 pub use rpc::Rpc;

@@ -137,6 +137,7 @@ async fn audits_every_change_when_requested_and_when_completed() {
         owner.call_unary("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
     let _ =
         owner.call_unary("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
+    let _ = owner.call_unary("AccessService/SetTenantRegions", v1::SetTenantRegionsRequest::default()).await;
     let trim_request = v1::TrimStreamRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call_unary("StreamService/TrimStream", trim_request).await;
     let settle_request =

@@ -152,7 +152,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
             end_offset > last_acked_offset.unwrap(),
             "partition {partition} ends at {end_offset}, {last_acked_offset:?} was acknowledged"
         );
-        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
+        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")), this_node_only: false };
         let lanes = node.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         let lane = lanes.iter().find(|lane| lane.lane.unwrap().partition == partition).unwrap();
         let digest_request = v1::DigestLaneRequest {

@@ -61,7 +61,8 @@ async fn forwards_call_to_named_node() {
         );
     }
     // Errors come from the target node, with their reason intact.
-    let list_lanes_request = v1::ListLanesRequest { stream: Some(stream_ref("nothing")) };
+    let list_lanes_request =
+        v1::ListLanesRequest { stream: Some(stream_ref("nothing")), this_node_only: false };
     let status = us_cluster_client.list_lanes(request_for_node("2", list_lanes_request)).await.unwrap_err();
     assert_eq!(responding_node(status.metadata()), "2");
     assert_eq!(api_error(status).reason, Reason::StreamNotFound);

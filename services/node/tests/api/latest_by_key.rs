@@ -111,7 +111,7 @@ async fn reads_latest_per_key_then_new_events() {
     let eu_entry = key_value("1", Some("from eu"));
     publish(eu, std::slice::from_ref(&eu_entry)).await;
     wait_until("us holds all", async || {
-        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
+        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")), this_node_only: false };
         let lanes = us.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         lanes.iter().map(|lane| lane.end).sum::<u64>() == 7
     })
@@ -155,7 +155,7 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let lanes = async || {
-        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
+        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")), this_node_only: false };
         us.cluster().list_lanes(request).await.unwrap().into_inner().lanes
     };
     wait_until("us holds all", async || lanes().await.iter().map(|lane| lane.end).sum::<u64>() == 3).await;

@@ -74,7 +74,10 @@ async fn rejects_invalid_names() {
         assert_reason(subscribe_result.map(|_| ()).map_err(api_error), *reason, &case_label);
         let get_result = node.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await;
         assert_reason(get_result.map_err(api_error), *reason, &case_label);
-        let lanes = node.cluster().list_lanes(v1::ListLanesRequest { stream: stream.clone() }).await;
+        let lanes = node
+            .cluster()
+            .list_lanes(v1::ListLanesRequest { stream: stream.clone(), this_node_only: false })
+            .await;
         assert_reason(lanes.map_err(api_error), *reason, &case_label);
         let delete_result = node
             .streams()

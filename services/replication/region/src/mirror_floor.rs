@@ -1,5 +1,5 @@
 //! Computes the last frame of a shard that all other regions have mirrored, so that retention waits before deleting
-//! later frames. Regions without nodes are ignored.
+//! later frames. Regions that have no nodes, or do not store the shard, are ignored.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::Catalog;
 use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::MirroredSeqLookup;
-use meridian_types::{Origin, RegionId, RegionName, Seq};
+use meridian_types::{Origin, RegionName, Seq, ShardId};
 
 /// Builds a function that returns the last seq of a shard that all other regions have mirrored. It covers only shards
 /// written by `local_origin`, because only a shard's origin retains frames for mirrors.
@@ -18,14 +18,16 @@ pub fn mirrored_seq_lookup(
 ) -> MirroredSeqLookup {
     Arc::new(move |shard| {
         (shard.origin == local_origin)
-            .then(|| min_mirrored_seq(&catalog.state(), local_origin.region, &durable_marks.for_shard(shard)))
+            .then(|| min_mirrored_seq(&catalog.state(), shard, &durable_marks.for_shard(shard)))
     })
 }
 
 /// Returns the seq up to which every other region has durably mirrored a shard. A region that has not reported since
 /// this node started counts as having no frames.
-fn min_mirrored_seq(state: &Catalog, local_region: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
-    let other_regions = state.regions().filter(|region| region.id != local_region);
+fn min_mirrored_seq(state: &Catalog, shard: ShardId, marks: &[(RegionName, DurableMark)]) -> Seq {
+    let other_regions = state
+        .live_regions()
+        .filter(|region| region.id != shard.origin.region && state.may_store(region.id, shard.no));
     let regions_with_nodes = other_regions.filter(|region| !state.remaining_nodes(&region.name).is_empty());
     let mirrored_seqs = regions_with_nodes.map(|region| {
         let durable_mark =
@@ -42,7 +44,7 @@ fn min_mirrored_seq(state: &Catalog, local_region: RegionId, marks: &[(RegionNam
 #[cfg(test)]
 mod tests {
     use meridian_metadata::catalog::{Change, Command};
-    use meridian_types::{LeaderEpoch, NodeId, Timestamp};
+    use meridian_types::{LeaderEpoch, NodeId, RegionId, ShardNo, Timestamp};
 
     use super::*;
     use crate::tests_support::{build_catalog, region_name};
@@ -56,7 +58,8 @@ mod tests {
                 DurableMark { seq: Seq(seq), incarnation_and_epoch, ..DurableMark::default() },
             )
         };
-        let mirrored_seq_for = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, RegionId(1), marks);
+        let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
+        let mirrored_seq_for = |catalog: &Catalog, marks: &[_]| min_mirrored_seq(catalog, shard, marks);
         let mut state = build_catalog(&["us", "eu", "ap"]);
         assert_eq!(mirrored_seq_for(&state, &[durable_mark("eu", 1, 9), durable_mark("ap", 1, 5)]), Seq(5));
         assert_eq!(

@@ -2,10 +2,12 @@
 
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::v1::{self, Grant};
+use meridian_wire::{ApiError, Reason};
 use tonic::{Response, Status};
 
 use crate::calls::{all_rows, call};
 use crate::client::Channel;
+use crate::residency::active_regions;
 use crate::{Admin, SdkError};
 
 type AccessClient = AccessServiceClient<Channel>;
@@ -49,6 +51,51 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn create_tenant(&self, name: &str) -> Result<bool, SdkError> {
         Ok(call!(self.access, create_tenant, v1::CreateTenantRequest { name: name.to_owned() })?.created)
+    }
+
+    /// Creates a tenant that is restricted to `regions`. Returns `false` if it already existed. An existing tenant
+    /// without streams is restricted, unless it already has other regions.
+    ///
+    /// # Errors
+    /// The errors of [`Admin::set_tenant_regions`]. A tenant that this call created is then deleted again.
+    pub async fn create_restricted_tenant(&self, name: &str, regions: &[String]) -> Result<bool, SdkError> {
+        let was_created = self.create_tenant(name).await?;
+        let current = active_regions(&self.tenant_regions(name).await?);
+        let is_subset = |left: &[String], right: &[String]| left.iter().all(|region| right.contains(region));
+        let is_unchanged = is_subset(&current, regions) && is_subset(regions, &current);
+        if !current.is_empty() && !is_unchanged {
+            let message = format!(
+                "tenant {name} already exists, and is restricted to {}; to change that, run `meridian tenant update`",
+                current.join(", ")
+            );
+            return Err(ApiError::new(Reason::CatalogRefused, message).into());
+        }
+        let result = self.set_tenant_regions(name, regions).await;
+        if result.is_err() && was_created {
+            // Do not leave an unrestricted tenant behind. If this fails too, the first error is the useful one.
+            let _ = self.delete_tenant(name).await;
+        }
+        result.map(|()| was_created)
+    }
+
+    /// Restricts a tenant's streams, dead letters and group state to `regions`, or to all regions if the list is empty.
+    /// A region that is no longer listed erases its copy, and cannot be added again.
+    ///
+    /// # Errors
+    /// [`SdkError`], for example if an unrestricted tenant already has streams, or if a node runs an older release.
+    pub async fn set_tenant_regions(&self, name: &str, regions: &[String]) -> Result<(), SdkError> {
+        let request = v1::SetTenantRegionsRequest { name: name.to_owned(), regions: regions.to_vec() };
+        call!(self.access, set_tenant_regions, request).map(drop)
+    }
+
+    /// Returns the regions that store a tenant's data, or once did. The result is empty if the tenant is not restricted,
+    /// or if this client cannot see it.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn tenant_regions(&self, name: &str) -> Result<Vec<v1::StreamRegion>, SdkError> {
+        let tenant = self.list_tenants().await?.into_iter().find(|tenant| tenant.name == name);
+        Ok(tenant.map(|tenant| tenant.regions).unwrap_or_default())
     }
 
     /// Lists the tenants in which this client has any permission.

@@ -9,6 +9,7 @@ use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
 use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, streams};
+use crate::residency::{PLACEMENT_FEATURE_LEVEL, check_placement_applied, has_placement, unsupported_error};
 
 /// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -92,6 +93,7 @@ impl Admin {
         stream: &str,
         settings: StreamSettings,
     ) -> Result<v1::CreateStreamResponse, SdkError> {
+        self.check_placement_supported(stream, &settings).await?;
         let request = v1::CreateStreamRequest {
             stream: Some(self.client.stream_ref(stream).await?),
             settings: Some(settings),
@@ -103,9 +105,29 @@ impl Admin {
                 async move { streams(channel).create_stream(request).await }
             })
             .await?;
+        check_placement_applied(stream, request.settings.as_ref(), response.value.stream.as_ref())?;
         // Report a retried call as having created the stream, because an interrupted attempt may have done so.
         let created = response.value.created || response.retried;
         Ok(v1::CreateStreamResponse { created, ..response.value })
+    }
+
+    /// Fails if `settings` has regions or a priority, and an older node might ignore them.
+    async fn check_placement_supported(
+        &self,
+        stream: &str,
+        settings: &StreamSettings,
+    ) -> Result<(), SdkError> {
+        if !has_placement(settings) {
+            return Ok(());
+        }
+        match self.topology().await {
+            Ok(topology) if topology.supported_feature_level < PLACEMENT_FEATURE_LEVEL => {
+                Err(unsupported_error(stream, "nothing was changed"))
+            }
+            // The fake server has no topology.
+            Ok(_) | Err(SdkError::Foreign { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns a stream's id and settings from the catalog.
@@ -120,7 +142,7 @@ impl Admin {
                 async move { streams(channel).get_stream(request).await }
             })
             .await?;
-        require_field(response.value.stream, "stream")
+        require_field(response.value.stream, "stream").inspect(|stream| self.client.record_shards(stream))
     }
 
     /// Like [`Admin::get_stream`], for a lookup before an operation that requires `permission`, such as `publish`.
@@ -189,6 +211,7 @@ impl Admin {
         settings: StreamSettings,
         expected_version: u64,
     ) -> Result<v1::Stream, SdkError> {
+        self.check_placement_supported(stream, &settings).await?;
         let request = v1::UpdateStreamRequest {
             stream: Some(self.client.stream_ref(stream).await?),
             settings: Some(settings.clone()),
@@ -203,7 +226,10 @@ impl Admin {
             })
             .await;
         match response {
-            Ok(response) => require_field(response.value.stream, "stream"),
+            Ok(response) => {
+                check_placement_applied(stream, Some(&settings), response.value.stream.as_ref())?;
+                require_field(response.value.stream, "stream")
+            }
             // An earlier attempt of this update may have succeeded before it was interrupted, and caused the conflict.
             // If the stream has the next version and the requested settings, report success.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
@@ -504,7 +530,21 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_lanes(&self, stream: &str) -> Result<Vec<LaneExtent>, SdkError> {
-        let request = v1::ListLanesRequest { stream: Some(self.client.stream_ref(stream).await?) };
+        self.fetch_lanes(stream, false).await
+    }
+
+    /// Lists the lanes of a stream that are on the responding node's own disk. Unlike [`Admin::list_lanes`], this also
+    /// works in a region that must not store the stream. Choose the node with [`Admin::at`].
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn list_node_lanes(&self, stream: &str) -> Result<Vec<LaneExtent>, SdkError> {
+        self.fetch_lanes(stream, true).await
+    }
+
+    async fn fetch_lanes(&self, stream: &str, this_node_only: bool) -> Result<Vec<LaneExtent>, SdkError> {
+        let request =
+            v1::ListLanesRequest { stream: Some(self.client.stream_ref(stream).await?), this_node_only };
         let response = self
             .call_cluster(|mut cluster| {
                 let request = request.clone();

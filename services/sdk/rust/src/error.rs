@@ -56,6 +56,16 @@ pub enum SdkError {
     Protocol(String),
 }
 
+impl SdkError {
+    /// If the request failed because the node's region does not store the stream or tenant, returns the regions that do.
+    pub fn allowed_regions(&self) -> Option<Vec<&str>> {
+        match self {
+            Self::Refused(error) => error.allowed_regions(),
+            _ => None,
+        }
+    }
+}
+
 fn describe_foreign_response(endpoints: &str, code: &str, message: &str) -> String {
     match code {
         "" => format!("{endpoints}: {message}"),

@@ -75,6 +75,7 @@ mod options;
 mod publisher;
 mod queue;
 mod queue_admin;
+pub mod residency;
 #[doc(hidden)]
 pub mod settings;
 mod shell;

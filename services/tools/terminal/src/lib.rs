@@ -7,6 +7,7 @@ pub mod output;
 pub mod private_file;
 pub mod prompt;
 pub mod read_progress;
+pub mod regions;
 pub mod signals;
 pub mod suggest;
 pub mod table;

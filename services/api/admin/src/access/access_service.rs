@@ -9,13 +9,14 @@ use meridian_access::{
     Resource, Role, StoredKey,
 };
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Access, AccessChange, Change, Outcome, ServiceAccountRow};
+use meridian_metadata::catalog::{Access, AccessChange, Change, Outcome, ServiceAccountRow, ShardSetChange};
 use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use super::pages::paginate;
 use crate::access::new_key::build_stored_key;
+use crate::streams::stream_message::regions_to_wire;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::CallOutcome;
 use meridian_gateway::audit::request::NewKeyId;
@@ -183,6 +184,18 @@ impl AccessApi {
         })
     }
 
+    async fn restrict_tenant(
+        &self,
+        request: &v1::SetTenantRegionsRequest,
+    ) -> Result<v1::SetTenantRegionsResponse, ApiError> {
+        let name: TenantName = parse_arg(&request.name)?;
+        let regions = request.regions.iter().map(|region| parse_arg(region)).collect::<Result<_, _>>()?;
+        let tenant = self.0.principal_for_tenant(name)?.tenant;
+        self.0.raise_feature_level(FeatureLevel::V0_3).await?;
+        self.0.commit_change(Change::ShardSets(ShardSetChange::RestrictTenant { tenant, regions })).await?;
+        Ok(v1::SetTenantRegionsResponse {})
+    }
+
     async fn delete_tenant(&self, name: &str) -> Result<v1::DeleteTenantResponse, ApiError> {
         Ok(v1::DeleteTenantResponse {
             deleted: self.commit_access_change(AccessChange::DeleteTenant(parse_arg(name)?)).await?,
@@ -194,7 +207,10 @@ impl AccessApi {
         let state = self.0.catalog().state();
         let rows =
             state.tenants_after(last_listed_name.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
-        let rows = rows.map(|row| v1::Tenant { name: row.name.to_string() });
+        let rows = rows.map(|row| v1::Tenant {
+            name: row.name.to_string(),
+            regions: regions_to_wire(&state, row.shards),
+        });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
     }
@@ -393,6 +409,13 @@ impl v1::access_service_server::AccessService for AccessApi {
         request: Request<v1::CreateTenantRequest>,
     ) -> Result<Response<v1::CreateTenantResponse>, Status> {
         self.0.to_grpc_response(self.create_tenant(&request.get_ref().name).await)
+    }
+
+    async fn set_tenant_regions(
+        &self,
+        request: Request<v1::SetTenantRegionsRequest>,
+    ) -> Result<Response<v1::SetTenantRegionsResponse>, Status> {
+        self.0.to_grpc_response(self.restrict_tenant(request.get_ref()).await)
     }
 
     async fn list_tenants(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_types::{ShardId, ShardNo};
+use meridian_types::ShardId;
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
@@ -53,11 +53,9 @@ impl Admin {
     pub(crate) async fn report_data_at_risk(&self) -> Result<RiskReport, ApiError> {
         let origin = self.host().local_origin();
         let state = self.catalog().state();
-        let shard_count = state.region(origin.region).map_or(0, |region| region.shard_count);
-        self.shard_data_at_risk(
-            (0..shard_count).map(|shard_number| ShardId { origin, no: ShardNo(shard_number) }),
-        )
-        .await
+        let shards: Vec<ShardId> =
+            state.shards_of(origin).filter(|shard| state.may_store(origin.region, shard.no)).collect();
+        self.shard_data_at_risk(shards).await
     }
 
     /// Returns the data at risk: what other regions have not yet replicated from `shards`.

@@ -198,7 +198,7 @@ impl Admin {
         request: v1::SkipTransactionsRequest,
     ) -> Result<v1::SkipTransactionsResponse, ApiError> {
         self.check_ready()?;
-        let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
+        let row = self.gateway().stored_stream(request.stream.as_ref(), 0).await?;
         let (origin, region) = (request.origin_region, self.local_node().region.to_string());
         if !origin.is_empty() && !self.catalog().state().regions().any(|row| row.name.as_str() == origin) {
             let message = format!("region {origin:?} does not exist; `meridian lag` lists the regions");

@@ -7,5 +7,5 @@ mod disk_forecast;
 pub mod gaps;
 pub(crate) mod retention;
 pub(crate) mod settings;
-mod stream_message;
+pub(crate) mod stream_message;
 pub mod stream_service;

@@ -126,7 +126,7 @@ impl Admin {
         &self,
         request: v1::TrimStreamRequest,
     ) -> Result<v1::TrimStreamResponse, ApiError> {
-        let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
+        let row = self.gateway().stored_stream(request.stream.as_ref(), 0).await?;
         let drop_before = parse_cursor(&row, &request.before)?;
         self.check_cursor_in_range(&row, &drop_before).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
@@ -176,7 +176,7 @@ impl Admin {
         request: v1::GetRetentionRequest,
     ) -> Result<v1::GetRetentionResponse, ApiError> {
         self.check_readable()?;
-        let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
+        let row = self.gateway().stored_stream(request.stream.as_ref(), 0).await?;
         let (state, now) = (self.catalog().state(), self.clock().now());
         let policy = state.retention_policy(row.id, self.host().local_origin().region);
         let (retention_ms, bytes) =

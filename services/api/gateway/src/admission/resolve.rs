@@ -90,7 +90,11 @@ impl Gateway {
         Err(ApiError::new(Reason::InvalidArgument, message))
     }
 
-    fn principal_for_tenant(&self, name: TenantName) -> Result<Principal, ApiError> {
+    /// Looks up a tenant, without checking any permission.
+    ///
+    /// # Errors
+    /// TENANT_NOT_FOUND.
+    pub fn principal_for_tenant(&self, name: TenantName) -> Result<Principal, ApiError> {
         let state = self.catalog().state();
         let tenant = state.tenant_by_name(&name).ok_or_else(|| {
             let message = if name.is_system() {
@@ -116,6 +120,19 @@ impl Gateway {
         stream: Option<&v1::StreamRef>,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
         self.stream_with_id(stream, 0).await
+    }
+
+    /// Like [`Gateway::stream_with_id`], for a request that reads or writes the stream's events.
+    ///
+    /// # Errors
+    /// The errors of [`Gateway::stream_with_id`], and PLACEMENT_REFUSED if this region does not store the stream.
+    pub async fn stored_stream(
+        &self,
+        stream: Option<&v1::StreamRef>,
+        id: u64,
+    ) -> Result<Arc<StreamRow>, ApiError> {
+        let (_, row) = self.stream_with_id(stream, id).await?;
+        self.check_stores_stream(&row).map(|()| row)
     }
 
     /// Like [`Gateway::stream`], but also checks the stream's id. An `id` of 0 matches any stream of that name.
@@ -272,7 +289,7 @@ impl Gateway {
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
-        Ok(row)
+        self.check_stores_stream(&row).map(|()| row)
     }
 
     /// Returns the stream that a subscription reads, or `None` if the stream no longer exists. If `is_deleted` is set,

@@ -258,6 +258,7 @@ async fn check_request(
                 // partitions before this node did.
                 (_, row) = gateway.lookup_stream_synced(request.stream.as_ref(), request.stream_id).await?;
             }
+            gateway.check_stores_stream(&row)?;
             *cached_stream = request.stream.map(|stream_ref| CachedStream {
                 stream_ref,
                 catalog: Arc::downgrade(&state),

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{Membership, StreamRow};
 use meridian_mirror::DurabilityWaiter;
 use meridian_shard::Ack;
 use meridian_types::{Hlc, Lane, Offset, Seq, ShardId};
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline_from_timeout;
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::residency::first_shard;
 
 /// The position of a frame in a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +45,7 @@ impl Gateway {
     /// Returns how many regions, including the local region, must store a publish to this stream.
     ///
     /// # Errors
-    /// INVALID_ARGUMENT if `durability` is malformed. DURABILITY_UNAVAILABLE if the cluster has too few regions. An
+    /// INVALID_ARGUMENT if `durability` is malformed. DURABILITY_UNAVAILABLE if the stream has too few regions. An
     /// unsupported durability is never ignored.
     pub fn required_regions(
         &self,
@@ -52,18 +53,29 @@ impl Gateway {
         row: &StreamRow,
     ) -> Result<u32, ApiError> {
         let requested_region_count = durability.map_or(Ok(1), requested_region_count)?;
-        self.check_region_count(requested_region_count)?;
+        self.check_region_count(requested_region_count, row)?;
         Ok(requested_region_count.max(row.settings.min_regions))
     }
 
-    fn check_region_count(&self, requested_count: u32) -> Result<(), ApiError> {
-        let state = self.catalog().state();
-        let regions: BTreeSet<_> = state.nodes().map(|node| node.region).collect();
-        // A node that has just started may know of no regions.
-        let region_count = regions.len().max(1);
+    /// Checks that this region and the other active regions of the stream number at least `requested_count`.
+    fn check_region_count(&self, requested_count: u32, row: &StreamRow) -> Result<(), ApiError> {
+        if requested_count <= 1 {
+            return Ok(());
+        }
+        let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
+        let other_regions = state.active_regions().filter(|region| {
+            region.id != local_region
+                && state.membership(region.id, first_shard(row.shards)) == Some(Membership::Active)
+                && state.nodes().any(|node| node.region == region.id)
+        });
+        let region_count = 1 + other_regions.count();
         if requested_count as usize > region_count {
+            let problem = match state.set_of(row).is_some_and(|set| set.regions.is_some()) {
+                true => format!("stream {} is restricted to too few active regions", row.name),
+                false => "too few regions have nodes and are active".to_owned(),
+            };
             let message = format!(
-                "cannot store events in {requested_count} regions: too few regions have nodes; request at most {region_count}"
+                "cannot store events in {requested_count} regions: {problem}; request at most {region_count}"
             );
             return Err(api_error(Reason::DurabilityUnavailable, message).with("limit", region_count));
         }
@@ -121,7 +133,7 @@ impl Gateway {
     ) -> Result<v1::AwaitDurableResponse, ApiError> {
         self.check_ready()?;
         let deadline = deadline_from_timeout(request.deadline_ms);
-        let (_, row) = self.stream(request.stream.as_ref()).await?;
+        let row = self.stored_stream(request.stream.as_ref(), 0).await?;
         let invalid_argument = |message: String| api_error(Reason::InvalidArgument, message);
         let position = request
             .position
@@ -148,7 +160,7 @@ impl Gateway {
         if request.regions == 0 {
             return Err(invalid_argument("invalid value 0 for regions: expected the number of regions that must store the event, at least 1".to_owned()));
         }
-        self.check_region_count(request.regions)?;
+        self.check_region_count(request.regions, &row)?;
         let (frame, hlc) = self.find_frame(lane, offset).await?.ok_or_else(|| {
             invalid_argument(format!(
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"

@@ -58,7 +58,7 @@ pub(crate) async fn publish_events(
     message_permit = message_permit.split(bytes.len() as u64 + max_batches * BATCH_OVERHEAD_BYTES);
     let mut decode_permit = reserve_decode_memory(gateway, counts).await?;
     let request: v1::PublishRequest = decode(bytes)?;
-    let (_, mut stream) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
+    let mut stream = gateway.stored_stream(request.stream.as_ref(), request.stream_id).await?;
     let quotas = gateway.caller_quotas(stream.tenant);
     quotas.check_stored_and_mirrored()?;
     gateway.check_quotas(&quotas, PUBLISH_LIMITS, UNARY_QUOTA_GRACE)?;

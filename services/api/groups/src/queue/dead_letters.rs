@@ -13,7 +13,7 @@ use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::key_hash;
 use meridian_coordination::queue::redrive::{RedriveBatch, RedriveEntry, RedriveStep};
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, CreateStream, Outcome, StreamRow, StreamSettings};
+use meridian_metadata::catalog::{Change, CreateStream, Outcome, ShardSetChange, StreamRow, StreamSettings};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
 use meridian_types::settings::{MaxMessageBytes, Setting};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::dead_letter_batch::{DeadLetterDraft, TARGET_BATCH_BYTES, into_event, is_complete_dead_letter};
 use super::fetch::FetchedEvents;
 use super::handle::QueueHandle;
+use super::residency::check_dead_letter_regions;
 use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
 use meridian_gateway::publish::limits::batch_limits;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
@@ -93,6 +94,9 @@ impl QueueHandle {
                 }
             },
         };
+        // The regions of either stream may have changed since the queue was configured.
+        let Some(source) = self.source_stream() else { return Ok(()) };
+        check_dead_letter_regions(&self.manager, &source, &dead_letter_stream)?;
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
         let positions = letters.iter().map(|letter| letter.position).collect();
@@ -123,14 +127,10 @@ impl QueueHandle {
             (None, None) => (self.manager.gateway().producer_ids().allocate_id()?, Sequence::ZERO),
         };
         let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
-        let stream = self
-            .source_stream()
-            .map(|dead_letter_stream| dead_letter_stream.name.to_string())
-            .unwrap_or_default();
         let original_events =
             contents.into_iter().map(|(position, content)| (position, into_event(content))).collect();
         let draft = DeadLetterDraft {
-            stream: &stream,
+            stream: source.name.as_str(),
             queue: &self.id.name,
             producer: batch_producer,
             failed_jobs: &letters,
@@ -217,7 +217,14 @@ impl QueueHandle {
         if let Some(bytes) = max_event_bytes.filter(|bytes| *bytes > EVENT_BYTES) {
             MaxMessageBytes(bytes as u64).set(&mut settings.labels);
         }
-        let change = Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings });
+        let change = match self.source_stream().filter(|source| source.shards.is_some()) {
+            Some(source) => Change::ShardSets(ShardSetChange::CreateDeadLetterStream {
+                source: source.id,
+                name,
+                settings,
+            }),
+            None => Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings }),
+        };
         // The queue outlives the call that loaded it, so that call's deadline does not apply.
         let manager = self.manager.with_gateway(self.manager.gateway().clone().with_deadline(None));
         match manager.gateway().commit_change(change).await? {

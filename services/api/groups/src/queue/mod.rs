@@ -12,6 +12,7 @@ pub(crate) mod load;
 pub mod maintenance;
 mod reader;
 mod receive;
+pub(crate) mod residency;
 mod restore;
 pub mod resume;
 pub mod retention;

@@ -219,6 +219,8 @@ fn to_kafka_error(error: &ApiError, batch: &[u8]) -> ResponseError {
             ResponseError::NotEnoughReplicasAfterAppend
         }
         Reason::DurabilityUnavailable => ResponseError::NotEnoughReplicas,
+        // The Java client drops the message of an authorization error, and the message names the allowed regions.
+        Reason::PlacementRefused => ResponseError::PolicyViolation,
         _ => error_codes::error(error),
     }
 }

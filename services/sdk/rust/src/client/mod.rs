@@ -483,6 +483,11 @@ impl Client {
         PartitionTargets { nodes, retry_at }
     }
 
+    /// Remembers a stream's shards, so that its events are sent to their leaders.
+    pub(crate) fn record_shards(&self, stream: &v1::Stream) {
+        self.inner.state.lock().routes.record_shards(stream);
+    }
+
     /// Whether the region has more than one node.
     pub(crate) fn has_several_nodes(&self) -> bool {
         self.inner.state.lock().nodes.has_several_nodes()

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 
 use meridian_types::{
-    Incarnation, LeaderEpoch, NodeId, Origin, Partition, RegionId, ShardNo, StreamId, shard_of,
+    Incarnation, LeaderEpoch, NodeId, Origin, Partition, RegionId, ShardNo, ShardRange, StreamId,
 };
-use meridian_wire::v1::{GetTopologyResponse, ListShardsResponse};
+use meridian_wire::v1::{GetTopologyResponse, ListShardsResponse, Stream};
 
 /// The leader of each shard that one region writes as the origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,6 +14,8 @@ pub(crate) struct Routes {
     /// The region's current origin (its ID and incarnation) and its number of shards.
     origin_and_shard_count: Option<(Origin, u16)>,
     leaders: HashMap<ShardNo, (LeaderEpoch, Option<NodeId>)>,
+    /// The shards of the streams that are not on the region's own shards.
+    stream_shards: HashMap<StreamId, ShardRange>,
 }
 
 impl Routes {
@@ -21,7 +23,7 @@ impl Routes {
     pub(crate) fn update(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
         let origin_and_shard_count = parse_region_origin(topology);
         if self.origin_and_shard_count != origin_and_shard_count {
-            *self = Self { origin_and_shard_count, leaders: HashMap::new() };
+            (self.origin_and_shard_count, self.leaders) = (origin_and_shard_count, HashMap::new());
         }
         let (Some((origin, _)), Some(shards)) = (origin_and_shard_count, shards) else { return };
         for row in &shards.shards {
@@ -41,10 +43,20 @@ impl Routes {
         }
     }
 
+    /// Records a stream's shards, which never change.
+    pub(crate) fn record_shards(&mut self, stream: &Stream) {
+        let shards = stream.shards.and_then(|shards| {
+            let (first, count) = (u16::try_from(shards.first).ok()?, u16::try_from(shards.count).ok()?);
+            first.checked_add(count.checked_sub(1)?).map(|_| ShardRange { first, count })
+        });
+        self.stream_shards.extend(shards.map(|shards| (StreamId(stream.id), shards)));
+    }
+
     /// The node that leads the shard of a partition.
     pub(crate) fn leader(&self, stream: StreamId, partition: Partition) -> Option<NodeId> {
-        let (_, shards) = self.origin_and_shard_count?;
-        self.leaders.get(&shard_of(stream, partition, shards))?.1
+        let (_, count) = self.origin_and_shard_count?;
+        let shards = self.stream_shards.get(&stream).copied().unwrap_or(ShardRange { first: 0, count });
+        self.leaders.get(&shards.shard_of(stream, partition))?.1
     }
 }
 
@@ -73,6 +85,17 @@ mod tests {
         let origin = Some(v1::Origin { region, incarnation: 1 });
         let shard = v1::Shard { origin, number: 0, epoch, leader, ..v1::Shard::default() };
         ListShardsResponse { shards: vec![shard], ..ListShardsResponse::default() }
+    }
+
+    #[test]
+    fn routes_stream_to_the_leaders_of_its_own_shards() {
+        let (mut routes, mut shards) = (Routes::default(), shard_list(1, 1, Some(1)));
+        shards.shards.push(v1::Shard { number: 1024, leader: Some(2), ..shards.shards[0].clone() });
+        let range = Some(v1::ShardRange { first: 1024, count: 1 });
+        routes.record_shards(&Stream { id: 9, shards: range, ..Stream::default() });
+        routes.update(&topology(1), Some(&shards));
+        let leaders = [STREAM, StreamId(9)].map(|stream| routes.leader(stream, Partition(0)));
+        assert_eq!(leaders, [Some(NodeId(1)), Some(NodeId(2))]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use meridian_wire::v1;
 
 use super::{PublishError, Publisher};
 use crate::client::Client;
+use crate::residency::active_regions;
 use crate::{PublisherOptions, SdkError};
 
 /// The time that a region has to respond to a probe.
@@ -26,7 +27,8 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// Fails over to the first reachable region in `regions`. Pass one client per region, nearest first.
+    /// Fails over to the first reachable region in `regions`. Pass one client per region, nearest first. Regions that do
+    /// not store the stream are skipped, and are sent no events.
     pub fn to(regions: impl IntoIterator<Item = Client>) -> Self {
         Self { regions: regions.into_iter().collect(), timeout: Duration::from_secs(10), republish: false }
     }
@@ -204,11 +206,9 @@ impl FailoverRegions {
         let started_at = tokio::time::Instant::now();
         let mut last_error = None;
         for (region, client) in self.clients.iter().enumerate() {
-            let admin = client.admin();
-            match tokio::time::timeout(self.failover_timeout, admin.get_stream_to("publish", &self.stream))
-                .await
-            {
-                Ok(Ok(stream_metadata)) => return Ok(RegionTarget::new(region, &stream_metadata)),
+            match tokio::time::timeout(self.failover_timeout, writable_stream(client, &self.stream)).await {
+                Ok(Ok(Ok(stream_metadata))) => return Ok(RegionTarget::new(region, &stream_metadata)),
+                Ok(Ok(Err(restriction))) => last_error = last_error.or(Some(restriction)),
                 Ok(Err(SdkError::Unreachable { last: text, .. })) => last_error = Some(text),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => last_error = client.trouble().or(last_error),
@@ -224,6 +224,17 @@ impl FailoverRegions {
     }
 }
 
+/// Looks up a stream. The inner error describes the restriction that excludes the client's region.
+async fn writable_stream(client: &Client, name: &str) -> Result<Result<v1::Stream, String>, SdkError> {
+    let admin = client.admin();
+    let stream = admin.get_stream_to("publish", name).await?;
+    let allowed = active_regions(&stream.regions);
+    if stream.regions.is_empty() || allowed.contains(&admin.topology().await?.region) {
+        return Ok(Ok(stream));
+    }
+    Ok(Err(format!("stream {name} is restricted to {}", allowed.join(", "))))
+}
+
 async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>>) -> Option<T> {
     tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()
 }
@@ -231,8 +242,7 @@ async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>
 /// Returns the first reachable region in `other_regions`, after its partition leaders are known.
 async fn first_reachable(other_regions: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
     for (region, client) in other_regions {
-        let Some(stream_metadata) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await
-        else {
+        let Some(Ok(stream_metadata)) = with_probe_timeout(writable_stream(client, stream)).await else {
             continue;
         };
         let target = RegionTarget::new(*region, &stream_metadata);

@@ -1,8 +1,9 @@
-//! Implements `meridian tenant`, which creates, lists and deletes tenants.
+//! Implements `meridian tenant`, which creates, lists, restricts and deletes tenants.
 
 use clap::{Args, Subcommand};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::output;
+use meridian_terminal::{output, regions};
+use meridian_types::RegionName;
 
 use super::{ConnectionArgs, DeleteArgs, List, home_tenant, report_deletion};
 
@@ -10,7 +11,9 @@ use super::{ConnectionArgs, DeleteArgs, List, home_tenant, report_deletion};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a tenant. Succeeds if the tenant already exists.
-    Create(TenantArgs),
+    Create(Create),
+    /// Change the regions that store a tenant's data. A tenant can first be restricted only while it has no streams.
+    Update(Update),
     /// List the tenants in which you have any permission.
     List(List),
     /// Delete a tenant, including its quota and grants. Fails if the tenant has streams. The tenant's organisation is
@@ -22,7 +25,37 @@ pub enum Command {
     Home(home_tenant::Command),
 }
 
-/// Arguments that name one tenant, for `tenant create` and `tenant delete`.
+/// Arguments for `tenant create`.
+#[derive(Debug, Args)]
+pub struct Create {
+    #[command(flatten)]
+    tenant: TenantArgs,
+    /// Store the tenant's streams, dead letters and group state only in these regions, such as `eu,uk`.
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
+    regions: Vec<RegionName>,
+}
+
+/// Arguments for `tenant update`.
+#[derive(Debug, Args)]
+pub struct Update {
+    #[command(flatten)]
+    tenant: TenantArgs,
+    /// Store the tenant's data only in these regions. A region that is no longer listed erases its copy, and cannot be
+    /// added again.
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',', required_unless_present = "all_regions")]
+    regions: Vec<RegionName>,
+    /// Lift the restriction. Streams that have their own regions keep them.
+    #[arg(long, conflicts_with = "regions")]
+    all_regions: bool,
+    /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
+    #[arg(long)]
+    wait: bool,
+    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Arguments that name one tenant.
 #[derive(Debug, Args)]
 pub struct TenantArgs {
     /// Name of the tenant.
@@ -31,10 +64,41 @@ pub struct TenantArgs {
     connection: ConnectionArgs,
 }
 
+fn to_strings(regions: &[RegionName]) -> Vec<String> {
+    regions.iter().map(ToString::to_string).collect()
+}
+
+async fn update(args: Update) -> Outcome {
+    let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
+    let requested = if args.all_regions { Vec::new() } else { to_strings(&args.regions) };
+    let current = admin.tenant_regions(name).await?;
+    // A tenant that is restricted for the first time has no data to erase.
+    regions::confirm_removal(
+        &format!("tenant {name}"),
+        &current,
+        &requested,
+        args.yes || current.is_empty(),
+    )?;
+    admin.set_tenant_regions(name, &requested).await?;
+    if args.wait {
+        regions::wait_until_erased(|| admin.tenant_regions(name)).await?;
+    }
+    match regions::states(&admin.tenant_regions(name).await?) {
+        states if states.is_empty() => eprintln!("tenant {name} is stored in all regions"),
+        states => eprintln!("tenant {name} is restricted to {}", regions::describe(&states)),
+    }
+    Ok(Exit::Ok)
+}
+
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Create(TenantArgs { name, connection }) => {
-            let was_created = connection.admin()?.create_tenant(&name).await?;
+        Command::Update(args) => return update(args).await,
+        Command::Create(Create { tenant: TenantArgs { name, connection }, regions }) => {
+            let admin = connection.admin()?;
+            let was_created = match regions.is_empty() {
+                true => admin.create_tenant(&name).await?,
+                false => admin.create_restricted_tenant(&name, &to_strings(&regions)).await?,
+            };
             if was_created {
                 eprintln!("created tenant {name}");
             } else {
@@ -61,9 +125,16 @@ pub async fn run(command: Command) -> Outcome {
         Command::Home(command) => return home_tenant::run(command).await,
         Command::List(List { json, connection }) => {
             for tenant in connection.admin()?.list_tenants().await? {
-                match json {
-                    true => output::print_json(&serde_json::json!({ "name": tenant.name }))?,
-                    false => output::print_line(&tenant.name)?,
+                let (name, states) = (tenant.name, regions::states(&tenant.regions));
+                match (json, states.is_empty()) {
+                    (true, true) => output::print_json(&serde_json::json!({ "name": name }))?,
+                    (true, false) => {
+                        output::print_json(&serde_json::json!({ "name": name, "regions": states }))?
+                    }
+                    (false, true) => output::print_line(name)?,
+                    (false, false) => {
+                        output::print_line(format_args!("{name}\t{}", regions::describe(&states)))?
+                    }
                 }
             }
         }

@@ -1,0 +1,86 @@
+//! Confirms that the regions which must not store a restricted stream hold none of it. Every node is asked for the
+//! contents of its own disk.
+
+use std::fmt;
+
+use futures::future::{join_all, select_ok};
+use meridian_connect::target::RegionClient;
+use meridian_sdk::Admin;
+use meridian_sdk::residency::is_stored_in;
+use meridian_sdk::v1::StreamRegion;
+use meridian_sdk::v1::stream_region::State;
+use meridian_terminal::human;
+use serde::Serialize;
+
+/// The result for a region that must not store the stream.
+#[derive(Debug, Serialize)]
+pub struct ExcludedRegion {
+    region: String,
+    #[serde(flatten)]
+    pub status: ExcludedStatus,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "status", rename_all = "snake_case")]
+pub enum ExcludedStatus {
+    Empty,
+    /// The region was removed from the stream, and has not finished erasing its copy.
+    Erasing,
+    /// `bytes` is the sum over the region's nodes.
+    HoldsEvents {
+        bytes: u64,
+    },
+    /// A node did not respond, or rejected the request.
+    Unknown {
+        error: String,
+    },
+}
+
+impl fmt::Display for ExcludedRegion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "region {} must not store the stream, ", self.region)?;
+        match &self.status {
+            ExcludedStatus::Empty => write!(f, "and holds none of it"),
+            ExcludedStatus::Erasing => write!(f, "and is still erasing its copy"),
+            ExcludedStatus::HoldsEvents { bytes } => write!(f, "but HOLDS {} of it", human::bytes(*bytes)),
+            ExcludedStatus::Unknown { error } => write!(f, "but could not be checked: {error}"),
+        }
+    }
+}
+
+/// Returns the stream's regions according to the first region that responds. `None` if the stream is not restricted,
+/// or no region responds.
+pub async fn find_restriction(regions: &[RegionClient], stream: &str) -> Option<Vec<StreamRegion>> {
+    if regions.is_empty() {
+        return None;
+    }
+    let lookups = regions.iter().map(|region| Box::pin(region.admin.get_stream(stream)));
+    Some(select_ok(lookups).await.ok()?.0.regions).filter(|restriction| !restriction.is_empty())
+}
+
+/// Checks the regions that `restriction` excludes. `nodes` has one client per node, grouped by region.
+pub async fn check_excluded_regions(
+    nodes: &[(String, Vec<Admin>)],
+    stream: &str,
+    restriction: &[StreamRegion],
+) -> Vec<ExcludedRegion> {
+    let excluded = nodes.iter().filter(|(region, _)| !is_stored_in(restriction, region));
+    let checks = excluded.map(|(region, nodes)| async move {
+        let is_erasing = restriction.iter().any(|row| row.name == *region && row.state() == State::Erasing);
+        let status = if is_erasing { ExcludedStatus::Erasing } else { check_nodes(nodes, stream).await };
+        ExcludedRegion { region: region.clone(), status }
+    });
+    join_all(checks).await
+}
+
+async fn check_nodes(nodes: &[Admin], stream: &str) -> ExcludedStatus {
+    let responses = join_all(nodes.iter().map(|node| node.list_node_lanes(stream))).await;
+    let lanes: Vec<_> = responses.iter().flatten().flatten().filter(|lane| lane.start < lane.end).collect();
+    match responses.iter().find_map(|response| response.as_ref().err()) {
+        _ if !lanes.is_empty() => {
+            ExcludedStatus::HoldsEvents { bytes: lanes.iter().map(|lane| lane.bytes).sum() }
+        }
+        Some(error) => ExcludedStatus::Unknown { error: error.to_string() },
+        None => ExcludedStatus::Empty,
+    }
+}

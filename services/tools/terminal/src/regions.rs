@@ -1,0 +1,77 @@
+//! Shows and changes the regions of a restricted stream or tenant.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use meridian_sdk::SdkError;
+use meridian_sdk::residency::active_regions;
+use meridian_sdk::v1::StreamRegion;
+use meridian_sdk::v1::stream_region::State;
+
+use crate::exit::Failure;
+use crate::prompt;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The state of each region, by name. Empty if there is no restriction.
+pub type RegionStates = BTreeMap<String, &'static str>;
+
+pub fn states(regions: &[StreamRegion]) -> RegionStates {
+    let state_name = |row: &StreamRegion| match row.state() {
+        State::Active => "active",
+        State::Draining => "draining",
+        State::Erasing => "erasing",
+        State::Erased => "erased",
+        State::Unspecified => "unknown",
+    };
+    regions.iter().map(|row| (row.name.clone(), state_name(row))).collect()
+}
+
+/// Formats regions such as `eu, uk (erasing)`.
+pub fn describe(states: &RegionStates) -> String {
+    let describe_region = |(name, state): (&String, &&str)| match *state {
+        "active" => name.clone(),
+        state => format!("{name} ({state})"),
+    };
+    states.iter().map(describe_region).collect::<Vec<_>>().join(", ")
+}
+
+/// Asks for confirmation if a change from `current` to `requested` makes any region erase its copy of `subject`.
+pub fn confirm_removal(
+    subject: &str,
+    current: &[StreamRegion],
+    requested: &[String],
+    assume_yes: bool,
+) -> Result<(), Failure> {
+    let mut removed = active_regions(current);
+    removed.retain(|region| !requested.contains(region));
+    if assume_yes || requested.is_empty() || (removed.is_empty() && !current.is_empty()) {
+        return Ok(());
+    }
+    if !prompt::is_interactive() {
+        return prompt::abort_on_piped_no();
+    }
+    let removed = if removed.is_empty() { "all other regions".to_owned() } else { removed.join(", ") };
+    prompt::confirm(&format!("erase {subject} in {removed}? A removed region cannot be added again."))
+}
+
+/// Polls `current_regions` until every removed region has erased its copy, and reports the progress.
+pub async fn wait_until_erased<F>(current_regions: impl Fn() -> F) -> Result<(), SdkError>
+where
+    F: Future<Output = Result<Vec<StreamRegion>, SdkError>>,
+{
+    let mut reported = RegionStates::new();
+    loop {
+        let mut regions = current_regions().await?;
+        regions.retain(|row| matches!(row.state(), State::Draining | State::Erasing));
+        let pending = states(&regions);
+        if pending.is_empty() {
+            return Ok(());
+        }
+        if pending != reported {
+            eprintln!("waiting for {}", describe(&pending));
+            reported = pending;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

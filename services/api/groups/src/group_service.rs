@@ -23,6 +23,7 @@ use super::lag::count_replayed_and_skipped;
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_gateway::subscribe::latest::latest_cursor;
+use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Maximum length of a member id, instance id or host name.
@@ -64,6 +65,7 @@ impl GroupApi {
         let name = parse_group_name(group)?;
         let (Principal { tenant, tenant_name }, stream_row) = self.0.gateway().stream(stream).await?;
         self.0.gateway().authorize(&Resource::Group(tenant_name, stream_row.name.clone(), name.clone()))?;
+        self.0.check_stores_stream(&stream_row)?;
         Ok(ResolvedGroup { id: GroupId { tenant, name: name.into(), stream: stream_row.id }, stream_row })
     }
 
@@ -279,6 +281,7 @@ impl GroupApi {
         self.0.check_ready()?;
         let stream = request.stream.clone().unwrap_or_default();
         let principal = self.0.gateway().admit_tenant(&stream.tenant)?;
+        self.0.check_stores_tenant(principal.tenant)?;
         let stream_filter = match stream.stream.as_str() {
             "" => None,
             _ => Some(self.0.gateway().stream(request.stream.as_ref()).await?.1.id),
@@ -351,6 +354,10 @@ impl GroupApi {
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {
                 continue;
             };
+            // A region that leaves a stream loses its regional groups. A global group continues in another region.
+            if !stores_stream(&state, listed_region, row) || self.0.check_stores_stream(row).is_err() {
+                continue;
+            }
             let Ok(name) = StreamName::new(id.name.as_str()) else { continue };
             if !self.0.gateway().can_see(&Resource::Group(
                 principal.tenant_name.clone(),

@@ -17,6 +17,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_reads::gather::GATHER_TIMEOUT;
+use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of group rows that fit into one message.
@@ -57,6 +58,7 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     if !catalog.has_feature_level(FeatureLevel::V0_3) || stream.settings.deletion_protection {
         return Ok(());
     }
+    manager.check_stores_tenant(stream.tenant)?;
     let mut shards: Vec<ShardId> = Vec::new();
     for region in catalog.regions() {
         shards.extend(catalog.group_shards(region.id, stream.tenant));
@@ -70,10 +72,12 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     for (id, rows) in &groups {
         for row in rows {
             let region = row.shard.origin.region;
-            // Ignore the deletion protection of a group in a region without nodes, because nobody could turn that
-            // protection off.
-            let has_nodes = || catalog.nodes().any(|node| node.region == region);
-            if !row.stored_group.deletion_protection || is_superseded(row, rows) || !has_nodes() {
+            // Ignore the deletion protection of a group in a region that has no nodes or has left the stream, because
+            // nobody could turn that protection off.
+            let is_served = || {
+                catalog.nodes().any(|node| node.region == region) && stores_stream(&catalog, region, stream)
+            };
+            if !row.stored_group.deletion_protection || is_superseded(row, rows) || !is_served() {
                 continue;
             }
             if region == manager.host().local_origin().region

@@ -17,6 +17,8 @@ pub const ERROR_DOMAIN: &str = "meridian";
 
 /// The key in `ApiError::metadata` that [`ApiError::request_id`] reads.
 const REQUEST_ID_DETAIL_KEY: &str = "request_id";
+/// The error detail that lists, separated by commas, the regions to which a stream or tenant is restricted.
+pub const ALLOWED_REGIONS_DETAIL_KEY: &str = "allowed_regions";
 
 /// Defines `Reason` from a table of descriptions, wire names, status codes and remedies.
 macro_rules! reasons {
@@ -201,7 +203,7 @@ reasons! {
     /// The catalog rejected the change.
     CatalogRefused = "CATALOG_REFUSED" => FailedPrecondition:
         "Follow the instructions in the error message. Nothing was changed.",
-    /// The region's placement group rejected the change.
+    /// The region's placement group rejected the change, or the stream or tenant is restricted to other regions.
     PlacementRefused = "PLACEMENT_REFUSED" => FailedPrecondition:
         "Follow the instructions in the error message. Nothing was changed.",
     /// The requested durability was not reached within the deadline. The data may still have been stored.
@@ -283,6 +285,11 @@ impl ApiError {
     /// The id of the failed request, if the server returned one.
     pub fn request_id(&self) -> Option<&str> {
         self.metadata.get(REQUEST_ID_DETAIL_KEY).map(String::as_str)
+    }
+
+    /// If the request failed because the node's region does not store the stream or tenant, returns the regions that do.
+    pub fn allowed_regions(&self) -> Option<Vec<&str>> {
+        Some(self.metadata.get(ALLOWED_REGIONS_DETAIL_KEY)?.split_terminator(',').collect())
     }
 
     /// Decodes a status sent by a Meridian node. Returns `None` for a status from a proxy or the transport.

@@ -122,7 +122,15 @@ impl<'a> LeaderLookup<'a> {
     }
 
     fn build_view(&mut self, row: &StreamRow) -> StreamView {
-        let stream_writer_regions = writer_regions(self.parts);
+        let mut stream_writer_regions = writer_regions(self.parts);
+        if row.shards.is_some() {
+            // This region stays first even if it does not store the stream, so that requests for the topic are rejected
+            // with the reason. Clients would wait forever for an unknown topic.
+            let (state, local_origin) = (self.parts.catalog.state(), self.parts.shard_host.local_origin());
+            stream_writer_regions.retain(|writer| {
+                writer.origin == local_origin || state.shard_range(writer.origin, row.shards).is_some()
+            });
+        }
         let partition_count = row.settings.partitions;
         let leader_of_partition = |partition| {
             self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition), row.shards))

@@ -366,7 +366,7 @@ impl TestNode {
 
     /// The end offset of a partition's lane.
     pub async fn end_offset(&self, stream: &str, partition: u32) -> u64 {
-        let request = v1::ListLanesRequest { stream: Some(stream_ref(stream)) };
+        let request = v1::ListLanesRequest { stream: Some(stream_ref(stream)), this_node_only: false };
         let lanes = self.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         let is_lane_of_partition =
             |lane: &&v1::LaneEnds| lane.lane.is_some_and(|lane| lane.partition == partition);

@@ -16,6 +16,7 @@ use crate::operate::overview::get_world::cluster_overview;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::{parse_ranges, unknown_origin_error};
 use meridian_reads::node_report::inbound_links;
+use meridian_reads::residency::extents_on_this_node;
 
 /// Implements ClusterService.
 pub(crate) struct ClusterApi(pub Admin);
@@ -51,8 +52,12 @@ impl ClusterApi {
         request: v1::ListLanesRequest,
     ) -> Result<v1::ListLanesResponse, ApiError> {
         let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
-        let lanes =
-            self.0.reads().extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None).await?;
+        let lanes = if request.this_node_only {
+            extents_on_this_node(self.0.reads(), &stream_row).await?
+        } else {
+            self.0.check_stores_stream(&stream_row)?;
+            self.0.reads().extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None).await?
+        };
         let state = self.0.catalog().state();
         let lanes = lanes
             .into_iter()
@@ -78,7 +83,7 @@ impl ClusterApi {
         &self,
         request: v1::DigestLaneRequest,
     ) -> Result<v1::DigestLaneResponse, ApiError> {
-        let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let stream_row = self.0.gateway().stored_stream(request.stream.as_ref(), 0).await?;
         let lane = request
             .lane
             .as_ref()
@@ -99,7 +104,7 @@ impl ClusterApi {
         &self,
         request: v1::DigestLanesRequest,
     ) -> Result<DigestResponses, ApiError> {
-        let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let stream_row = self.0.gateway().stored_stream(request.stream.as_ref(), 0).await?;
         let ranges = parse_ranges(&request.ranges)?;
         ranges.iter().try_for_each(|range| check_lane_in_stream(&stream_row, range.lane))?;
         let (admin, progress) = (self.0.clone(), Arc::new(DigestProgress::default()));

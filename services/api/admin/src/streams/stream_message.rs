@@ -1,6 +1,8 @@
 //! Converts a catalog row to the API's `Stream` message.
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_reads::residency::first_shard;
+use meridian_types::ShardRange;
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::CleanupPolicy;
 use meridian_wire::v1;
@@ -24,12 +26,14 @@ pub(crate) fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -
         shards: row
             .shards
             .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),
-        regions: regions_to_wire(catalog, row),
+        regions: regions_to_wire(catalog, row.shards),
     }
 }
 
-fn regions_to_wire(catalog: &Catalog, row: &StreamRow) -> Vec<v1::StreamRegion> {
-    let Some(members) = catalog.set_of(row).and_then(|set| set.regions.as_ref()) else { return Vec::new() };
+/// Returns the state of each region of a stream's or tenant's shards. Empty if all regions store them.
+pub(crate) fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> Vec<v1::StreamRegion> {
+    let set = catalog.shard_set(first_shard(shards));
+    let Some(members) = set.and_then(|set| set.regions.as_ref()) else { return Vec::new() };
     let regions = catalog.live_regions().filter_map(|region| {
         let state = v1::stream_region::State::from(*members.get(&region.id)?);
         Some(v1::StreamRegion { name: region.name.to_string(), state: state.into() })

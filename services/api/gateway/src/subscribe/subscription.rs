@@ -167,7 +167,7 @@ async fn spawn_subscription(
     let newest_by_key = NewestByKey::from_request(&start, &gateway.budgets().latest_by_key_budget)?;
     let stream = match start.deleted {
         true => gateway.resolve_named_deleted_stream(start.stream.as_ref(), StreamId(start.stream_id))?,
-        false => gateway.stream_with_id(start.stream.as_ref(), start.stream_id).await?.1,
+        false => gateway.stored_stream(start.stream.as_ref(), start.stream_id).await?,
     };
     gateway.check_quotas(&gateway.caller_quotas(stream.tenant), &[LimitKind::Requests], UNARY_QUOTA_GRACE)?;
     let subscriber_slot = gateway.subscriber_slots().try_acquire()?;
@@ -586,7 +586,10 @@ impl Subscription {
                 },
                 _ = catalog_ticker.tick() => {
                     match self.gateway.readable_stream(self.stream, self.is_deleted) {
-                        Some(row) => self.update_lanes(&row),
+                        Some(row) => match self.gateway.check_stores_stream(&row) {
+                            Ok(()) => self.update_lanes(&row),
+                            Err(error) => return error.into(),
+                        },
                         None => return self.stream_deleted_error().into(),
                     }
                     if let Err(error) = self.caller_quotas().admit_connection(gateway.caller().connection()) {

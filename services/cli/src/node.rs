@@ -148,7 +148,7 @@ struct NodeRow {
     region: String,
     endpoint: String,
     disk: String,
-    /// One of `live`, `draining`, `dead`, `cut off`, `joining`, `not joined` and `unknown`.
+    /// One of `live`, `draining`, `dead`, `cut off`, `joining`, `not joined`, `witness` and `unknown`.
     state: &'static str,
     /// Whether the node is alive. `None` if the node that was queried does not know.
     live: Option<bool>,
@@ -397,6 +397,10 @@ fn merge_topologies(topologies: &[GetTopologyResponse], names: &NodeNames) -> Ve
                 rows.insert(node_key, NodeRow::new(node, names));
             }
         }
+        for node in &topology.witnesses {
+            let row = NodeRow { state: "witness", ..NodeRow::new(node, names) };
+            rows.insert((node.region.clone(), node.id), row);
+        }
     }
     rows.into_values().collect()
 }
@@ -420,7 +424,7 @@ impl NodeRow {
     /// Returns the state, coloured and padded to the column width.
     fn render_state(&self) -> String {
         let (text, tone) = match self.state {
-            "live" => ("live", Tone::Normal),
+            state @ ("live" | "witness") => (state, Tone::Normal),
             state @ ("dead" | "cut off") => (state, Tone::Error),
             "unknown" => ("?", Tone::Warning),
             other_node => (other_node, Tone::Warning),

@@ -182,7 +182,7 @@ impl PeerDialer {
 
     /// Updates the addresses from the catalog.
     pub fn update_addresses(&self, catalog: &Catalog) {
-        for node in catalog.nodes() {
+        for node in catalog.all_nodes() {
             let Some(region) = catalog.region(node.region) else { continue };
             let known_peer = self.peers.read().get(&node.id).cloned();
             let peer = known_peer.unwrap_or_else(|| {

@@ -18,6 +18,7 @@ mod runtime;
 mod storage;
 mod usage_reports;
 mod waiting;
+mod witness;
 
 use std::sync::{Arc, OnceLock};
 
@@ -192,8 +193,20 @@ async fn run_components(
                     cause = wait_for_restore(&node) => cause,
                 }
             };
-            run_with_storage(&node, data_dir, agent, &services, listeners.clients, first_failure, &stop_token)
+            if witness::is_witness(&node.catalog) {
+                witness::serve(&node, listeners.clients, first_failure, &stop_token).await
+            } else {
+                run_with_storage(
+                    &node,
+                    data_dir,
+                    agent,
+                    &services,
+                    listeners.clients,
+                    first_failure,
+                    &stop_token,
+                )
                 .await
+            }
         }
         Some(Err(error)) => Err(error),
         None => Ok(()),

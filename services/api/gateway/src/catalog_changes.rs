@@ -143,7 +143,7 @@ impl Gateway {
             if next_level > level.number() {
                 return Ok(());
             }
-            if let Some(node) = state.nodes().find(|node| !node.supports_level(level)) {
+            if let Some(node) = state.all_nodes().find(|node| !node.supports_level(level)) {
                 let message = format!(
                     "node {} runs a release that does not support this feature; upgrade the node",
                     node.id

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use meridian_rating::{Day, Meter, Month, UsageQuantity};
-use meridian_types::{TenantId, Timestamp};
+use meridian_types::{RegionId, TenantId, Timestamp};
 
 use crate::events::{
     Adjustment, AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, SealedUsage, UsageAdded,
@@ -37,6 +37,11 @@ struct UsageSpan {
 }
 
 impl UsageSpan {
+    fn into_sealed(self, region: RegionId) -> SealedUsage {
+        let Self { tenant, meter, start_time, end_time, quantity } = self;
+        SealedUsage { region, tenant, meter, start_time, end_time, quantity }
+    }
+
     /// Returns the `LedgerEvent::Added` event for this span if its meter accrues over time (storage or streams).
     /// Returns `None` for other meters, whose events are emitted for the frames that report the usage.
     fn to_usage_added_event(
@@ -196,15 +201,7 @@ impl Accounts {
                 span.to_usage_added_event(frame, |seconds| UsageSource::Stored { seconds })
                     .into_iter()
                     .for_each(&mut *watcher);
-                let UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity } = span;
-                watcher(LedgerEvent::Sealed(SealedUsage {
-                    region: frame.origin.region,
-                    tenant,
-                    meter,
-                    start_time: span_start,
-                    end_time: span_end,
-                    quantity,
-                }));
+                watcher(LedgerEvent::Sealed(span.into_sealed(frame.origin.region)));
             });
         }
         self.open_windows = self.open_windows.split_off(&seal_through);
@@ -224,6 +221,17 @@ impl Accounts {
                 .into_iter()
                 .for_each(&mut *watcher);
         });
+    }
+
+    /// Returns the usage of the open windows up to `horizon`, as if those windows were sealed.
+    pub fn open_usage(&self, region: RegionId, horizon: Timestamp) -> Vec<SealedUsage> {
+        // Include the last window even if `horizon` is its very start.
+        let window_grid = self.window_grid.unwrap_or_default();
+        let last_window = self.open_windows.keys().next_back().map(|time| window_grid.window_start_of(*time));
+        let end = last_window.map_or(horizon, |start| horizon.max(add_ms(start, 1)));
+        let mut usage = Vec::new();
+        self.for_each_span(end, &mut |span| usage.push(span.into_sealed(region)));
+        usage
     }
 
     /// Returns the start of the first open window that may have usage.

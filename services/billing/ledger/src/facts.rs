@@ -20,6 +20,24 @@ pub struct CardVersion {
     pub card: Result<Arc<RateCard>, RateCardError>,
 }
 
+#[derive(Clone, Debug, PartialEq)]
+struct RegionHistory {
+    name: String,
+    metered_since: Timestamp,
+    /// The number of the fact that started the region's metering.
+    first_fact: u64,
+    is_removed: bool,
+}
+
+/// The start or end of a stream's existence in one or all regions.
+#[derive(Clone, Debug, PartialEq)]
+struct LifecycleEvent {
+    fact: u64,
+    /// `None` for all regions. A creation then applies only to the regions that were already metered.
+    region: Option<RegionId>,
+    life: v1::StreamLife,
+}
+
 /// Names, organisations, rate cards and invoices, including deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BillingHistory {
@@ -27,13 +45,14 @@ pub struct BillingHistory {
     /// Billing facts that arrived out of order, by number. They are applied once all earlier facts have arrived.
     pending_facts: BTreeMap<u64, v1::BillingFact>,
     metering_config: Option<v1::Metering>,
-    /// Each region's name and the time at which its metering started.
-    regions: BTreeMap<RegionId, (String, Timestamp)>,
+    regions: BTreeMap<RegionId, RegionHistory>,
     tenant_names: BTreeMap<TenantId, String>,
     stream_names: BTreeMap<StreamId, String>,
     live_streams: BTreeSet<(TenantId, StreamId)>,
-    /// Stream creations and deletions, each with its fact number, in ascending order.
-    lifecycle_events: Vec<(u64, v1::StreamLife)>,
+    /// The regions of each live stream that is not stored in all regions.
+    stream_regions: BTreeMap<StreamId, BTreeSet<RegionId>>,
+    /// Stream creations and deletions, in the order of their facts.
+    lifecycle_events: Vec<LifecycleEvent>,
     organisations: Organisations,
     rate_cards: BTreeMap<String, Vec<CardVersion>>,
     invoices: Vec<Arc<v1::Invoice>>,
@@ -52,13 +71,18 @@ impl BillingHistory {
         self.metering_config.as_ref()
     }
 
-    /// Returns all regions, ordered by id.
+    /// Returns all regions, including removed ones, ordered by id.
     pub fn regions(&self) -> impl Iterator<Item = (RegionId, &str)> {
-        self.regions.iter().map(|(id, (name, _))| (*id, name.as_str()))
+        self.regions.iter().map(|(id, region)| (*id, region.name.as_str()))
+    }
+
+    /// Whether the region was removed from the cluster.
+    pub fn is_region_removed(&self, region: RegionId) -> bool {
+        self.regions.get(&region).is_some_and(|region| region.is_removed)
     }
 
     pub fn region_name(&self, region: RegionId) -> Option<&str> {
-        self.regions.get(&region).map(|(name, _)| name.as_str())
+        self.regions.get(&region).map(|region| region.name.as_str())
     }
 
     /// Returns a tenant's name. A deleted tenant may share its name with a newer one.
@@ -138,13 +162,19 @@ impl BillingHistory {
     }
 
     pub(crate) fn region_metered_since(&self, region: RegionId) -> Option<Timestamp> {
-        self.regions.get(&region).map(|(_, since)| *since)
+        self.regions.get(&region).map(|region| region.metered_since)
     }
 
-    /// Returns the stream creations and deletions that come after billing fact `number`. Each is paired with the number
-    /// of the fact that recorded it.
-    pub(crate) fn lifecycle_events_after(&self, number: u64) -> &[(u64, v1::StreamLife)] {
-        &self.lifecycle_events[self.lifecycle_events.partition_point(|(fact, _)| *fact <= number)..]
+    /// Returns the stream creations and deletions in `region` that come after billing fact `number`. Each is paired
+    /// with the number of the fact that recorded it.
+    pub(crate) fn lifecycle_events_after(&self, region: RegionId, number: u64) -> Vec<(u64, v1::StreamLife)> {
+        let first_fact = self.regions.get(&region).map_or(u64::MAX, |region| region.first_fact);
+        let applies = |event: &&LifecycleEvent| match event.region {
+            Some(event_region) => event_region == region,
+            None => event.life.deleted || event.fact > first_fact,
+        };
+        let start = self.lifecycle_events.partition_point(|event| event.fact <= number);
+        self.lifecycle_events[start..].iter().filter(applies).map(|event| (event.fact, event.life)).collect()
     }
 
     pub(crate) fn add(&mut self, fact: v1::BillingFact) {
@@ -167,10 +197,16 @@ impl BillingHistory {
                 self.metering_config.get_or_insert(metering);
             }
             Fact::Region(region) => {
-                if let Ok(id) = u16::try_from(region.id) {
-                    self.regions.entry(RegionId(id)).or_insert((region.name, fact_time));
+                if let Some(id) = parse_region_id(region.id).filter(|id| !self.regions.contains_key(id)) {
+                    self.add_region(fact_time, id, region.name);
                 }
             }
+            Fact::RegionRemoved(id) => {
+                if let Some(region) = parse_region_id(id).and_then(|id| self.regions.get_mut(&id)) {
+                    region.is_removed = true;
+                }
+            }
+            Fact::StreamRegions(fact) => self.set_stream_regions(fact_time, &fact),
             Fact::Tenant(fact) => {
                 let tenant = TenantId(fact.id);
                 self.tenant_names.entry(tenant).or_insert(fact.name);
@@ -211,15 +247,67 @@ impl BillingHistory {
         }
     }
 
+    /// Starts metering a region, and the existing streams that all regions store.
+    fn add_region(&mut self, fact_time: Timestamp, id: RegionId, name: String) {
+        let first_fact = self.last_applied_number;
+        self.regions
+            .insert(id, RegionHistory { name, metered_since: fact_time, first_fact, is_removed: false });
+        let streams =
+            self.live_streams.iter().filter(|(_, stream)| !self.stream_regions.contains_key(stream));
+        for (tenant, stream) in streams.copied().collect::<Vec<_>>() {
+            self.push_event(Some(id), fact_time, tenant, stream, false);
+        }
+    }
+
+    /// Treats a stream as created in each region that joins it, and as deleted in each region that leaves it.
+    fn set_stream_regions(&mut self, fact_time: Timestamp, fact: &v1::StreamRegionsFact) {
+        let (tenant, stream) = (TenantId(fact.tenant), StreamId(fact.id));
+        let all_regions: BTreeSet<RegionId> = self.regions.keys().copied().collect();
+        let previous = self.stream_regions.remove(&stream).unwrap_or_else(|| all_regions.clone());
+        let mut current: BTreeSet<RegionId> =
+            fact.regions.iter().copied().filter_map(parse_region_id).collect();
+        if current.is_empty() {
+            current = all_regions;
+        } else {
+            self.stream_regions.insert(stream, current.clone());
+        }
+        if self.live_streams.contains(&(tenant, stream)) {
+            for region in previous.symmetric_difference(&current) {
+                self.push_event(Some(*region), fact_time, tenant, stream, previous.contains(region));
+            }
+        }
+    }
+
     fn record_lifecycle(&mut self, fact_time: Timestamp, tenant: TenantId, stream: StreamId, deleted: bool) {
         if deleted {
             self.live_streams.remove(&(tenant, stream));
+            self.stream_regions.remove(&stream);
         } else {
             self.live_streams.insert((tenant, stream));
         }
-        self.lifecycle_events.push((
-            self.last_applied_number,
-            v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted },
-        ));
+        match self.stream_regions.get(&stream).cloned() {
+            Some(regions) => {
+                for region in regions {
+                    self.push_event(Some(region), fact_time, tenant, stream, deleted);
+                }
+            }
+            None => self.push_event(None, fact_time, tenant, stream, deleted),
+        }
     }
+
+    fn push_event(
+        &mut self,
+        region: Option<RegionId>,
+        fact_time: Timestamp,
+        tenant: TenantId,
+        stream: StreamId,
+        deleted: bool,
+    ) {
+        let life = v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted };
+        self.lifecycle_events.push(LifecycleEvent { fact: self.last_applied_number, region, life });
+    }
+}
+
+fn parse_region_id(id: u32) -> Option<RegionId> {
+    u16::try_from(id).ok().map(RegionId)
 }

@@ -10,9 +10,10 @@ use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::events::{FramePosition, LedgerEvent, LedgerWatcher};
+use crate::events::{FramePosition, LedgerEvent, LedgerWatcher, SealedUsage};
 use crate::facts::BillingHistory;
 use crate::region::RegionLedger;
+use crate::time::WindowGrid;
 
 /// A usage frame from an older incarnation of a region arrived after frames from a newer incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -148,11 +149,33 @@ impl Ledger {
         self.regions.get(&region).map(RegionLedger::watermark).unwrap_or_default()
     }
 
-    /// Returns the time through which every region has sealed its usage windows. Regions without nodes count too,
-    /// because the ledger does not know which regions have nodes.
+    /// Returns the time before which the region records no more usage in windows. This is its watermark or, if the
+    /// region was added later than that, the start of its first window.
+    pub fn complete_through(&self, region: RegionId) -> Timestamp {
+        let history = &self.billing_history;
+        let first_window = history.metering_config().and_then(|metering| {
+            let added_at = history.region_metered_since(region).filter(|time| time.0 > metering.since_ms)?;
+            Some(WindowGrid::new(metering.window_ms).unwrap_or_default().window_start_of(added_at))
+        });
+        self.watermark(region).max(first_window.unwrap_or_default())
+    }
+
+    /// Returns the usage that removed regions had not sealed, each with the lane that the region wrote last. No frame
+    /// will seal this usage, so it is final once that lane has been applied to its end.
+    pub fn final_usage_of_removed_regions(&self) -> Vec<(Origin, Vec<SealedUsage>)> {
+        let removed = self.regions.iter().filter(|(id, _)| self.billing_history.is_region_removed(**id));
+        let final_usage = removed.map(|(id, region)| {
+            (region.last_frame.origin, region.accounts.open_usage(*id, region.accrued_through()))
+        });
+        final_usage.collect()
+    }
+
+    /// Returns the time through which every region that was not removed has sealed its usage windows. Regions without
+    /// nodes count too, because the ledger does not know which regions have nodes.
     pub fn sealed_through(&self) -> Timestamp {
         let regions = self.billing_history.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
-        regions.map(|region| self.watermark(region)).min().unwrap_or_default()
+        let regions = regions.filter(|region| !self.billing_history.is_region_removed(*region));
+        regions.map(|region| self.complete_through(region)).min().unwrap_or_default()
     }
 
     /// Returns every tenant that has ever had usage.

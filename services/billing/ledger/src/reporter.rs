@@ -117,6 +117,14 @@ impl UsageReporter {
         if is_report_due { self.build_reports(now, counted_through, false) } else { Vec::new() }
     }
 
+    /// Like [`UsageReporter::due_reports`], but reports any usage now instead of at the end of the interval.
+    pub fn immediate_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
+        match self.counted_through.filter(|_| !self.pending_counts.is_empty()) {
+            Some(counted_through) => self.build_reports(now.max(self.metering_start), counted_through, false),
+            None => self.due_reports(now),
+        }
+    }
+
     /// Builds the last usage frames of a stopping node, which contain all usage that has not been reported yet.
     pub fn final_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.metering_start);

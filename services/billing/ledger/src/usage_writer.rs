@@ -221,8 +221,8 @@ fn lifecycle_frames(
     else {
         return Vec::new();
     };
-    let (mut remaining_events, mut after_fact, mut frames) =
-        (facts.lifecycle_events_after(last_written_fact), last_written_fact, Vec::new());
+    let events = facts.lifecycle_events_after(view.origin.region, last_written_fact);
+    let (mut remaining_events, mut after_fact, mut frames) = (&events[..], last_written_fact, Vec::new());
     loop {
         let (chunk, later_events) =
             remaining_events.split_at(remaining_events.len().min(MAX_LIFECYCLE_FRAME_RECORDS));

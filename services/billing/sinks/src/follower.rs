@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_ledger::Ledger;
+use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_rating::Day;
 use meridian_types::{Clock as _, Offset, Origin, SystemClock};
 use tokio::time::sleep;
@@ -101,6 +101,9 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
                     .await?;
             }
         }
+        if !extent.is_joining {
+            Box::pin(self.send_final_usage(&extent)).await?;
+        }
         let delivered_invoices = self.deliverer.position.invoices;
         let invoices = self.facts_reader.facts().invoices().iter().skip(delivered_invoices);
         let entries: Vec<RecordEntry> =
@@ -177,6 +180,25 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
             let mut next_position = self.deliverer.position.clone();
             next_position.set_lane(LanePosition { origin, next: end, done: 0 });
             self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the usage that removed regions had not sealed. The export position counts these records as those of a
+    /// frame after the end of the region's lane.
+    async fn send_final_usage(&mut self, extent: &UsageStreamExtent) -> Result<(), ExportPassError> {
+        for (origin, usage) in self.ledger.final_usage_of_removed_regions() {
+            let lane = self.deliverer.position.lane(origin);
+            if lane.next != self.ledger.next_offset(origin) {
+                continue;
+            }
+            let events = usage.into_iter().skip(lane.done).map(LedgerEvent::Sealed);
+            let entries: Vec<RecordEntry> =
+                events.filter_map(UsageEntry::from_event).map(RecordEntry::Used).collect();
+            self.send(extent, &entries, None, |position, sent_count| {
+                position.set_lane(LanePosition { done: lane.done + sent_count, ..lane })
+            })
+            .await?;
         }
         Ok(())
     }

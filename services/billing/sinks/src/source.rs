@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_ledger::USAGE_STREAM;
+use meridian_sdk::v1::RegionState;
 use meridian_sdk::{ApiError, Client, ConsumerOptions, Item, Reason, SdkError, StartFrom};
 use meridian_types::{Cursor, Offset, Origin, Partition, StreamId};
 use tokio::time::timeout;
@@ -25,6 +26,8 @@ pub struct UsageStreamExtent {
     pub stream: StreamId,
     /// The end offset of each lane.
     pub lane_ends: BTreeMap<Origin, Offset>,
+    /// Whether the connected region is still copying the cluster's history, so that even ended lanes may grow.
+    pub is_joining: bool,
 }
 
 impl UsageStreamExtent {
@@ -70,8 +73,13 @@ impl UsageSource for Client {
             }
             error => error,
         })?;
+        let topology = Box::pin(admin.topology()).await?;
         Ok(UsageStreamExtent {
-            cluster: Box::pin(admin.topology()).await?.cluster_uuid,
+            is_joining: topology
+                .regions
+                .iter()
+                .any(|region| region.name == topology.region && region.state() == RegionState::Joining),
+            cluster: topology.cluster_uuid,
             stream: lanes.first().map(|lane_extent| lane_extent.lane.stream).unwrap_or_default(),
             lane_ends: lanes.iter().map(|lane_extent| (lane_extent.lane.origin, lane_extent.end)).collect(),
         })

@@ -41,6 +41,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::console::{Console, RemoteAddr};
 use super::waiting::WaitReason;
+use super::witness::is_witness;
 use super::{LateInitialisedServices, Node, ServingSlot};
 use crate::config::{ClusterSize, NodeConfig};
 use crate::connection_limit::{AcceptedStream, ConnectionActivity, ConnectionInUseGuard, limit_connections};
@@ -225,7 +226,7 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
 
 async fn get_readiness(State(admin): State<AdminState>) -> impl IntoResponse {
     let is_ready = admin.serving_slot.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
-    if is_ready {
+    if is_ready || (is_witness(&admin.catalog) && admin.catalog.leader().is_some()) {
         return (StatusCode::OK, "ready\n".to_owned());
     }
     let reason = admin.wait_reason.get().map(|reason| format!(": {reason}")).unwrap_or_default();

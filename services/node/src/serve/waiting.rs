@@ -53,6 +53,17 @@ impl WaitReason {
         metrics: Arc<Metrics>,
     ) -> Infallible {
         tokio::time::sleep(config.cluster.founding_delay.get() + CLIENT_REJECT_DELAY).await;
+        self.reject_clients_now(listener, config, tls, metrics).await
+    }
+
+    /// Like [`Self::reject_clients`], but without first leaving clients in the backlog.
+    pub async fn reject_clients_now(
+        &self,
+        listener: &TcpListener,
+        config: &NodeConfig,
+        tls: ServerTls,
+        metrics: Arc<Metrics>,
+    ) -> Infallible {
         match clone_listener(listener) {
             Ok(listener) => {
                 let connection_slots = ConnectionSlots::new(config.limits.connections);

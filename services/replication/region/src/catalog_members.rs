@@ -1,10 +1,14 @@
-//! Keeps every node of the cluster in the catalog's Raft group.
+//! Keeps every node of the cluster in the catalog's Raft group, and decides which regions vote.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use meridian_metadata::catalog::NodeRow;
-use meridian_metadata::members::{DesiredMember, VoterPolicy};
+use meridian_metadata::catalog::{Catalog, NodeRow, RegionState};
+use meridian_metadata::members::{
+    DesiredMember, VoterPolicy, balanced_voters, next_membership_step, step_towards,
+};
 use meridian_metadata::{CatalogHandle, DesiredMembersFn};
+use meridian_types::RegionId;
 
 /// Continuously aligns the members of the catalog's Raft group with the nodes listed in the catalog.
 pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
@@ -13,7 +17,30 @@ pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
         let to_member = |node: &Arc<NodeRow>| {
             (node.id, DesiredMember { region: node.region, peer_address: node.peer_address.clone() })
         };
-        catalog_handle.state().nodes().map(to_member).collect()
+        catalog_handle.state().all_nodes().map(to_member).collect()
     });
-    catalog.reconcile_members(VoterPolicy::Catalog, desired_members).await;
+    let local_node = catalog.status().node;
+    let reconcile = catalog.clone().reconcile_members_with(desired_members, move |members, view| {
+        match voting_regions(&catalog.state()) {
+            Some(regions) => {
+                step_towards(balanced_voters(&regions, members, local_node, view), members, view)
+            }
+            None => next_membership_step(VoterPolicy::Catalog, members, view),
+        }
+    });
+    reconcile.await;
+}
+
+/// Returns the regions whose nodes may vote, or `None` if the cluster still has the regions of its genesis.
+///
+/// A witness votes only if there are at least two active regions. With one, it could not increase availability.
+fn voting_regions(catalog: &Catalog) -> Option<BTreeSet<RegionId>> {
+    if catalog.all_regions().all(|region| region.added_at.is_none() && region.state == RegionState::Active) {
+        return None;
+    }
+    let mut regions: BTreeSet<RegionId> = catalog.active_regions().map(|region| region.id).collect();
+    if regions.len() > 1 {
+        regions.extend(catalog.witness_nodes().map(|node| node.region));
+    }
+    Some(regions)
 }

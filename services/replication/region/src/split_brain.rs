@@ -66,8 +66,9 @@ pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogH
 /// Prefers current members to removed nodes. Skips a founder whose address now belongs to another node, because that
 /// address already gets ordinary Raft traffic.
 fn founder_to_contact(founders: &[(NodeId, String)], state: &Catalog) -> Option<NodeId> {
-    let is_address_reassigned =
-        |id: NodeId, address: &str| state.nodes().any(|node| node.id != id && node.peer_address == address);
+    let is_address_reassigned = |id: NodeId, address: &str| {
+        state.all_nodes().any(|node| node.id != id && node.peer_address == address)
+    };
     let candidates = founders.iter().filter(|(id, address)| !is_address_reassigned(*id, address));
     candidates.map(|(id, _)| *id).min_by_key(|id| (state.node(*id).is_none(), *id))
 }

@@ -25,11 +25,12 @@ impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
         let placement_voters = self.0.placement_voters().await;
         let supported_feature_level =
-            self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
+            self.0.catalog().state().all_nodes().map(|node| node.max_feature_level).min();
         v1::GetTopologyResponse {
             cluster_uuid: self.0.local_node().cluster.to_string(),
             regions: self.0.region_rows(),
             nodes: self.0.node_rows(),
+            witnesses: self.0.witness_rows(),
             node: self.0.local_node().node.0,
             region: self.0.local_node().region.to_string(),
             catalog_leader: self.0.catalog().status().leader.map(|node| node.0),

@@ -1,6 +1,6 @@
 //! Builds the API rows for regions and nodes from the catalog and this node's liveness data.
 
-use meridian_metadata::catalog::{NodeRow, RegionRow};
+use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow};
 use meridian_region::Presence;
 use meridian_wire::v1;
 use tokio::time::Instant;
@@ -14,11 +14,16 @@ impl Admin {
 
     pub(crate) fn node_rows(&self) -> Vec<v1::Node> {
         let state = self.catalog().state();
-        let region_name = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();
-        state.nodes().map(|row| self.node_to_wire(row, region_name(row.region))).collect()
+        state.nodes().map(|row| self.node_to_wire(&state, row)).collect()
     }
 
-    fn node_to_wire(&self, row: &NodeRow, region: String) -> v1::Node {
+    pub(crate) fn witness_rows(&self) -> Vec<v1::Node> {
+        let state = self.catalog().state();
+        state.witness_nodes().map(|row| self.node_to_wire(&state, row)).collect()
+    }
+
+    fn node_to_wire(&self, state: &Catalog, row: &NodeRow) -> v1::Node {
+        let region = state.region(row.region).map(|region| region.name.to_string()).unwrap_or_default();
         let presence = self.node_presence(row);
         let mut unreachable_addresses = self.unreachable_addresses().for_node(row.id, Instant::now());
         // Ignore addresses that the node no longer advertises.

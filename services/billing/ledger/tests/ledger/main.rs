@@ -7,6 +7,7 @@ mod golden;
 mod producers;
 mod properties;
 mod reconcile;
+mod regions;
 mod sim_cluster;
 mod simulation;
 mod usage;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use meridian_ledger::Ledger;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    BillingChange, Catalog, MAX_BILLING_COMMAND_BYTES, OrganisationRow, format_invoice_number,
+    BillingChange, Catalog, MAX_BILLING_COMMAND_BYTES, OrganisationRow, RegionState, format_invoice_number,
 };
 use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
@@ -65,9 +65,11 @@ fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result
     Err(ApiError::new(Reason::MonthOpen, message))
 }
 
-/// Rejects a month for which some region may still record usage.
+/// Rejects a month for which some active region may still record usage. A region that is joining or draining is not
+/// waited for: any usage that it reports late is billed on the next invoice.
 fn check_month_ended(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
-    let Some(region) = metered_regions(state).find(|region| ledger.watermark(region.id) < month.end()) else {
+    let mut active_regions = metered_regions(state).filter(|region| region.state == RegionState::Active);
+    let Some(region) = active_regions.find(|region| ledger.complete_through(region.id) < month.end()) else {
         return Ok(());
     };
     let sealing_status_text = match ledger.watermark(region.id) {

@@ -110,7 +110,8 @@ impl Billing {
             })?;
             // Compute `sealed_through` from the metered regions only. The ledger's own value would be held back by
             // regions that no longer have nodes.
-            let sealed_through = metered_regions(&view.catalog).map(|region| ledger.watermark(region.id).0);
+            let sealed_through =
+                metered_regions(&view.catalog).map(|region| ledger.complete_through(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
         };
         self.meter().with_fresh_ledger(read_usage).await?

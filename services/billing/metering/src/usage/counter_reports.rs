@@ -76,7 +76,13 @@ impl UsageMeter {
                 }
                 saved_report_count = saved_report_count.saturating_sub(pruned_count);
                 counters_collected.notified().await;
-                pending_reports.add(encode_frames(reporter.lock().await.due_reports(self.clock().now())));
+                let next_reports = if self.is_region_draining() {
+                    UsageReporter::immediate_reports
+                } else {
+                    UsageReporter::due_reports
+                };
+                pending_reports
+                    .add(encode_frames(next_reports(&mut *reporter.lock().await, self.clock().now())));
             }
         };
         tokio::select! {

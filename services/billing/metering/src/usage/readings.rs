@@ -24,6 +24,8 @@ struct LedShard {
     /// The shard's applied seq, read before its lanes are scanned.
     applied_seq: Seq,
     usage_reader: ShardUsageReader,
+    /// Whether the region is about to give up the shard, so that it must be scanned at every poll.
+    is_leaving: bool,
     /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
     last_scan_fact_number: Option<u64>,
     /// The lanes whose last reading had retained bytes.
@@ -34,6 +36,10 @@ type LedShards = BTreeMap<ShardId, LedShard>;
 type LaneRows = Vec<(Lane, LaneState)>;
 
 impl LedShard {
+    fn is_due(&self, now: Timestamp) -> bool {
+        self.is_leaving || self.usage_reader.is_due(now)
+    }
+
     /// Returns the lanes that changed since the last scan, or `None` if all must be reported.
     fn changed_lanes(
         &mut self,
@@ -99,9 +105,7 @@ fn scan_shards(
 ) -> Vec<v1::UsageFrame> {
     let mut lanes: BTreeMap<ShardId, LaneRows> = BTreeMap::new();
     let mut full_scan_shards = BTreeSet::new();
-    for (&id, shard) in
-        led_shards.iter_mut().filter(|(_, shard)| is_final_scan || shard.usage_reader.is_due(now))
-    {
+    for (&id, shard) in led_shards.iter_mut().filter(|(_, shard)| is_final_scan || shard.is_due(now)) {
         match shard.changed_lanes(id, index, catalog).map(|changed_lanes| read_rows(index, changed_lanes)) {
             Some(Ok(rows)) => _ = lanes.insert(id, rows),
             Some(Err(_)) | None => _ = full_scan_shards.insert(id),
@@ -148,7 +152,7 @@ impl UsageMeter {
         loop {
             let (now, is_final) = (self.clock().now(), shutdown_token.is_cancelled());
             self.update_led_shards(context, &mut led_shards);
-            if is_final || led_shards.values().any(|shard| shard.usage_reader.is_due(now)) {
+            if is_final || led_shards.values().any(|shard| shard.is_due(now)) {
                 let (index, catalog) = (self.host().reader(), self.catalog().state());
                 let scan = tokio::task::spawn_blocking(move || {
                     let frames: Vec<Bytes> =
@@ -179,6 +183,8 @@ impl UsageMeter {
     /// Refreshes `led_shards`. A shard is included once this node leads it and has applied all its earlier commits.
     fn update_led_shards(&self, context: &MeteringContext, led_shards: &mut LedShards) {
         let mut previously_led_shards = std::mem::take(led_shards);
+        let (catalog, local_region) = (self.catalog().state(), self.host().local_origin().region);
+        let is_region_draining = self.is_region_draining();
         for handle in self.host().all_shards() {
             let (id, progress) = (handle.id, handle.progress());
             let Some(epoch) = progress.leader_epoch.filter(|_| progress.is_ready) else { continue };
@@ -193,10 +199,12 @@ impl UsageMeter {
                         id,
                         &context.metering_settings,
                     ),
+                    is_leaving: false,
                     last_scan_fact_number: None,
                     non_empty_lanes: BTreeSet::new(),
                 });
-            led_shards.insert(id, LedShard { applied_seq: progress.applied, ..shard });
+            let is_leaving = is_region_draining || catalog.must_erase(local_region, id.no);
+            led_shards.insert(id, LedShard { applied_seq: progress.applied, is_leaving, ..shard });
         }
         let shard_reader = self.host().reader();
         previously_led_shards.into_keys().for_each(|shard| shard_reader.lane_changes().unwatch(shard));

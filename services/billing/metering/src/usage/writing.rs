@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::Event;
-use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_metadata::catalog::{Catalog, RegionState, StreamRow};
 use meridian_types::{Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 use prometheus_client::metrics::gauge::Gauge;
@@ -148,14 +148,21 @@ impl UsageMeter {
         }
     }
 
-    /// Returns whether a second region has `frame`, or the cluster has only one region.
+    /// Returns whether a second region has `frame`, or no other region is active.
     pub(super) fn is_in_second_region(&self, frame: FramePosition) -> bool {
         !self.durable_marks().regions_with_frame(frame.shard, frame.seq).is_empty() || self.is_only_region()
     }
 
     fn is_only_region(&self) -> bool {
-        let local_region = self.host().local_origin().region;
-        self.catalog().state().nodes().all(|node| node.region == local_region)
+        let (local_region, state) = (self.host().local_origin().region, self.catalog().state());
+        let mut other_regions = state.active_regions().filter(|region| region.id != local_region);
+        other_regions.all(|region| state.nodes().all(|node| node.region != region.id))
+    }
+
+    /// Whether this region is being removed, so that usage must be reported without delay.
+    pub(super) fn is_region_draining(&self) -> bool {
+        let (local_region, state) = (self.host().local_origin().region, self.catalog().state());
+        state.region(local_region).is_some_and(|region| region.state == RegionState::Draining)
     }
 
     /// Waits until a second region has mirrored this region's usage lane up to its end offset in `cut`. The other lanes

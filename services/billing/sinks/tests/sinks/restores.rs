@@ -1,4 +1,4 @@
-//! Tests sinks after a region is restored. Also tests the ledgers that `build_ledger` builds on the client side.
+//! Tests sinks after a region is restored or removed. Also tests the ledgers that `build_ledger` builds on the client side.
 
 use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_rating::{Meter, Month};
@@ -87,4 +87,24 @@ async fn frames_that_vanish_and_return_are_not_resent() {
     fixture.run_during(&stream, scenario).await;
     assert_eq!(fixture.event_log().matches("A restore may have lost frames").count(), 1);
     assert_eq!((webhook.sum_field(QUANTITY_JSON_POINTER), 0), (4321, webhook.state().duplicate_count));
+}
+
+#[tokio::test]
+async fn unsealed_usage_of_removed_region_is_sent_once() {
+    let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new());
+    stream.add_window(US, 0, &[(SHOP_TENANT, 1)]);
+    stream.report_egress(US, 1, &[(SHOP_TENANT, 20)]);
+    stream.remove_region(US);
+    // A joining region may have the removal before it has all of the removed region's lane.
+    stream.is_joining.set(true);
+    fixture.run_once(&stream).await;
+    assert_eq!(webhook.sum_field(QUANTITY_JSON_POINTER), 1);
+
+    stream.report_egress(US, 1, &[(SHOP_TENANT, 300), (LAB_TENANT, 4000)]);
+    stream.is_joining.set(false);
+    for _ in 0..2 {
+        fixture.run_once(&stream).await;
+        assert_eq!(webhook.sum_field(QUANTITY_JSON_POINTER), 4321);
+        assert_eq!(webhook.state().duplicate_count, 0);
+    }
 }

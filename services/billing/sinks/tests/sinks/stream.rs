@@ -30,6 +30,7 @@ pub struct FakeUsageStream {
     pub lanes: RefCell<BTreeMap<Origin, Vec<Bytes>>>,
     pub frames_read: Cell<usize>,
     pub is_unreachable: Cell<bool>,
+    pub is_joining: Cell<bool>,
     billing_fact_count: Cell<u64>,
     report_counts: RefCell<BTreeMap<Origin, u64>>,
 }
@@ -46,6 +47,7 @@ impl FakeUsageStream {
             lanes: RefCell::default(),
             frames_read: Cell::default(),
             is_unreachable: Cell::default(),
+            is_joining: Cell::default(),
             billing_fact_count: Cell::default(),
             report_counts: RefCell::default(),
         };
@@ -79,6 +81,10 @@ impl FakeUsageStream {
         let fact =
             v1::BillingFact { number: self.billing_fact_count.get(), at_ms: self.start_ms, fact: Some(fact) };
         self.push(EU, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
+    }
+
+    pub fn remove_region(&self, origin: Origin) {
+        self.add_billing_fact(Fact::RegionRemoved(origin.region.0.into()));
     }
 
     pub fn add_tenant(&self, id: u32, name: &str) {
@@ -207,7 +213,12 @@ impl UsageSource for FakeUsageStream {
         }
         let lane_ends =
             self.lanes.borrow().iter().map(|(origin, lane)| (*origin, Offset(lane.len() as u64))).collect();
-        Ok(UsageStreamExtent { cluster: self.cluster.clone(), stream: StreamId(1), lane_ends })
+        Ok(UsageStreamExtent {
+            cluster: self.cluster.clone(),
+            stream: StreamId(1),
+            lane_ends,
+            is_joining: self.is_joining.get(),
+        })
     }
 
     async fn read(

@@ -102,6 +102,8 @@ fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
     let facts = catalog.billing().pending_facts().map(|fact| match fact.fact.as_ref().unwrap() {
         Fact::Metering(metering) => format!("metering {}", metering.window_ms),
         Fact::Region(region) => format!("region {}", region.name),
+        Fact::RegionRemoved(id) => format!("region {id} removed"),
+        Fact::StreamRegions(fact) => format!("stream regions {:?}", fact.regions),
         Fact::Tenant(tenant) => format!("tenant {}{}", tenant.name, deletion_suffix(tenant.deleted)),
         Fact::Stream(stream) => format!("stream {}{}", stream.name, deletion_suffix(stream.deleted)),
         Fact::Organisation(organisation) => {
@@ -521,4 +523,64 @@ fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
     assert_eq!(apply_billing(&mut catalog, put_with_forged_balance()), Ok(false));
     assert_eq!(seal_invoices(&mut catalog, &[("acme", "2026-03")]), Ok(true));
     assert_eq!(apply_billing(&mut catalog, restore_balance_change("2026-02")), Ok(false));
+}
+
+fn add_region(catalog: &mut Catalog, name: &str, founder: u32, is_witness: bool) {
+    let add = AddRegion {
+        name: RegionName::new(name).unwrap(),
+        shard_count: 4,
+        founders: vec![NodeId(founder)],
+        history_from: None,
+        is_witness,
+        replace: false,
+    };
+    apply_checked(catalog, Change::Region(RegionChange::Add(add))).unwrap();
+}
+
+#[test]
+fn records_added_and_removed_regions_but_no_witness() {
+    let mut catalog = bootstrapped_catalog();
+    add_region(&mut catalog, "tiebreak", 3, true);
+    apply_billing(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
+    assert_eq!(drain_facts(&mut catalog), ["metering 1000", "region us", "region eu", "tenant default"]);
+
+    add_region(&mut catalog, "ap", 4, false);
+    apply_checked(&mut catalog, Change::RegisterNode(node_row(3, 3, 0xD3))).unwrap();
+    assert!(drain_facts(&mut catalog).is_empty());
+    apply_checked(&mut catalog, Change::RegisterNode(node_row(4, 4, 0xD4))).unwrap();
+    apply_checked(&mut catalog, Change::RegisterNode(node_row(5, 4, 0xD5))).unwrap();
+    assert_eq!(drain_facts(&mut catalog), ["region ap"]);
+
+    for region in [3, 4, 4] {
+        let force = RemovalStep::Force { surviving_seqs: BTreeMap::new() };
+        apply_checked(&mut catalog, Change::RemoveRegion(RegionId(region), force)).unwrap();
+    }
+    assert_eq!(drain_facts(&mut catalog), ["region 4 removed"]);
+}
+
+#[test]
+fn records_regions_that_store_restricted_stream() {
+    let mut catalog = bootstrapped_catalog();
+    apply_billing(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
+    drain_facts(&mut catalog);
+    let settings_in =
+        |region: &str| StreamSettings { regions: [RegionName::new(region).unwrap()].into(), ..settings(1) };
+    let name = StreamName::new("orders").unwrap();
+    let create = CreateStream { tenant: TenantId::DEFAULT, name, settings: settings_in("eu") };
+    let Ok(Outcome::StreamCreated { stream, .. }) = apply_checked(&mut catalog, Change::CreateStream(create))
+    else {
+        panic!("the stream was not created")
+    };
+    assert_eq!(drain_facts(&mut catalog), ["stream regions [2]", "stream orders"]);
+
+    let update = UpdateStream { id: stream.id, settings: settings_in("us"), expected_version: None };
+    apply_checked(&mut catalog, Change::UpdateStream(update)).unwrap();
+    assert_eq!(drain_facts(&mut catalog), ["stream regions [1, 2]"], "eu stores the stream while it drains");
+    let set = catalog.set_of(&stream).unwrap();
+    let finish = ShardSetChange::FinishDraining { set: set.id(), region: RegionId(2), version: set.version };
+    apply_checked(&mut catalog, Change::ShardSets(finish)).unwrap();
+    assert_eq!(drain_facts(&mut catalog), ["stream regions [1]"]);
+
+    apply_checked(&mut catalog, Change::DeleteStream(stream.id)).unwrap();
+    assert_eq!(drain_facts(&mut catalog), ["stream orders deleted"]);
 }

@@ -1,17 +1,20 @@
-//! Starts metering, creates the usage stream, and records tenant and stream facts for it.
+//! Starts metering, creates the usage stream, and records region, tenant and stream facts for it.
 
 use std::sync::Arc;
 
 use meridian_access::USAGE_STREAM;
 use meridian_types::settings::{MaxMessageBytes, MeteringWindow, Setting};
-use meridian_types::{StreamId, TenantId, Timestamp};
+use meridian_types::{NodeId, RegionId, ShardNo, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
+use rpds::RedBlackTreeMapSync;
 
 use super::MAX_BILLING_COMMAND_BYTES;
 use super::billing::{Billing, MeteringStart};
 use super::error::{CatalogError, malformed_error};
-use super::rows::{StreamRow, StreamSettings, TenantRow};
+use super::region_state::RegionState;
+use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
+use super::shard_set_rows::{SetUsers, ShardSetRow};
 use super::state::Catalog;
 
 /// The default and maximum length of a usage window.
@@ -45,20 +48,112 @@ pub(super) fn start_metering(
         Some(Arc::new(MeteringStart { metering, first_metered_stream, initial_incarnations }));
 
     catalog.billing.record_fact(Fact::Metering(metering), now);
-    for region in catalog.regions.values() {
-        let fact = v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() };
-        catalog.billing.record_fact(Fact::Region(fact), now);
+    let region_facts = catalog.regions().flat_map(|region| {
+        let removal = (region.state == RegionState::Removed).then(|| Fact::RegionRemoved(region.id.0.into()));
+        std::iter::once(region_fact(region)).chain(removal)
+    });
+    for fact in region_facts.collect::<Vec<_>>() {
+        catalog.billing.record_fact(fact, now);
     }
     for tenant in catalog.tenants.values() {
         catalog.billing.record_tenant(tenant, LifecycleChange::Created, now);
     }
-    for stream in catalog.streams.values() {
-        catalog.billing.record_stream_fact(stream, LifecycleChange::Created, now);
+    for stream in catalog.streams.clone().values() {
+        record_stream_creation(catalog, stream, now);
     }
     for row in catalog.billing.rate_cards.clone().values() {
         catalog.billing.record_fact(Fact::RateCard(v1::RateCard::clone(&row.card)), now);
     }
     Ok(true)
+}
+
+fn region_fact(region: &RegionRow) -> Fact {
+    Fact::Region(v1::RegionFact { id: region.id.0.into(), name: region.name.to_string() })
+}
+
+/// Returns the ids of the regions that store a set, or none if all regions do.
+fn storing_regions(set: &ShardSetRow) -> Vec<u32> {
+    let members = set.regions.iter().flatten().filter(|(_, membership)| membership.may_store());
+    members.map(|(region, _)| region.0.into()).collect()
+}
+
+fn stream_regions_fact(stream: &StreamRow, regions: Vec<u32>) -> Fact {
+    Fact::StreamRegions(v1::StreamRegionsFact { id: stream.id.0, tenant: stream.tenant.0, regions })
+}
+
+/// Records a stream's creation, preceded by its regions if the stream is restricted.
+pub(super) fn record_stream_creation(catalog: &mut Catalog, stream: &StreamRow, now: Timestamp) {
+    let regions = catalog.set_of(stream).map(|set| storing_regions(set)).unwrap_or_default();
+    if !regions.is_empty() {
+        catalog.billing.record_fact(stream_regions_fact(stream, regions), now);
+    }
+    catalog.billing.record_stream_fact(stream, LifecycleChange::Created, now);
+}
+
+/// The regions, nodes and shard sets before a command. Many commands can change where streams are stored, so the
+/// billing facts for these changes are derived by comparison.
+pub(super) struct TopologySnapshot {
+    regions: RedBlackTreeMapSync<RegionId, Arc<RegionRow>>,
+    nodes: RedBlackTreeMapSync<NodeId, Arc<NodeRow>>,
+    shard_sets: RedBlackTreeMapSync<ShardNo, Arc<ShardSetRow>>,
+}
+
+impl TopologySnapshot {
+    /// Returns `None` if metering has not started.
+    pub(super) fn take(catalog: &Catalog) -> Option<Self> {
+        catalog.billing.metering_start.is_some().then(|| Self {
+            regions: catalog.regions.clone(),
+            nodes: catalog.nodes.clone(),
+            shard_sets: catalog.shard_sets.rows.clone(),
+        })
+    }
+
+    /// Records a billing fact for each change since this snapshot.
+    pub(super) fn record_changes(self, catalog: &mut Catalog, now: Timestamp) {
+        let mut facts = Vec::new();
+        for region in catalog.regions() {
+            let is_member = |node: &Arc<NodeRow>| node.region == region.id;
+            let previous_state = self.regions.get(&region.id).map(|row| row.state);
+            match region.state {
+                // An added region is metered from its first node, because it cannot store streams before that.
+                RegionState::Joining
+                    if !self.nodes.values().any(is_member) && catalog.nodes().any(is_member) =>
+                {
+                    facts.push(region_fact(region));
+                }
+                RegionState::Removed if previous_state != Some(RegionState::Removed) => {
+                    facts.push(Fact::RegionRemoved(region.id.0.into()));
+                }
+                _ => {}
+            }
+        }
+        for set in catalog.shard_sets() {
+            let Some(previous) =
+                self.shard_sets.get(&set.id()).filter(|previous| !Arc::ptr_eq(previous, set))
+            else {
+                continue;
+            };
+            let regions = storing_regions(set);
+            if regions != storing_regions(previous) {
+                let streams = streams_in(catalog, set).into_iter();
+                facts.extend(streams.map(|stream| stream_regions_fact(stream, regions.clone())));
+            }
+        }
+        for fact in facts {
+            catalog.billing.record_fact(fact, now);
+        }
+    }
+}
+
+/// Returns the streams of a set whose regions can change.
+fn streams_in<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Vec<&'a Arc<StreamRow>> {
+    match &set.users {
+        SetUsers::Streams(ids) => ids.iter().filter_map(|id| catalog.stream(*id)).collect(),
+        SetUsers::Tenant(tenant) => {
+            catalog.streams_of(*tenant, None).filter(|stream| stream.shards == Some(set.shards)).collect()
+        }
+        SetUsers::Shared { .. } | SetUsers::Retired => Vec::new(),
+    }
 }
 
 /// Whether a billing fact reports the creation or the deletion of a tenant or stream.

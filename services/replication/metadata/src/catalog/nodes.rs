@@ -44,6 +44,13 @@ impl Catalog {
             None => (true, None),
         };
         let replaced_node_id = self.check_replaced_node(&node, existing_entry)?;
+        if self.is_witness(node.region) && self.node(node.id).is_none() {
+            // A witness stores no events, so a replaced node has nothing to drain.
+            match replaced_node_id {
+                Some(replaced_node) => drop(self.remove_node(replaced_node)?),
+                None => check_witness_founder(self, &node)?,
+            }
+        }
         let node = Arc::new(NodeRow { added_after_genesis, replaces: replaced_node_id, ..node });
         self.nodes.insert_mut(node.id, Arc::clone(&node));
         Ok(Outcome::NodeRegistered(node))
@@ -71,7 +78,7 @@ impl Catalog {
             ));
         }
         if let Some(other_node) =
-            self.nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id)
+            self.all_nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id)
         {
             return Err(catalog_error(
                 Code::NodeChanged,
@@ -180,7 +187,7 @@ impl Catalog {
                     && [&other_node.peer_address, &other_node.client_address].contains(&address)
                     && !is_replaced(other_node.id)
             };
-            if let Some(other_node) = self.nodes().find(has_conflicting_address) {
+            if let Some(other_node) = self.all_nodes().find(has_conflicting_address) {
                 return Err(catalog_error(
                     Code::AddressTaken,
                     format!(
@@ -204,7 +211,7 @@ impl Catalog {
                 format!("node {id} does not exist; see `meridian node list`"),
             ));
         };
-        if self.nodes().count() == 1 {
+        if self.nodes().all(|node| node.id == id) {
             return Err(catalog_error(
                 Code::LastNode,
                 format!("node {id} is the only node in the cluster and cannot be removed"),
@@ -226,6 +233,22 @@ impl Catalog {
     }
 }
 
+/// Rejects any node for a witness other than the one that was named when the witness was added.
+fn check_witness_founder(catalog: &Catalog, node: &NodeRow) -> Result<(), CatalogError> {
+    let Some(witness) = catalog.region(node.region) else { return Ok(()) };
+    let remedy = match catalog.witness_nodes().find(|other| other.region == witness.id) {
+        Some(other) => format!("if node {0} is lost, add the new node with `--replaces {0}`", other.id),
+        None if witness.founders.contains(&node.id) => return Ok(()),
+        None => match witness.founders.iter().find(|founder| !catalog.is_removed(**founder)) {
+            Some(founder) => format!("give the node the id {founder}"),
+            None => "this witness was removed, so add another with `meridian region add`".to_owned(),
+        },
+    };
+    let message =
+        format!("cannot add node {} to witness {}: a witness has one node; {remedy}", node.id, witness.name);
+    Err(catalog_error(Code::NodeChanged, message))
+}
+
 pub(super) fn check_node(node: &NodeRow) -> Result<(), CatalogError> {
     if node.id.0 == 0 || node.disk.0.is_nil() {
         return Err(malformed_error("a node needs an id of at least 1 and a disk UUID"));
@@ -243,11 +266,42 @@ pub(super) fn check_node(node: &NodeRow) -> Result<(), CatalogError> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::Timestamp;
+    use meridian_types::{RegionName, Timestamp};
 
     use super::*;
-    use crate::catalog::{Change, Command, Genesis};
+    use crate::catalog::{AddRegion, Change, Command, Genesis, RegionChange};
     use crate::testing::{genesis, node_row};
+
+    #[test]
+    fn witness_has_one_node_that_is_replaced_at_once() {
+        let mut catalog = Catalog::default();
+        let mut apply_change = |change: Change| {
+            catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
+        };
+        let register = |id: u32, replaces: Option<u32>| {
+            Change::RegisterNode(NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 2) })
+        };
+        apply_change(Change::Genesis(genesis(&[1]))).unwrap();
+        let add = AddRegion {
+            name: RegionName::new("tiebreak").unwrap(),
+            shard_count: 1,
+            founders: vec![NodeId(7)],
+            history_from: None,
+            is_witness: true,
+            replace: false,
+        };
+        apply_change(Change::Region(RegionChange::Add(add))).unwrap();
+        assert_eq!(apply_change(register(8, None)), Err(Code::NodeChanged), "not the founder");
+        assert_eq!(apply_change(register(7, None)), Ok(()));
+        assert_eq!(apply_change(register(8, None)), Err(Code::NodeChanged), "a second node");
+        assert_eq!(apply_change(Change::RemoveNode(NodeId(1))), Err(Code::LastNode));
+        for _ in 0..2 {
+            assert_eq!(apply_change(register(8, Some(7))), Ok(()));
+        }
+        assert!(catalog.is_removed(NodeId(7)));
+        assert!(catalog.nodes().map(|node| node.id.0).eq([1]));
+        assert!(catalog.witness_nodes().map(|node| node.id.0).eq([8]));
+    }
 
     #[test]
     fn replacement_node_may_reuse_addresses_of_replaced_node() {

@@ -31,13 +31,34 @@ impl<M: StateMachine> GroupHandle<M> {
     /// Whenever this node leads the Raft group, changes the group's membership step by step to match `desired_members`.
     /// Never returns.
     pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired_members: DesiredMembersFn) {
+        self.reconcile_members_with(desired_members, move |members, view| {
+            next_membership_step(voter_policy, members, view)
+        })
+        .await;
+    }
+
+    /// Like [`Self::reconcile_members`], but `next_step` chooses each step.
+    pub async fn reconcile_members_with(
+        self,
+        desired_members: DesiredMembersFn,
+        next_step: impl Fn(&BTreeMap<NodeId, DesiredMember>, &LeaderView) -> Option<MembershipStep>,
+    ) {
+        let local_node = self.0.config.node;
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let Some(view) = self.leader_view() else { continue };
+            // A leader that has left the group is about to step down, and must not add itself again.
+            let Some(view) = self.leader_view().filter(|view| view.members.contains_key(&local_node)) else {
+                continue;
+            };
             let desired_members = desired_members();
-            let Some(step) = next_membership_step(voter_policy, &desired_members, &view) else { continue };
+            let Some(step) = next_step(&desired_members, &view) else { continue };
+            // Demoted voters stay as learners, unless the leader is one of them, because a leader steps down only if it
+            // leaves the group. The next leader then adds them again.
+            let retain_demoted = matches!(&step, MembershipStep::SetVoters(voters)
+                if voters.contains(&local_node)
+                    && view.voters.difference(voters).any(|node| desired_members.contains_key(node)));
             let address = match &step {
                 MembershipStep::AddLearner(node) => {
                     desired_members.get(node).map(|row| row.peer_address.clone()).unwrap_or_default()
@@ -46,9 +67,9 @@ impl<M: StateMachine> GroupHandle<M> {
             };
             tracing::info!(group = M::RAFT_GROUP_NAME, %step, "changing Raft membership");
             let result = self
-                .run_on_runtime(
-                    move |shared| async move { shared.apply_membership_step(step, address).await },
-                )
+                .run_on_runtime(move |shared| async move {
+                    shared.apply_membership_step(step, address, retain_demoted).await
+                })
                 .await;
             if let Err(error) = result.unwrap_or_else(|stopped| Err(stopped.to_string())) {
                 tracing::warn!(
@@ -101,7 +122,12 @@ impl<M: StateMachine> GroupHandle<M> {
 }
 
 impl<M: StateMachine> SharedGroupState<M> {
-    async fn apply_membership_step(&self, step: MembershipStep, address: String) -> Result<(), String> {
+    async fn apply_membership_step(
+        &self,
+        step: MembershipStep,
+        address: String,
+        retain_demoted: bool,
+    ) -> Result<(), String> {
         let raft = self.running_raft().ok_or("Raft is stopped")?;
         let to_raft_id = |node: NodeId| u64::from(node.0);
         let change = match step {
@@ -116,8 +142,7 @@ impl<M: StateMachine> SharedGroupState<M> {
                 ChangeMembers::RemoveNodes(BTreeSet::from([to_raft_id(node)]))
             }
         };
-        // Pass `false` so that removed voters are not retained as learners.
-        match timeout(MEMBERSHIP_CHANGE_TIMEOUT, raft.change_membership(change, false)).await {
+        match timeout(MEMBERSHIP_CHANGE_TIMEOUT, raft.change_membership(change, retain_demoted)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("timed out after {MEMBERSHIP_CHANGE_TIMEOUT:?}")),

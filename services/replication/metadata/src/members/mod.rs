@@ -3,6 +3,7 @@
 //! A step never depends on an unreachable node: a new voter set must have a reachable majority, and a node becomes a
 //! voter only once it has caught up.
 
+mod balanced;
 mod quorum_status;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ use std::fmt;
 
 use meridian_types::{NodeId, RegionId, listed};
 
+pub use balanced::balanced_voters;
 pub use quorum_status::QuorumStatus;
 
 /// Determines how many nodes of a group vote.
@@ -100,6 +102,15 @@ pub fn next_membership_step(
     desired_members: &BTreeMap<NodeId, DesiredMember>,
     view: &LeaderView,
 ) -> Option<MembershipStep> {
+    step_towards(desired_voters(policy, desired_members, view), desired_members, view)
+}
+
+/// Returns the next membership change towards `voters`, or `None` if none is needed or possible now.
+pub fn step_towards(
+    voters: BTreeSet<NodeId>,
+    desired_members: &BTreeMap<NodeId, DesiredMember>,
+    view: &LeaderView,
+) -> Option<MembershipStep> {
     // No desired nodes means that the state machine is not bootstrapped yet, so change nothing.
     if desired_members.is_empty() {
         return None;
@@ -110,7 +121,6 @@ pub fn next_membership_step(
     if let Some((node, _)) = desired_members.iter().find(|(node, _)| !view.members.contains_key(node)) {
         return Some(MembershipStep::AddLearner(*node));
     }
-    let voters = desired_voters(policy, desired_members, view);
     let reachable_count =
         voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
     if voters != view.voters && reachable_count > voters.len() / 2 {

@@ -1,22 +1,22 @@
 //! Tests of adding, promoting and removing nodes in a running group, with leader failures in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::common::*;
-use meridian_metadata::Role;
 use meridian_metadata::catalog::{Change, MAX_FEATURE_LEVEL, NodeRow};
-use meridian_metadata::members::{DesiredMember, VoterPolicy};
+use meridian_metadata::members::{DesiredMember, VoterPolicy, step_towards};
+use meridian_metadata::{DesiredMembersFn, Role};
 use meridian_types::{NodeId, RegionId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader};
 use meridian_wire::{ApiError, Reason};
 
-/// Spawns a task that reconciles the group's membership with the catalog whenever `node` leads.
-fn spawn_reconciler(node: &TestNode) {
-    let handle = node.handle();
-    let catalog = handle.clone();
+/// Returns a function that lists the nodes in the catalog of `node`.
+fn catalog_members(node: &TestNode) -> DesiredMembersFn {
+    let catalog = node.handle();
     let list_desired_members = move || -> BTreeMap<NodeId, DesiredMember> {
         let state = catalog.state();
         let to_desired_member = |node: &Arc<NodeRow>| {
@@ -24,7 +24,12 @@ fn spawn_reconciler(node: &TestNode) {
         };
         state.nodes().map(to_desired_member).collect()
     };
-    tokio::spawn(handle.reconcile_members(VoterPolicy::Catalog, Arc::new(list_desired_members)));
+    Arc::new(list_desired_members)
+}
+
+/// Spawns a task that reconciles the group's membership with the catalog whenever `node` leads.
+fn spawn_reconciler(node: &TestNode) {
+    tokio::spawn(node.handle().reconcile_members(VoterPolicy::Catalog, catalog_members(node)));
 }
 
 fn register_node_change(net: &TestNetwork, id: u32, region: u16) -> Change {
@@ -165,6 +170,30 @@ async fn grows_from_one_voter_to_three() {
     wait_for_members(&nodes, None, &[1, 2, 3], &[]).await;
     nodes[0].stop().await;
     create_stream(&nodes[2].handle(), "without-the-first").await;
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn demoted_followers_and_leader_end_as_learners() {
+    let (_net, mut nodes) = start_cluster(3, |_| ()).await;
+    let first_leader = nodes[wait_for_leader(&nodes).await].id;
+    let sole_voter = Arc::new(AtomicU32::new(first_leader));
+    for node in &nodes {
+        let sole_voter = sole_voter.clone();
+        tokio::spawn(node.handle().reconcile_members_with(catalog_members(node), move |members, view| {
+            step_towards(BTreeSet::from([NodeId(sole_voter.load(Ordering::Relaxed))]), members, view)
+        }));
+    }
+    for voter in [first_leader, first_leader % 3 + 1] {
+        sole_voter.store(voter, Ordering::Relaxed);
+        let learners: Vec<u32> = (1..=3).filter(|id| *id != voter).collect();
+        wait_for_members(&nodes, None, &[voter], &learners).await;
+    }
+    let former_leader = nodes.iter().find(|node| node.id == first_leader).unwrap().handle();
+    wait_until("the demoted leader steps down", || former_leader.status().role == Role::Learner).await;
+    create_stream(&former_leader, "asked-of-the-former-leader").await;
     for node in &mut nodes {
         node.stop().await;
     }

@@ -125,10 +125,15 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
         let message = "the cluster has only one region, so no data is mirrored";
         let finding = Finding::new(Check::Quorum, Verdict::Warning, message);
         return Some(finding.with_advice(
-            "To tolerate the loss of a region, bootstrap a cluster with three regions. Regions cannot be \
-             added later",
-            RECOMMENDED_SETTINGS_LINK,
+            "To tolerate the loss of a region, add two regions, or one region and a witness",
+            "docs/operate/add-remove-regions.md",
         ));
+    }
+    let witnesses = &facts.overview.witnesses;
+    if let Some(witness) = witnesses.iter().find(|witness| witness.live == Some(false)) {
+        let message = format!("witness {} (node {}) does not respond", witness.region, witness.id);
+        let finding = Finding::new(Check::Quorum, Verdict::Problem, message);
+        return Some(finding.with_advice("Start the node, or replace it", "docs/operate/witness.md"));
     }
     let voters_in_region = |region: &str| {
         facts
@@ -151,7 +156,7 @@ fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
     };
     let finding = Finding::new(Check::Quorum, verdict, message);
     Some(finding.with_advice(
-        "Three regions with equal numbers of nodes tolerate the loss of any one region",
+        "Three regions, or two regions and a witness, can tolerate the loss of any one region",
         "docs/operate/nodes.md#raft-voters",
     ))
 }

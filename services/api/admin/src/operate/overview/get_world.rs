@@ -1,12 +1,17 @@
 //! Implements GetWorld: an overview of the cluster, built from each region's latest report.
 
-use futures::future::join_all;
-use meridian_types::RegionId;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use meridian_types::{NodeId, RegionId};
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
 use crate::operate::overview::remote_regions::query_region;
 use meridian_overview::{HISTORY_RETENTION_MS, RegionReport, build_overview};
+
+/// How long a witness may take to respond before it is reported as down.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the status of all regions and the links between them.
 ///
@@ -20,8 +25,10 @@ pub(crate) async fn cluster_overview(
     let region_rows = admin.region_rows();
     let region_id_of =
         |catalog_entry: &v1::Region| RegionId(u16::try_from(catalog_entry.id).unwrap_or_default());
-    join_all(region_rows.iter().map(|catalog_entry| refresh_region(admin, region_id_of(catalog_entry))))
-        .await;
+    let refreshes =
+        region_rows.iter().map(|catalog_entry| refresh_region(admin, region_id_of(catalog_entry)));
+    let probes = admin.witness_rows().into_iter().map(|witness| probe_witness(admin, witness));
+    let (_, witnesses) = join(join_all(refreshes), join_all(probes)).await;
     let at_ms = admin.clock().now().0;
     let history_start_ms = match request.history_ms {
         0 => u64::MAX,
@@ -50,9 +57,16 @@ pub(crate) async fn cluster_overview(
         at_ms,
         regions,
         links,
+        witnesses,
         feature_level: admin.catalog().state().feature_level(),
         catalog_voters: admin.catalog().status().voters.iter().map(|node| node.0).collect(),
     })
+}
+
+/// Fills in whether a witness's Raft group responds.
+async fn probe_witness(admin: &Admin, witness: v1::Node) -> v1::Node {
+    let status = admin.catalog().quorum_status_of(NodeId(witness.id), WITNESS_TIMEOUT).await;
+    v1::Node { live: Some(status.is_some()), ..witness }
 }
 
 /// Queries a region if its cached status report is stale, and waits for the result. The query continues if the caller

@@ -1,0 +1,39 @@
+//! Runs a witness: a node that takes part in the catalog's Raft group, opens no shards and serves no clients.
+//!
+//! A node learns from the catalog that it is a witness, so its configuration is that of any added node.
+
+use meridian_metadata::CatalogHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::Node;
+use super::error::ServeError;
+use super::listeners::ClientListeners;
+use super::waiting::WaitReason;
+
+/// Whether the catalog lists the local node as a witness.
+pub(super) fn is_witness(catalog: &CatalogHandle) -> bool {
+    let local_node = catalog.status().node;
+    catalog.state().witness_nodes().any(|node| node.id == local_node)
+}
+
+/// Rejects clients until `stop` is cancelled or something fails. The catalog's Raft group runs in the background.
+pub(super) async fn serve(
+    node: &Node,
+    listeners: ClientListeners,
+    fatal_error: impl Future<Output = ServeError>,
+    stop: &CancellationToken,
+) -> Result<(), ServeError> {
+    let ClientListeners { client, kafka_listeners } = listeners;
+    drop(kafka_listeners);
+    tracing::info!("this node is a witness: it stores only the catalog, and serves no clients");
+    let reason = WaitReason::default();
+    reason.set(Some(
+        "it is a witness, which serves no clients; connect to a node of another region".to_owned(),
+    ));
+    let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
+    tokio::select! {
+        never = Box::pin(reason.reject_clients_now(&client, &node.config, tls, metrics)) => match never {},
+        error = fatal_error => Err(error),
+        () = stop.cancelled() => Ok(()),
+    }
+}

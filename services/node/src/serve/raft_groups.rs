@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use super::Node;
 use super::error::ServeError;
 use super::waiting::WaitReason;
+use super::witness::is_witness;
 use crate::config::{NodeConfig, RaftSection, Span};
 use crate::data_dir::DataDir;
 use crate::fatal::log_and_abort;
@@ -173,6 +174,11 @@ impl RaftGroups {
         // Report this node's feature level before joining the region, because the region may check it. A region that
         // has skipped a stalled transaction admits only nodes whose reported feature level is high enough.
         self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
+        if is_witness(catalog) {
+            // A witness has no placement group. It is ready whenever the catalog has a leader.
+            wait_reason.set(Some("this witness cannot reach the catalog's leader".to_owned()));
+            return Ok(());
+        }
         wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
         join_region(&bootstrap_plan, &node.local_node, catalog, &placement).await?;
         wait_reason.set(None);

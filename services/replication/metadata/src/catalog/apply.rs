@@ -17,7 +17,7 @@ use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
 use super::deletions::{record_deletion, settle_deletion};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{check_labels, invalid_name_error};
-use super::metering::LifecycleChange;
+use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
 use super::nodes::check_node;
 use super::quotas::{check_stream_quota, update_partition_count};
 use super::regions::change_region;
@@ -86,6 +86,7 @@ impl Catalog {
             return Ok(recorded_reply.outcome.clone());
         }
         let Command { request_id, proposed_at, change } = command;
+        let metered_topology = TopologySnapshot::take(self);
         let outcome = match change {
             Change::Genesis(genesis) => self.bootstrap(genesis, proposed_at)?,
             change => {
@@ -94,6 +95,9 @@ impl Catalog {
             }
         };
         settle_shard_sets(self);
+        if let Some(topology) = metered_topology {
+            topology.record_changes(self, proposed_at);
+        }
         self.revision += 1;
         self.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome: outcome.clone() }));
         while self.recent_replies.len() > MAX_RECORDED_REPLIES {
@@ -269,7 +273,7 @@ impl Catalog {
         let ids_by_name = self.stream_ids_by_name.get(&tenant).cloned().unwrap_or_default().insert(name, id);
         self.stream_ids_by_name.insert_mut(tenant, ids_by_name);
         update_partition_count(self, tenant, 0, stream.settings.partitions);
-        self.billing.record_stream_fact(&stream, LifecycleChange::Created, at);
+        record_stream_creation(self, &stream, at);
         Ok(Outcome::StreamCreated { stream, created: true })
     }
 
@@ -378,7 +382,7 @@ impl Catalog {
                 ),
             ));
         }
-        if let Some(node) = self.nodes().find(|node| node.max_feature_level < level) {
+        if let Some(node) = self.all_nodes().find(|node| node.max_feature_level < level) {
             return Err(catalog_error(
                 Code::FeatureLevel,
                 format!(

@@ -151,9 +151,23 @@ impl Catalog {
         self.nodes.get(&id)
     }
 
-    /// Iterates over nodes in id order.
-    pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
+    /// Iterates over all nodes in id order, including witnesses.
+    pub fn all_nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
         self.nodes.values()
+    }
+
+    /// Iterates over the nodes that store events, in id order.
+    pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
+        self.all_nodes().filter(|node| !self.is_witness(node.region))
+    }
+
+    /// Iterates over the nodes that take part only in the catalog's Raft group.
+    pub fn witness_nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
+        self.all_nodes().filter(|node| self.is_witness(node.region))
+    }
+
+    pub(super) fn is_witness(&self, region: RegionId) -> bool {
+        self.region(region).is_some_and(|region| region.state == RegionState::Witness)
     }
 
     /// Whether the node was permanently removed.
